@@ -9,6 +9,7 @@ mod aside;
 mod block;
 mod error;
 mod peer;
+mod release;
 mod replication;
 mod server;
 mod shared;
@@ -19,6 +20,7 @@ mod wire;
 
 pub use block::{BLOCK_BYTES, Block, BlockId, CHUNK_BYTES, Content, PIECE_BYTES};
 pub use error::{Absence, BlockError};
+pub use release::Released;
 pub use replication::Quorums;
 pub use shared::{Blocks, Pin};
 pub use store::{BlockStore, GROUP_IDS, RESERVE_BYTES, reserve_on};

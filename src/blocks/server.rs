@@ -60,6 +60,10 @@ impl Blocks {
                 }
                 Err(error) => Err(error),
             },
+            Request::Released => {
+                let answer = Answer::Released(self.released.lock().clone());
+                return wire::send(stream, &answer, None).await;
+            }
             Request::Progress => {
                 let answer = Answer::Progress(self.progress.load(Ordering::Acquire));
                 return wire::send(stream, &answer, None).await;

@@ -11,6 +11,7 @@ use tokio::runtime::Handle;
 use super::block::{Block, BlockId, Content};
 use super::error::BlockError;
 use super::peer::Peer;
+use super::release::Released;
 use super::store::BlockStore;
 use litefs_py_base::NodeId;
 use litefs_py_raft::links::Links;
@@ -35,6 +36,7 @@ pub struct Blocks {
     pub(super) me: NodeId,
     pub(super) runtime: Handle,
     pub(super) fetch_locks: [tokio::sync::Mutex<()>; FETCH_LOCKS],
+    pub(super) released: Mutex<Released>,
     links: Arc<dyn Links>,
     peers: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
     leaving: Mutex<BTreeSet<NodeId>>,
@@ -56,6 +58,7 @@ impl Blocks {
             me,
             runtime,
             fetch_locks: std::array::from_fn(|_| tokio::sync::Mutex::default()),
+            released: Mutex::default(),
             links,
             peers: Mutex::default(),
             leaving: Mutex::default(),

@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::block::{BLOCK_BYTES, Block, CHUNK_BYTES, Content};
+use super::release::Released;
 use litefs_py_raft::links::{LinkError, Stream};
 
 /// How long the sender of a block may be silent.
@@ -23,6 +24,8 @@ pub enum Request {
     Get(Block),
     /// Up to which number of publication do you have all blocks?
     Progress,
+    /// Which replaced content do you no longer need? Release 0.4.0 does not know this request.
+    Released,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -34,6 +37,7 @@ pub enum Answer {
     /// The block has these checksums, and its content follows.
     Content(Vec<u64>),
     Progress(i64),
+    Released(Released),
 }
 
 pub async fn send(

@@ -5,7 +5,7 @@
 //! node. What programs write stays in a *draft* on this
 //! node ([`open`]) until they close or sync the file, or until its [`writeback`]. It is then published as a new version
 //! ([`publish`], [`choice`], [`merge`]). The content of large files is in *blocks* beside the tree ([`sending`], [`packing`],
-//! [`fetching`], [`retention`]). A database hides the file of its path; [`to_database`] and [`to_file`] turn one into
+//! [`fetching`], [`retention`], [`expiring`]). A database hides the file of its path; [`to_database`] and [`to_file`] turn one into
 //! the other.
 //!
 //! [`Files`] builds the parts that own this state and answer the calls, and [`upkeep`] runs their background jobs.
@@ -24,6 +24,7 @@ mod creating;
 mod database_entries;
 mod epochs;
 mod error;
+mod expiring;
 mod extent;
 mod fetched;
 mod fetching;
@@ -32,6 +33,7 @@ mod grants;
 mod held_locks;
 mod hiding;
 mod holdings;
+mod holds;
 mod instance;
 mod kernel;
 mod leases;
@@ -45,6 +47,7 @@ mod names;
 mod old_formats;
 mod open;
 mod open_files;
+mod pace;
 mod packing;
 mod pool;
 mod process;
@@ -89,6 +92,7 @@ pub use extent::Extent;
 pub use fetching::Fetcher;
 pub use finding::Found;
 pub use holdings::{Holder, Lease};
+pub use holds::Hold;
 pub use instance::{Instance, file_of_inode, inode_of};
 pub use kernel::{Kernel, Notifier};
 pub use links::Links;

@@ -104,6 +104,7 @@ impl Links {
     ) -> Result<Entry> {
         let _writer = open.writer.lock().await;
         let own = open.draft.lock().state.entry.clone();
+        let _hold = self.tree.holds.take();
         let mut attempts = 0..3;
         let (entry, pieces, path) = loop {
             let upload = self.sender.send_ahead(open).await?;

@@ -23,8 +23,8 @@ const REBUILD_BYTES_MAX: u64 = 512 << 20;
 /// One range of a file, with the pieces that it had and the block that was made of them.
 type Packed = (usize, Vec<PieceId>, SentBlock);
 
-/// Rule 67: replaces only ranges that are unchanged, so that no write is lost. It keeps the file's version, so that
-/// writers see no conflict.
+/// Rule 67: replaces only the pieces that the block was made of, so that no write is lost. Patches that came meanwhile
+/// move onto the block. It keeps the file's version, so that writers see no conflict.
 fn replace_ranges(tables: &Tables<'_>, file: FileId, packed: &[Packed]) -> Result<()> {
     if tables.entries().named(file)?.is_none() {
         return Ok(());
@@ -33,11 +33,12 @@ fn replace_ranges(tables: &Tables<'_>, file: FileId, packed: &[Packed]) -> Resul
     for (range, old, block) in packed {
         tables.voters().check(block.voters_number)?;
         let indices = pieces_of_range(*range, pieces.len());
-        if pieces[indices.clone()] == *old {
-            for (index, piece) in
-                pieces[indices].iter_mut().enumerate().filter(|(_, id)| **id != HOLE)
+        for (index, (piece, old)) in pieces[indices].iter_mut().zip(old).enumerate() {
+            if *old != HOLE
+                && let Some(moved) =
+                    tables.pieces().moved(*piece, *old, in_block(block.id, index))?
             {
-                *piece = in_block(block.id, index);
+                *piece = moved;
             }
         }
     }
@@ -102,7 +103,8 @@ impl Packer {
     fn pack_file(&self, file: FileId) -> Result<()> {
         let mut next_range = 0;
         loop {
-            // A program may keep changing the file, and the block of an outdated range is of no use.
+            let _hold = self.tree.holds.take();
+            // A program may keep changing the file, so each batch begins with its newest pieces.
             let found = self.tree.read(|tables| {
                 tables
                     .entries()
@@ -179,11 +181,13 @@ impl Packer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tables::{Permissions, Piece, ROOT};
+    use crate::tables::{
+        Action, Entry, NewContent, NewPiece, Patch, Permissions, Piece, ROOT, patch_id,
+    };
 
     /// Rule 67: a write during the packing must not be lost.
     #[test]
-    fn a_range_that_has_changed_during_the_packing_stays_as_it_is() {
+    fn a_piece_that_has_changed_during_the_packing_keeps_its_change() {
         let sql = crate::tables::fixtures::tree();
         let tables = Tables::new(&sql, 1, 0);
         let permissions = Permissions { mode: libc::S_IFREG | 0o644, uid: 0, gid: 0 };
@@ -192,13 +196,28 @@ mod tests {
             [1, 2, 3].map(|byte| tables.pieces().store(&Piece::new(vec![byte])).unwrap());
         let (block, _) = tables.blocks().register([7; 32], 2 * PIECE_BYTES).unwrap();
         let packed = [(0, vec![a, b], SentBlock { id: block.id, voters_number: 0 })];
-        for (pieces, expected) in
-            [([a, c], [a, c]), ([a, b], [0, 1].map(|at| in_block(block.id, at)))]
-        {
+        let [first, second] = [0, 1].map(|at| in_block(block.id, at));
+        for (pieces, expected) in [([a, c], [first, c]), ([a, b], [first, second])] {
             tables.contents().set(&mut file, &pieces, block.bytes).unwrap();
             replace_ranges(&tables, file.id, &packed).unwrap();
             assert_eq!(tables.entries().pieces(file.id).unwrap(), expected);
             assert_eq!(tables.entries().named(file.id).unwrap().unwrap().version, file.version);
         }
+        tables.contents().set(&mut file, &[a, b], block.bytes).unwrap();
+        let patch = Patch::between(&[2], &[9]);
+        let id = patch_id(tables.next_number().unwrap(), b, patch.bytes());
+        let content = NewContent {
+            entry: Entry::clone(&file),
+            previous_version: file.version,
+            sets_permissions: false,
+            is_appended: false,
+            pieces: vec![(1, NewPiece::Patch { id, patch: patch.clone() })],
+            path: Vec::new(),
+        };
+        tables.perform(Action::Content(content)).unwrap();
+        replace_ranges(&tables, file.id, &packed).unwrap();
+        let moved = tables.entries().pieces(file.id).unwrap()[1];
+        assert_eq!(tables.pieces().unpatched(moved).unwrap(), (second, vec![patch]));
+        assert_eq!([id, b].map(|id| tables.pieces().uses(id).unwrap()), [Some(0); 2]);
     }
 }

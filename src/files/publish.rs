@@ -232,6 +232,8 @@ impl Publisher {
                 !other.has_writer() && !other.is_unpublished()
             }
         });
+        // The new version may be replaced before the draft has its pieces.
+        let _hold = self.tree.holds.take();
         let outcome = self
             .send(
                 writer,
@@ -247,7 +249,7 @@ impl Publisher {
         self.notifier.drop_attributes(open.instance);
         match outcome {
             Ok(Outcome::Published(Version { entry, pieces })) => {
-                draft.rebase(entry, pieces);
+                draft.advance(entry, pieces);
                 Ok(())
             }
             Ok(Outcome::Merged { version: Version { entry, pieces }, theirs, replaced }) => {
@@ -327,7 +329,7 @@ impl Publisher {
         }
         let work = state.work();
         if work != Work::SharedMemory
-            && let Some(outcome) = self.record(&attempt).await?
+            && let Some(outcome) = self.send_small(&attempt).await?
         {
             return Ok(outcome);
         }
@@ -389,51 +391,62 @@ impl Publisher {
         Ok((!is_hidden && is_granted).then_some(entry))
     }
 
-    /// Publishes a small change of the newest version in the directory of a running application. `None`: the draft needs
-    /// a transaction.
-    async fn record(&self, attempt: &Attempt) -> Result<Option<Outcome>> {
-        let state = &attempt.state;
-        let own = &state.entry;
-        let Some(writer) =
-            self.recorder.writer_of(own.id).filter(|_| !attempt.is_late && attempt.is_alone)
-        else {
-            return Ok(None);
-        };
+    /// Publishes a small change of the newest version: as a record in the directory of a running application, and else in a
+    /// transaction if it has patches. `None`: the draft has to be sent as pieces and blocks.
+    async fn send_small(self: &Arc<Self>, attempt: &Arc<Attempt>) -> Result<Option<Outcome>> {
+        let own = &attempt.state.entry;
         let Ok(Some(change)) = SmallChange::of(&self.tree, &mut attempt.open.draft.lock()) else {
             return Ok(None);
         };
-        let publish = |tables: &Tables<'_>| {
-            let Some(old) = self.target(tables, attempt)?.filter(|old| old.version == own.version)
-            else {
-                return Ok(None);
-            };
-            let mut entry = Entry { size: own.size, stamp: own.stamp, ..old };
-            attempt.give_attributes(&mut entry);
-            let pieces = change.with_ids(tables)?;
-            entry.version = tables.next_number()?;
-            tables.perform(Action::Content(NewContent {
-                entry: entry.clone(),
-                previous_version: own.version,
-                sets_permissions: state.new_permissions.is_some(),
-                is_appended: state.change == Change::Appended,
-                pieces,
-                path: tables.entries().path(own.id)?,
-            }))?;
-            entry.ctime_ns = tables.now_ns();
-            let version = Version { entry, pieces: tables.entries().pieces(own.id)? };
-            Ok(Some(Outcome::Published(version)))
+        let kind = if own.size == 0 { Kind::NewName } else { Kind::Content(change.bytes() as u64) };
+        if let Some(writer) =
+            self.recorder.writer_of(own.id).filter(|_| !attempt.is_late && attempt.is_alone)
+        {
+            let is_call = matches!(attempt.cause, Cause::Call(_));
+            let promise = if is_call { Promise::Behind } else { Promise::Awaited };
+            let scope = Scope { entries: &[own.id], kind, promise, above: own.version };
+            let publish = |tables: &Tables<'_>| self.apply_small(tables, attempt, &change);
+            if let Some(outcome) = self.recorder.record(&writer, &scope, &publish).await? {
+                return Ok(outcome);
+            }
+        }
+        let is_newest = |entry: Entry| entry.version == own.version;
+        if !change.has_patches() || !self.tree.named(own.id)?.is_some_and(is_newest) {
+            return Ok(None);
+        }
+        let (me, attempt) = (Arc::clone(self), Arc::clone(attempt));
+        self.queue.submit(kind, move |tables| me.apply_small(tables, &attempt, &change)).await
+    }
+
+    /// `None`: the file has another version than the draft began with, or must not take the draft.
+    fn apply_small(
+        &self,
+        tables: &Tables<'_>,
+        attempt: &Attempt,
+        change: &SmallChange,
+    ) -> Result<Option<Outcome>> {
+        let state = &attempt.state;
+        let own = &state.entry;
+        let Some(old) = self.target(tables, attempt)?.filter(|old| old.version == own.version)
+        else {
+            return Ok(None);
         };
-        let scope = Scope {
-            entries: &[own.id],
-            kind: if own.size == 0 { Kind::NewName } else { Kind::Content(change.bytes() as u64) },
-            promise: if matches!(attempt.cause, Cause::Call(_)) {
-                Promise::Behind
-            } else {
-                Promise::Awaited
-            },
-            above: own.version,
-        };
-        Ok(self.recorder.record(&writer, &scope, &publish).await?.flatten())
+        let mut entry = Entry { size: own.size, stamp: own.stamp, ..old };
+        attempt.give_attributes(&mut entry);
+        let mut pieces = tables.entries().pieces(own.id)?;
+        pieces.resize(own.size.div_ceil(PIECE_BYTES) as usize, HOLE);
+        let changed = change.with_ids(tables, &mut pieces)?;
+        entry.version = tables.next_number()?;
+        tables.perform(Action::Content(NewContent {
+            entry: entry.clone(),
+            previous_version: own.version,
+            sets_permissions: state.new_permissions.is_some(),
+            is_appended: state.change == Change::Appended,
+            pieces: changed,
+            path: tables.entries().path(own.id)?,
+        }))?;
+        entry.ctime_ns = tables.now_ns();
+        Ok(Some(Outcome::Published(Version { entry, pieces })))
     }
 
     /// Adds what was appended to the newest version, whoever made that. `None`: the draft has to be set aside.

@@ -1,11 +1,13 @@
-//! Publishes a draft as a [record](crate::records), if it differs little from its version.
+//! What a draft has changed, if it differs little from its version. A [record](crate::records) or a transaction can hold that.
+
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
 use super::error::Result;
 use super::open::{Draft, LOCAL};
 use super::tables::{
-    HOLE, NewPiece, PIECE_BYTES, Patch, PieceId, Tables, can_be_patched, patch_id,
+    HOLE, NewPiece, PIECE_BYTES, Patch, PieceId, Tables, can_be_patched, differences, patch_id,
 };
 use super::tree::Tree;
 
@@ -21,7 +23,7 @@ const PATCHED_BYTES_MIN: usize = 512;
 enum ChangedPiece {
     Hole,
     Whole(Bytes),
-    Patch { base: PieceId, patch: Patch },
+    Patch(Patch),
 }
 
 /// The pieces in which a draft differs from the version that it began with, each with its index.
@@ -29,7 +31,8 @@ pub struct SmallChange(Vec<(usize, ChangedPiece)>);
 
 /// Whether programs have written so little of the pieces which they have touched that patches suit it better than blocks.
 pub fn is_sparse(draft: &mut Draft) -> bool {
-    let touched = draft.pieces.iter().filter(|id| **id == LOCAL).count();
+    let copied = draft.pieces.iter().filter(|id| **id == LOCAL).count();
+    let touched = copied + draft.overwrites.indices().len();
     let written =
         draft.written().map(|all| all.iter().map(|range| range.end - range.start).sum::<u64>());
     touched <= PIECES_MAX
@@ -45,10 +48,12 @@ impl SmallChange {
             return Ok(None);
         };
         let base_at = |index: usize| base.get(index).copied().unwrap_or(HOLE);
-        let differing =
-            (0..draft.pieces.len()).filter(|index| draft.pieces[*index] != base_at(*index));
-        let differing: Vec<_> =
-            differing.map(|index| (index, base_at(index))).take(PIECES_MAX + 1).collect();
+        let replaced = differences(base, &draft.pieces).filter(|index| *index < draft.pieces.len());
+        let differing: BTreeMap<_, _> = replaced
+            .take(PIECES_MAX + 1)
+            .chain(draft.overwrites.indices())
+            .map(|index| (index, base_at(index)))
+            .collect();
         let may_be_whole = differing.len() * PIECE_BYTES as usize <= WHOLE_BYTES_MAX;
         if differing.len() > PIECES_MAX || !(may_be_whole || is_sparse(draft)) {
             return Ok(None);
@@ -74,23 +79,37 @@ impl SmallChange {
         let bytes = |(_, piece): &(usize, ChangedPiece)| match piece {
             ChangedPiece::Hole => 0,
             ChangedPiece::Whole(bytes) => bytes.len(),
-            ChangedPiece::Patch { patch, .. } => patch.bytes(),
+            ChangedPiece::Patch(patch) => patch.bytes(),
         };
         self.0.iter().map(bytes).sum()
     }
 
-    /// Gives each piece its id.
-    pub fn with_ids(&self, tables: &Tables<'_>) -> Result<Vec<(usize, NewPiece)>> {
+    pub fn has_patches(&self) -> bool {
+        self.0.iter().any(|(_, piece)| matches!(piece, ChangedPiece::Patch(_)))
+    }
+
+    /// Gives each piece its id, and puts that among `pieces`. Those are the ones that the tree has now, and they may have been
+    /// packed since the draft began.
+    pub fn with_ids(
+        &self,
+        tables: &Tables<'_>,
+        pieces: &mut [PieceId],
+    ) -> Result<Vec<(usize, NewPiece)>> {
         let with_id = |(index, piece): &(usize, ChangedPiece)| {
+            let id = &mut pieces[*index];
             let piece = match piece {
-                ChangedPiece::Hole => NewPiece::Hole,
-                ChangedPiece::Whole(bytes) => {
-                    NewPiece::Whole { id: tables.pieces().id_for(bytes)?, bytes: bytes.clone() }
+                ChangedPiece::Hole => {
+                    *id = HOLE;
+                    NewPiece::Hole
                 }
-                ChangedPiece::Patch { base, patch } => NewPiece::Patch {
-                    id: patch_id(tables.next_number()?, *base, patch.bytes()),
-                    patch: patch.clone(),
-                },
+                ChangedPiece::Whole(bytes) => {
+                    *id = tables.pieces().id_for(bytes)?;
+                    NewPiece::Whole { id: *id, bytes: bytes.clone() }
+                }
+                ChangedPiece::Patch(patch) => {
+                    *id = patch_id(tables.next_number()?, *id, patch.bytes());
+                    NewPiece::Patch { id: *id, patch: patch.clone() }
+                }
             };
             Ok((*index, piece))
         };
@@ -107,7 +126,7 @@ impl ChangedPiece {
             Some(patch)
                 if patch.bytes() * 2 < bytes.len() && can_be_patched(base, patch.bytes()) =>
             {
-                Self::Patch { base, patch }
+                Self::Patch(patch)
             }
             _ => Self::Whole(bytes.into()),
         }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures::executor::block_on;
 
 use super::error::Result;
+use super::holds::Hold;
 use super::open::OpenFile;
 use super::open_files::OpenFiles;
 use super::pool::Pool;
@@ -75,7 +76,21 @@ impl Retention {
         Ok(self.tree.read(|tables| tables.blocks().get(id))?.is_some())
     }
 
-    /// How long a block stays after its last use.
+    /// Keeps the content of the tree's present and later states, but no longer than [`Self::expiry`] after it is replaced.
+    pub fn hold(&self) -> Hold {
+        self.tree.holds.take()
+    }
+
+    /// Keeps the blocks that a copy of the tree is about to name, so that there is time to unpack it.
+    pub fn hold_for_export(&self) {
+        let (hold, expiry) = (self.hold(), self.tree.expiry);
+        self.tree.databases.cluster().runtime().spawn(async move {
+            tokio::time::sleep(expiry).await;
+            drop(hold);
+        });
+    }
+
+    /// How long a block that is held stays after its last use.
     pub fn expiry(&self) -> Duration {
         self.tree.expiry
     }

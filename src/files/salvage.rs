@@ -30,6 +30,7 @@ pub fn blocks_of_drafts(open_files: &OpenFiles) -> BTreeSet<BlockId> {
 /// Rule 67: lets a draft use the blocks into which its version was packed, because the old pieces expire. Returns false
 /// if that version is not the newest one any more.
 pub fn follow_packing(tree: &Tree, _writer: &WriterGuard<'_>, open: &OpenFile) -> Result<bool> {
+    let _hold = tree.holds.take();
     let file = open.instance.file;
     let version = open.draft.lock().state.entry.version;
     let pieces = tree.read(|tables| {
@@ -43,6 +44,9 @@ pub fn follow_packing(tree: &Tree, _writer: &WriterGuard<'_>, open: &OpenFile) -
 
 /// Copies the pieces that a draft shares with the tree into its spool, as far as that is possible.
 pub fn copy_tree_pieces(tree: &Tree, draft: &mut Draft) {
+    if let Err(error) = draft.copy_overwritten(tree) {
+        tracing::debug!(%error, "a draft has no copy of a changed piece");
+    }
     let pieces = draft.pieces.clone().into_iter().enumerate();
     let in_tree = pieces.filter(|(_, id)| *id > HOLE && block_of(*id).is_none());
     for (index, _) in in_tree.take(COPIED_PIECES_MAX) {

@@ -90,8 +90,13 @@ impl Sender {
     async fn send_block(&self, content: Content) -> Result<SentBlock> {
         let sha256 = content.sha256;
         let bytes = content.bytes();
+        let tree = Arc::clone(&self.tree);
         let register = move |tables: &Tables<'_>| {
-            Ok((tables.blocks().register(sha256, bytes)?, tables.voters().get()?))
+            let (block, is_new) = tables.blocks().register(sha256, bytes)?;
+            if !is_new {
+                tree.holds.note_reused(block.id);
+            }
+            Ok(((block, is_new), tables.voters().get()?))
         };
         let ((block, is_new), next) = self.queue.submit(Kind::Content(0), register).await?;
         let databases = Arc::clone(&self.tree.databases);
@@ -118,6 +123,9 @@ impl Sender {
 
     /// Postpones the expiry of those among these blocks that no file uses.
     pub async fn renew_blocks(&self, blocks: BTreeSet<BlockId>) -> Result<()> {
+        for block in &blocks {
+            self.tree.holds.note_reused(*block);
+        }
         let renew =
             move |tables: &Tables<'_>| blocks.iter().try_for_each(|id| tables.blocks().renew(*id));
         self.queue.submit(Kind::Small, renew).await
@@ -207,8 +215,21 @@ impl Sender {
         Ok(())
     }
 
+    async fn copy_overwritten(&self, open: &Arc<OpenFile>) -> Result<()> {
+        let mut fetched = Vec::new();
+        while !open.draft.lock().overwrites.indices().is_empty() {
+            let (tree, open) = (Arc::clone(&self.tree), Arc::clone(open));
+            let copy = move || open.draft.lock().copy_overwritten(&tree);
+            if let Err(error) = self.tree.block_pool.run(copy).await? {
+                self.tree.fetch_missing(error, &mut fetched).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Sends what the cluster lacks of a draft, except for the last few pieces. The caller has the writer's lock.
     pub async fn send_ahead(self: &Arc<Self>, open: &Arc<OpenFile>) -> Result<Upload> {
+        self.copy_overwritten(open).await?;
         let sent = self.send_ranges(open).await;
         // A later attempt must not fail with the errors of this one.
         open.draft.lock().sent.sending.clear();

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::error::{FileError, Result};
-use litefs_py_blocks::reserve_on;
+use litefs_py_blocks::{RESERVE_BYTES, reserve_on};
 
 pub fn check_room(directory: &Path, bytes: u64) -> Result<()> {
     let disk = rustix::fs::statvfs(directory).map_err(std::io::Error::from)?;
@@ -26,6 +26,19 @@ pub fn content_reserve_bytes(disk_bytes: u64) -> u64 {
 pub fn check_reserve(directory: &Path, bytes: u64) -> Result<()> {
     let disk = rustix::fs::statvfs(directory).map_err(std::io::Error::from)?;
     check_room(directory, reserve_on(disk.f_blocks.saturating_mul(disk.f_frsize), bytes))
+}
+
+/// How much more the fullest disk takes of content. Blocks leave a larger reserve than the tree, and packing needs them.
+pub fn room_for_content(
+    directory: &Path,
+    limit: Option<SizeLimit>,
+    tree_bytes: u64,
+) -> Result<u64> {
+    let disk = rustix::fs::statvfs(directory).map_err(std::io::Error::from)?;
+    let [bytes, free] = [disk.f_blocks, disk.f_bavail].map(|n| n.saturating_mul(disk.f_frsize));
+    let here = free.saturating_sub(reserve_on(bytes, RESERVE_BYTES));
+    let taken = tree_bytes + reserve_on(bytes, RESERVE_BYTES - CONTENT_RESERVE_BYTES);
+    Ok(limit.map_or(here, |limit| here.min(limit.bytes.saturating_sub(taken))))
 }
 
 /// How large content may make the tree, and whose disk allows no more.

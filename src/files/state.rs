@@ -39,7 +39,7 @@ use super::tree::Tree;
 use super::verdict_wait::VerdictWait;
 use super::writeback::Writeback;
 use super::xattrs::ExtendedAttributes;
-use litefs_py_base::durable;
+use litefs_py_base::{ClusterVersion, durable};
 use litefs_py_blocks::Blocks;
 use litefs_py_commit::AllDatabases;
 use litefs_py_logic::cluster::State;
@@ -48,7 +48,7 @@ use litefs_py_logic::cluster::State;
 #[derive(Clone, Copy)]
 pub struct Timing {
     pub lease: Lease,
-    /// How long content stays after its last use. It must be the same on all nodes.
+    /// How long content may stay after its last use. It must be the same on all nodes.
     pub expiry: Duration,
 }
 
@@ -162,7 +162,6 @@ impl Files {
         let slow_pool = Pool::new(&runtime);
         let writeback = Arc::new(Writeback::new(
             &tree,
-            &recorder,
             &committer,
             &open_files,
             &notifier,
@@ -289,6 +288,10 @@ impl Files {
 
     pub fn set_size_limit(&self, limit: Option<SizeLimit>) {
         *self.tree.size_limit.lock() = limit;
+    }
+
+    pub fn set_cluster_version(&self, version: ClusterVersion) {
+        *self.tree.cluster_version.lock() = version;
     }
 
     /// Whether `lost+found` has a file.

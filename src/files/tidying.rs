@@ -1,4 +1,4 @@
-//! Removes from the tree what nothing needs any more, and adds the directories that databases lack.
+//! Gives the free pages of the tree back to the disk, and adds the directories that databases lack.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -8,39 +8,34 @@ use futures::executor::block_on;
 use super::database_entries::DatabaseEntries;
 use super::error::Result;
 use super::queue::{CommitQueue, Kind};
-use super::tables::{ExpiryTimers, Tables};
 use super::tree::Tree;
 use litefs_py_base::DatabaseName;
 
-/// How many expired rows one transaction deletes.
-const EXPIRED_AT_ONCE: usize = 256;
+/// Free pages stay if the tree would use them up within this many quarters of the expiry time, at its present rate.
+const REUSE_PERIODS: u64 = 20;
 
 #[derive(Default)]
 pub struct Tidier {
-    timers: ExpiryTimers,
+    /// When the free pages were last counted, and their size.
+    spare: Option<(Instant, u64)>,
     /// The databases whose directories this node has seen as the leader.
     checked: BTreeSet<DatabaseName>,
 }
 
+/// Giving a page back moves another one, which every node and the backup have to write. That is wasted while more
+/// pages are being freed, and on those that a writer is about to fill again.
+fn is_left_over(earlier_bytes: u64, bytes: u64) -> bool {
+    earlier_bytes.checked_sub(bytes).is_some_and(|reused| reused * REUSE_PERIODS < bytes)
+}
+
 impl Tidier {
-    /// Rule 74: rows expire by this node's own clock, so that a wrong one elsewhere deletes nothing early. Only the
-    /// leader deletes, but all nodes run the timers, so that a change of leader does not restart them.
-    pub fn expire(&mut self, tree: &Tree, queue: &CommitQueue) -> Result<()> {
-        // Without a quorum nobody could renew.
-        if !tree.exists() || !tree.databases.cluster().hears_majority() {
-            self.timers = ExpiryTimers::default();
-            return Ok(());
+    fn should_shrink(&mut self, tree: &Tree) -> Result<bool> {
+        if self.spare.is_some_and(|(at, _)| at.elapsed() < tree.expiry / 4) {
+            return Ok(false);
         }
-        let unused = tree.read(|tables| tables.unused_rows().all())?;
-        let expired = self.timers.update(&unused, Instant::now(), tree.expiry);
-        for rows in expired.chunks(EXPIRED_AT_ONCE).take_while(|_| tree.leads()) {
-            let rows = rows.to_vec();
-            let delete = move |tables: &Tables<'_>| {
-                rows.iter().try_for_each(|row| tables.unused_rows().expire(*row))
-            };
-            block_on(queue.submit(Kind::Small, delete))?;
-        }
-        Ok(())
+        let bytes = tree.read(|tables| tables.pages().spare_bytes())?;
+        let earlier = self.spare.replace((Instant::now(), bytes));
+        Ok(earlier.is_some_and(|(_, earlier_bytes)| is_left_over(earlier_bytes, bytes)))
     }
 
     /// On the leader, it gives free pages back, and makes the directories of new databases. Blocks.
@@ -53,7 +48,8 @@ impl Tidier {
         if !tree.leads() {
             return Ok(());
         }
-        while tree.read(|tables| tables.pages().has_some_to_give_back())? {
+        let shrinks = self.should_shrink(tree)? || tree.pace.is_limited();
+        while shrinks && tree.read(|tables| tables.pages().spare_bytes())? > 0 {
             block_on(queue.submit(Kind::Small, |tables| tables.pages().give_back()))?;
         }
         let all: BTreeSet<_> = tree.databases_below(b"")?.into_iter().collect();
@@ -78,6 +74,12 @@ impl Tidier {
 mod tests {
     use super::*;
     use crate::error::FileError;
+
+    #[test]
+    fn free_pages_stay_while_they_grow_or_are_being_used_up() {
+        let left_over = [0, 999, 1000, 1049, 1050].map(|earlier| is_left_over(earlier, 1000));
+        assert_eq!(left_over, [false, false, true, true, false]);
+    }
 
     #[test]
     fn one_failure_keeps_no_other_database_waiting_and_is_retried() {

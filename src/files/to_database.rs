@@ -439,6 +439,7 @@ impl ToDatabase {
     ) -> Result<std::result::Result<SqliteFile, Unfit>> {
         for (suffix, entry) in PARTS.iter().zip(parts).filter(|(suffix, _)| **suffix != "-shm") {
             let Some(entry) = entry else { continue };
+            let _hold = self.tree.holds.take();
             let pieces = self.tree.read(|tables| match tables.entries().get(entry.id)? {
                 Some(now) if now.version == entry.version => tables.entries().pieces(entry.id),
                 _ => Err(FileError::Errno(libc::EAGAIN)),

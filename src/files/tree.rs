@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::error::{FileError, Result};
+use super::holds::Holds;
 use super::old_formats;
+use super::pace::Pace;
 use super::pool::Pool;
 use super::recent::Recent;
 use super::records::{
@@ -19,7 +21,7 @@ use super::revision::Revision;
 use super::space::{CONTENT_RESERVE_BYTES, SizeLimit, check_reserve};
 use super::tables::{Entry, Permissions, Tables, Transaction, now_ns, schema};
 use litefs_py_base::transfer::TransferError;
-use litefs_py_base::{DatabaseName, Position};
+use litefs_py_base::{ClusterVersion, DatabaseName, Position};
 use litefs_py_blocks::{Block, Blocks};
 use litefs_py_commit::{AllDatabases, OwnOutcome, WriteReservation};
 use litefs_py_logic::cluster::Marks;
@@ -72,6 +74,9 @@ pub struct Tree {
     /// The directory for drafts and locks, which is on the disk of the data directory.
     pub directory: PathBuf,
     pub size_limit: Mutex<Option<SizeLimit>>,
+    pub(super) cluster_version: Mutex<ClusterVersion>,
+    pub holds: Holds,
+    pub pace: Pace,
     /// The permissions from the settings, for entries that no program has created.
     pub defaults: Permissions,
     failed_commits: AtomicU64,
@@ -100,6 +105,9 @@ impl Tree {
             name: DatabaseName::of_tree(),
             directory,
             size_limit: Mutex::default(),
+            cluster_version: Mutex::new(ClusterVersion::V4),
+            holds: Holds::default(),
+            pace: Pace::default(),
             idle: Mutex::default(),
             overlay: Mutex::default(),
             own_records,
@@ -172,7 +180,12 @@ impl Tree {
 
     /// The marks of the tree without the records on top of it.
     pub fn stored_marks(&self) -> Result<Marks> {
-        self.read_stored(|connection| self.run(connection, |tables| tables.marks().all()))
+        self.read_folded(|tables| tables.marks().all())
+    }
+
+    /// Reads the tree without the records on top of it.
+    pub fn read_folded<T>(&self, work: impl Fn(&Tables<'_>) -> Result<T>) -> Result<T> {
+        self.read_stored(|connection| self.run(connection, &work))
     }
 
     fn read_stored<T>(&self, work: impl Fn(&OwnConnection) -> Result<T>) -> Result<T> {

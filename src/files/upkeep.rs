@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::RangeInclusive;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,6 +11,7 @@ use futures::executor::block_on;
 
 use super::commit_times::CommitTimes;
 use super::error::{FileError, Result};
+use super::expiring::Expirer;
 use super::fetching::Rounds;
 use super::records::{FOLD_PERIOD, FoldTimer};
 use super::scrubbing::Scrubber;
@@ -20,6 +22,9 @@ use super::writeback::{MAPPINGS_PERIOD, Writeback};
 use litefs_py_base::panics;
 
 const FETCH_PERIOD: Duration = Duration::from_secs(1);
+
+/// The period of the jobs on which the room on the disks depends, while they have little to do.
+const ROOM_PERIOD: Duration = Duration::from_secs(1);
 const COMMIT_TIMES_PERIOD: Duration = Duration::from_secs(2);
 
 impl Files {
@@ -51,13 +56,19 @@ impl Files {
             block_on(files.leases.maintain_leases(&mut seen))
         })?;
         self.every(tidy_period, "files-keep", |files| files.retention.keep_open_versions())?;
-        self.every(tidy_period, "files-pack", |files| files.packer.pack())?;
+        let often = || ROOM_PERIOD.min(tidy_period)..=(ROOM_PERIOD * 10).min(tidy_period);
+        self.repeat(often(), "files-pack", |files| files.packer.pack())?;
+        let mut expirer = Expirer::default();
+        self.repeat(often(), "files-expire", move |files| {
+            expirer.expire(&files.tree, &files.queue, &files.open_files)
+        })?;
+        self.repeat(often(), "files-pace", |files| files.tree.pace.measure(&files.tree))?;
         let mut rounds = Rounds::default();
         self.every(FETCH_PERIOD, "files-fetch", move |files| {
             files.fetcher.fetch_blocks(&mut rounds)
         })?;
         let mut sweeper = Sweeper::default();
-        self.every(tidy_period, "files-sweep", move |files| {
+        self.repeat(often(), "files-sweep", move |files| {
             sweeper.sweep(&files.tree, &files.open_files)
         })?;
         if !scrub_interval.is_zero() {
@@ -70,7 +81,6 @@ impl Files {
         self.every(COMMIT_TIMES_PERIOD, "files-times", move |files| commit_times.ask(&files.tree))?;
         let mut tidier = Tidier::default();
         self.every(tidy_period, "files-tidy", move |files| {
-            tidier.expire(&files.tree, &files.queue)?;
             tidier.tidy(&files.tree, &files.queue, &files.database_entries)
         })
     }
@@ -78,6 +88,16 @@ impl Files {
     fn every(
         self: &Arc<Self>,
         period: Duration,
+        name: &'static str,
+        job: impl FnMut(&Self) -> Result<()> + Send + 'static,
+    ) -> io::Result<()> {
+        self.repeat(period..=period, name, job)
+    }
+
+    /// Within these `periods`, the job rests for ten times as long as it has taken.
+    fn repeat(
+        self: &Arc<Self>,
+        periods: RangeInclusive<Duration>,
         name: &'static str,
         mut job: impl FnMut(&Self) -> Result<()> + Send + 'static,
     ) -> io::Result<()> {
@@ -96,10 +116,12 @@ impl Files {
                 has_failed = failure.is_some();
                 drop(files);
                 // A large file that finds no room must not keep a processor busy.
+                let (shortest, longest) = (*periods.start(), *periods.end());
+                let rest = began.elapsed() * 10;
                 std::thread::sleep(if has_failed {
-                    period.max((began.elapsed() * 10).min(Duration::from_mins(1)))
+                    longest.max(rest.min(Duration::from_mins(1)))
                 } else {
-                    period
+                    rest.clamp(shortest, longest)
                 });
             }
         };

@@ -17,7 +17,7 @@ use super::open::{Change, Draft, OpenFile, WriterGuard};
 use super::open_files::OpenFiles;
 use super::publish::{Cause, Publisher};
 use super::recording::is_sparse;
-use super::records::{Committer, Recorder, Uncommitted};
+use super::records::{Committer, Uncommitted};
 use super::sending::Sender;
 use super::tables::now_ns;
 use super::tree::Tree;
@@ -49,7 +49,6 @@ fn is_due(draft: &Draft) -> bool {
 /// Decides when a draft is published without a call, and knows what only this node has.
 pub struct Writeback {
     tree: Arc<Tree>,
-    recorder: Arc<Recorder>,
     committer: Arc<Committer>,
     open_files: Arc<OpenFiles>,
     notifier: Arc<Notifier>,
@@ -60,7 +59,6 @@ pub struct Writeback {
 impl Writeback {
     pub(crate) fn new(
         tree: &Arc<Tree>,
-        recorder: &Arc<Recorder>,
         committer: &Arc<Committer>,
         open_files: &Arc<OpenFiles>,
         notifier: &Arc<Notifier>,
@@ -69,7 +67,6 @@ impl Writeback {
     ) -> Self {
         Self {
             tree: Arc::clone(tree),
-            recorder: Arc::clone(recorder),
             committer: Arc::clone(committer),
             open_files: Arc::clone(open_files),
             notifier: Arc::clone(notifier),
@@ -159,9 +156,7 @@ impl Writeback {
                 state.change == Change::Appended && appended >= UNPUBLISHED_APPEND_BYTES_MAX;
             filled.retain(|_| state.change != Change::Appended);
             let is_full = draft.sent.unsent_bytes >= UNSENT_BYTES_MAX && draft.sent.is_empty();
-            let makes_patches = is_full
-                && is_sparse(&mut draft)
-                && self.recorder.writer_of(open.instance.file).is_some();
+            let makes_patches = is_full && is_sparse(&mut draft);
             (is_long || makes_patches || draft.is_scattered(), filled)
         };
         // The next `close` or `fsync` meets the same error, or reports what was set aside.

@@ -6,6 +6,7 @@ import signal
 from contextlib import ExitStack
 
 import pytest
+from guarded import tree_bytes as tree_bytes_exported
 
 from harness import PROGRAM, Machine, run, taken_down, token, wait_for
 from harness.backups import ROWS, TABLE, Target, back_up, backing_up, configure, refusal, status
@@ -176,6 +177,29 @@ def test_appended_content_moves_into_blocks_while_the_file_is_open(cluster, prog
     settle()
     assert b("calls.digest(reader.read(4 << 20))") == a("calls.digest(model[:4 << 20])")
     assert c("calls.digest(open('log', 'rb').read())") == a("calls.digest(model)")
+
+
+def test_patches_move_into_blocks_while_a_program_keeps_writing(cluster, programs, settle):
+    """Rule 67."""
+    a, b, _ = programs
+    write_in_one_version(a, "f", "(model := bytearray(os.urandom(256 << 10)))")
+    until_all_have(cluster, 1)
+    (first,) = blocks_of(b.node)
+    a("""
+        def scatter():
+            with open('f', 'r+b', 0) as file:
+                while not is_over:
+                    at = random.randrange(len(model) - 512)
+                    model[at:at + 512] = data = os.urandom(512)
+                    os.pwrite(file.fileno(), data, at); os.fsync(file); time.sleep(0.02)
+
+        import concurrent.futures, time
+        is_over = False
+        writer = concurrent.futures.ThreadPoolExecutor().submit(scatter)""")
+    wait_for(lambda: not first.exists() and blocks_of(b.node), 120, "a new block")
+    a("is_over = True; writer.result()")
+    settle()
+    assert b("calls.digest(open('f', 'rb').read())") == a("calls.digest(model)")
 
 
 def test_a_removed_file_stays_readable_for_a_program_that_has_it_open(cluster, programs, settle):
@@ -475,7 +499,8 @@ def test_a_writer_whose_version_has_expired_still_merges(programs, settle, set_a
     a, b, _ = programs
     a("write('f', 'aa bb'); f = open('f', 'r+b', 0)")
     b("with open('f', 'r+b') as f: f.seek(3); f.write(b'BB')")
-    # A block that is removed later expires no sooner than the old piece.
+    # An export holds a block that is removed later, so that it goes no sooner than the old piece.
+    assert tree_bytes_exported(b.node)
     b(f"write('clock', os.urandom({MIB})); os.remove('clock')")
     wait_for(lambda: not blocks_of(b.node), 60, "the expiry")
     a("f.write(b'AA'); f.close()")

@@ -151,14 +151,18 @@ def test_a_planned_move_takes_all_changes_along(programs, guard_on):
     assert b("[read(str(n)) for n in range(50)]") == list(map(str, range(50)))
 
 
-def test_scattered_writes_take_about_their_size(programs, guard_on, settle):
+@pytest.mark.parametrize("place", ["in an application", "elsewhere"])
+def test_scattered_writes_take_about_their_size(programs, guard_on, settle, place):
     """Rule 85."""
     a, b, _ = programs
-    guard_on(a.node)
+    if place == "in an application":
+        guard_on(a.node)
+    earlier = set(a.node.data.glob("blocks/*/0*"))
     a("write('large', os.urandom(16 << 20))")
 
     def blocks():
-        return a.node.by_socket("/cluster")[1]["blocks"]["bytes"]
+        """Only those of this test."""
+        return sum(path.stat().st_size for path in set(a.node.data.glob("blocks/*/0*")) - earlier)
 
     wait_for(lambda: blocks() >= 16 << 20, LONG, "the blocks")
     before = tree_bytes(a.node) + blocks()

@@ -2,6 +2,7 @@
 //!
 //! Each change is in the spool before it is answered. The kernel repeats what a killed daemon had not answered.
 
+use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io;
@@ -11,10 +12,11 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::edits::{joined, take_changes};
+use super::overwrites::{Overwrites, by_piece};
 use super::sent::Sent;
 use super::slots::{SlotContent, Slots};
-use super::spool::{RANGES_MAX, Spool};
-use super::stage::Failure;
+use super::spool::{PIECES_A_PAGE, RANGES_MAX, Spool};
+use super::stage::{Failure, Stage};
 use super::state::{Change, DraftState};
 use super::stored::{decode, encode};
 use super::unseen::Unseen;
@@ -24,6 +26,7 @@ use crate::space::check_reserve;
 use crate::start::Start;
 use crate::tables::{Entry, HOLE, PIECE_BYTES, PieceId, block_of, check_size, is_patch, now_ns};
 use crate::tree::Tree;
+use litefs_py_base::ClusterVersion;
 use litefs_py_blocks::BLOCK_BYTES;
 
 /// A piece that is in the spool.
@@ -48,6 +51,7 @@ pub struct Draft {
     pub(crate) base: Option<Vec<PieceId>>,
     /// The content of those among them that expire, by their index. A merge compares the newest version with it.
     pub(crate) base_copies: BTreeMap<usize, Arc<[u8]>>,
+    pub(crate) overwrites: Overwrites,
     pub(crate) unseen: Unseen,
     pub(crate) sent: Sent,
     /// When it was first changed. It is also `None` if the change was made under the previous daemon.
@@ -82,6 +86,7 @@ impl Draft {
             base: Some(pieces.clone()),
             pieces,
             base_copies: BTreeMap::new(),
+            overwrites: Overwrites::default(),
             unseen: Unseen::default(),
             sent: Sent::default(),
             changed_at: None,
@@ -107,10 +112,28 @@ impl Draft {
             ..Self::new(&directory, instance, Entry::default(), pieces)
         };
         let mut drafts = Vec::new();
-        for (instance, serial, spool) in Spool::open_all(path)? {
-            if let Some(state) = decode(&spool.state()?) {
+        for (instance, serial, mut spool) in Spool::open_all(path)? {
+            // After a power loss, a spool that was passed on may have the state of a draft that was published long ago.
+            let is_stale = |state: &DraftState| {
+                start == Start::NewMount
+                    && !state.stage.is_overdue()
+                    && spool.version().is_some_and(|version| version != state.entry.version)
+            };
+            if let Some(state) = decode(&spool.state()?).filter(|state| !is_stale(state)) {
+                spool.forget_version(instance, serial)?;
                 let pieces = spool.pieces(state.entry.size)?;
-                drafts.push(Self { spool: Some(spool), ..load(instance, serial, state, pieces) });
+                if state.change == Change::None && !pieces.contains(&LOCAL) {
+                    // It may still have the content of the draft before.
+                    spool.truncate(0)?;
+                }
+                let mut written = spool.ranges(state.edits.ranges)?;
+                // The last range of a full spool also covers bytes that were not written.
+                if state.edits.ranges < RANGES_MAX {
+                    written.push(state.edits.last_range.clone());
+                }
+                let overwrites = Overwrites::among(written, &pieces);
+                let draft = load(instance, serial, state, pieces);
+                drafts.push(Self { spool: Some(spool), overwrites, ..draft });
             } else {
                 spool.remove();
             }
@@ -137,8 +160,43 @@ impl Draft {
         self.instance
     }
 
+    /// The pieces that it has, that it began with, that it has sent, and that merges have put beneath its programs.
+    pub fn named_pieces(&self) -> impl Iterator<Item = PieceId> {
+        let own = self.pieces.iter().chain(self.base.iter().flatten());
+        own.chain(self.sent.pieces.values()).copied().chain(self.unseen.pieces())
+    }
+
     /// Starts a new draft from this version, for the same programs. Returns the old draft, which can still be read.
     pub fn rebase(&mut self, entry: Entry, pieces: Vec<PieceId>) -> Self {
+        let new = self.successor(entry, pieces);
+        self.replace_with(new)
+    }
+
+    /// Like [`Self::rebase`], for a version with the content of this draft. The draft of a large file passes its spool on,
+    /// because a new one would need the ids of all pieces.
+    pub fn advance(&mut self, entry: Entry, pieces: Vec<PieceId>) {
+        let mut new = self.successor(entry, pieces);
+        if new.pieces.len() > PIECES_A_PAGE
+            && new.pieces.len() == self.pieces.len()
+            && let Some(spool) = self.spool.as_mut().filter(|spool| !spool.is_durable())
+        {
+            match new.move_into(spool, &self.pieces) {
+                Ok(()) => new.spool = self.spool.take(),
+                Err(error) => tracing::debug!(%error, "a draft needs a new spool"),
+            }
+        }
+        self.replace_with(new);
+    }
+
+    /// After each step, the spool has the same content as before, so the daemon may be killed in between.
+    fn move_into(&self, spool: &mut Spool, earlier: &[PieceId]) -> io::Result<()> {
+        spool.change_pieces(earlier, &self.pieces)?;
+        spool.write_state(&encode(&self.state)?)?;
+        spool.truncate(0)?;
+        spool.name_version(self.instance, self.serial, self.state.entry.version)
+    }
+
+    fn successor(&mut self, entry: Entry, pieces: Vec<PieceId>) -> Self {
         let mut new = Self::new(&self.directory, self.instance, entry, pieces);
         new.serial = self.serial + 1;
         new.state.handles = std::mem::take(&mut self.state.handles);
@@ -149,6 +207,10 @@ impl Draft {
         new.unseen = std::mem::take(&mut self.unseen);
         new.state.last_append = self.state.last_append;
         new.state.stage = self.state.stage.rebased();
+        new
+    }
+
+    fn replace_with(&mut self, mut new: Self) -> Self {
         new.note();
         let mut old = std::mem::replace(self, new);
         old.clear_slot();
@@ -202,7 +264,7 @@ impl Draft {
             spool
         } else {
             let spool = Spool::create(&self.directory.path, self.instance, self.serial)?;
-            spool.write_pieces(0, &self.pieces)?;
+            spool.change_pieces(&[], &self.pieces)?;
             spool.write_state(&encode(&self.state)?)?;
             self.clear_slot();
             spool
@@ -308,6 +370,9 @@ impl Draft {
                     let stored =
                         piece.get(within..piece.len().min(within + part.len())).unwrap_or_default();
                     part[..stored.len()].copy_from_slice(stored);
+                    if let Some(spool) = &self.spool {
+                        self.overwrites.apply_to(part, at, spool)?;
+                    }
                 }
             }
             at += part.len() as u64;
@@ -326,6 +391,11 @@ impl Draft {
         self.store_copies(&[(index, &bytes)])
     }
 
+    /// Copies the pieces that have overwrites, so that all changed pieces are [`LOCAL`].
+    pub fn copy_overwritten(&mut self, tree: &Tree) -> Result<()> {
+        self.overwrites.indices().into_iter().try_for_each(|index| self.make_local(tree, index))
+    }
+
     /// Like [`Self::make_local`], for a piece that is about to expire with these bytes.
     pub fn keep_piece(&mut self, tree: &Tree, index: usize, bytes: Vec<u8>) -> Result<()> {
         if self.state.has_writer() && self.base_copies.len() < BASE_COPIES_MAX {
@@ -341,13 +411,18 @@ impl Draft {
             // The last piece may be longer than the version of this draft.
             let offset = *index as u64 * PIECE_BYTES;
             let len = self.state.base_size.saturating_sub(offset).min(bytes.len() as u64);
-            self.spool()?.write(offset, &bytes[..len as usize])?;
+            let mut bytes = Cow::from(&bytes[..len as usize]);
+            if let Some(spool) = self.spool.as_ref().filter(|_| self.overwrites.has(*index)) {
+                self.overwrites.apply_to(bytes.to_mut(), offset, spool)?;
+            }
+            self.spool()?.write(offset, &bytes)?;
         }
         // After a power loss an overdue draft is published, and must not have zeros in place of these bytes.
         if self.state.stage.is_overdue() && copies.iter().any(|(_, bytes)| !bytes.is_empty()) {
             self.spool()?.sync()?;
         }
-        self.sent.unsent_bytes += copies.len() as u64 * PIECE_BYTES;
+        let unchanged = copies.iter().filter(|(index, _)| !self.overwrites.has(*index));
+        self.sent.unsent_bytes += unchanged.count() as u64 * PIECE_BYTES;
         Ok(copies.iter().try_for_each(|(index, _)| self.set_piece(*index, LOCAL))?)
     }
 
@@ -355,12 +430,15 @@ impl Draft {
     pub fn give_up_pieces(&mut self, indices: &[usize]) -> io::Result<()> {
         self.state.stage = self.state.stage.fenced();
         self.sync()?;
-        indices.iter().try_for_each(|index| self.set_piece(*index, HOLE))
+        indices.iter().try_for_each(|index| {
+            self.set_piece(*index, if self.overwrites.has(*index) { LOCAL } else { HOLE })
+        })
     }
 
     fn set_piece(&mut self, index: usize, id: PieceId) -> io::Result<()> {
         self.spool()?.write_pieces(index, &[id])?;
         self.pieces[index] = id;
+        self.overwrites.remove(index);
         Ok(())
     }
 
@@ -375,7 +453,7 @@ impl Draft {
     pub fn write(&mut self, tree: &Tree, offset: u64, bytes: &[u8]) -> Result<()> {
         let range = offset..offset + bytes.len() as u64;
         self.check_seen(tree, &range)?;
-        self.put(tree, offset, bytes)?;
+        self.put_in_place(tree, offset, bytes)?;
         self.mark_written(range)?;
         self.changed(tree, Change::Rewritten)
     }
@@ -406,7 +484,7 @@ impl Draft {
         let changes = take_changes(&mut bytes, pages, &earlier);
         let (Some(first), Some(last)) = (changes.first(), changes.last()) else { return Ok(None) };
         let start = offset + first.start as u64;
-        self.put(tree, start, &bytes[first.start..last.end])?;
+        self.put_in_place(tree, start, &bytes[first.start..last.end])?;
         for range in changes {
             self.mark_written(offset + range.start as u64..offset + range.end as u64)?;
         }
@@ -424,6 +502,40 @@ impl Draft {
             self.changed(tree, if only_appends { Change::Appended } else { Change::Rewritten })?;
         }
         Ok(self.state.entry.size.saturating_sub(bytes.len() as u64))
+    }
+
+    /// Like [`Self::put`], but a small write into a large file copies no piece. A small file is copied, so that all of it can
+    /// go to `lost+found` however late that is. Release 0.4.0 would not find the overwrites of a spool.
+    fn put_in_place(&mut self, tree: &Tree, offset: u64, bytes: &[u8]) -> Result<()> {
+        let range = offset..offset.saturating_add(bytes.len() as u64);
+        let is_small = |(index, part): (usize, Range<u64>)| {
+            self.pieces[index] > HOLE && self.overwrites.has_room(index, &part)
+        };
+        let size = self.state.entry.size;
+        let is_overwrite = size > BLOCK_BYTES
+            && range.end <= size
+            && !range.is_empty()
+            && self.state.stage == Stage::Live
+            && !self.is_scattered()
+            && by_piece(range.clone()).all(is_small)
+            && *tree.cluster_version.lock() >= ClusterVersion::V5;
+        if !is_overwrite {
+            return self.put(tree, offset, bytes);
+        }
+        check_reserve(&self.directory.path, FREE_BYTES_MIN)?;
+        for (index, _) in by_piece(range.clone()).filter(|(index, _)| !self.overwrites.has(*index))
+        {
+            // A write into a piece that cannot be read has to fail now, because it could never be published.
+            tree.read(|tables| tables.pieces().read(self.pieces[index]))?;
+        }
+        self.spool()?.write(offset, bytes)?;
+        for (index, part) in by_piece(range) {
+            if self.sent.forget(index) || !self.overwrites.has(index) {
+                self.sent.unsent_bytes += PIECE_BYTES;
+            }
+            self.overwrites.add(index, part);
+        }
+        Ok(())
     }
 
     fn put(&mut self, tree: &Tree, offset: u64, bytes: &[u8]) -> Result<()> {
@@ -470,7 +582,10 @@ impl Draft {
             let index = (at / PIECE_BYTES) as usize;
             let len = (PIECE_BYTES - at % PIECE_BYTES).min(end - at);
             // A piece that is made local again must find zeros in the spool.
-            if self.pieces[index] == LOCAL || (len < PIECE_BYTES && self.pieces[index] != HOLE) {
+            if self.pieces[index] == LOCAL
+                || self.overwrites.has(index)
+                || (len < PIECE_BYTES && self.pieces[index] != HOLE)
+            {
                 self.put(tree, at, &zeros[..len as usize])?;
             }
             if len == PIECE_BYTES {
@@ -490,6 +605,7 @@ impl Draft {
         if size < self.state.entry.size {
             self.spool()?.truncate(size)?;
             self.sent.forget_from(new);
+            self.overwrites.remove_from(new);
         }
         self.spool()?.write_pieces(old, &vec![HOLE; new.saturating_sub(old)])?;
         self.pieces.resize(new, HOLE);
@@ -510,5 +626,35 @@ impl Draft {
         state.entry.mtime_ns = now_ns;
         state.edits.last_ns = now_ns;
         Ok(self.save()?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_spool_that_was_passed_on_brings_no_published_draft_back_after_a_power_loss() {
+        for (start, versions) in [(Start::ResumedMount, vec![1]), (Start::NewMount, vec![])] {
+            let directory = tempfile::tempdir().unwrap();
+            let (drafts, _) = Draft::load_all(directory.path(), Start::NewMount).unwrap();
+            let entry = |version| Entry { size: 1000 * PIECE_BYTES, version, ..Entry::default() };
+            let instance = Instance { file: 5, number: 0 };
+            let mut draft = Draft::new(&drafts, instance, entry(1), vec![HOLE; 1000]);
+            draft.state.change = Change::Rewritten;
+            draft.save().unwrap();
+            let published = encode(&draft.state).unwrap();
+            draft.advance(entry(2), vec![7; 1000]);
+            let spool = draft.spool.as_ref().unwrap();
+            assert_eq!(spool.version(), Some(2));
+            assert_eq!(spool.pieces(entry(2).size).unwrap(), [7; 1000]);
+            spool.write_state(&published).unwrap();
+            // A draft that a resumed mount has kept must not be taken for stale later.
+            for start in [start, Start::NewMount] {
+                let (_, found) = Draft::load_all(directory.path(), start).unwrap();
+                let found: Vec<_> = found.iter().map(|draft| draft.state.entry.version).collect();
+                assert_eq!(found, versions);
+            }
+        }
     }
 }

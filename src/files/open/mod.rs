@@ -2,6 +2,7 @@
 
 mod draft;
 mod edits;
+mod overwrites;
 mod sent;
 mod slots;
 mod spool;
@@ -14,6 +15,7 @@ mod unseen;
 use parking_lot::Mutex;
 
 use super::instance::Instance;
+use super::tables::PieceId;
 
 pub use draft::{Draft, DraftDirectory, LOCAL};
 pub use sent::{Sending, Sent, SentBlock};
@@ -85,6 +87,13 @@ impl OpenFile {
         let open = Self::new(draft);
         open.cache.lock().changes = 1;
         open
+    }
+
+    /// Visits each piece that a read, a write or a merge may still need.
+    pub(super) fn for_each_piece(&self, mut visit: impl FnMut(PieceId)) {
+        let draft = self.draft.lock();
+        draft.named_pieces().for_each(&mut visit);
+        self.cache.lock().earlier.iter().flat_map(Draft::named_pieces).for_each(visit);
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! The file is sparse. It has the draft's state, the written ranges, the ids of its pieces, and the pieces that only
 //! this node has, each at a fixed offset. A rebased draft gets a file with a higher serial number, whose state is
-//! written last.
+//! written last, or it takes over the file of the draft before it. The name of such a file ends with the draft's version.
 
 use std::fs::{self, File};
 use std::io;
@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use crate::instance::Instance;
 use crate::old_formats::draft::SMALL_SPOOL;
-use crate::tables::{FILE_BYTES_MAX, PIECE_BYTES, PieceId, from_bytes, to_bytes};
+use crate::tables::{FILE_BYTES_MAX, HOLE, PIECE_BYTES, PieceId, from_bytes, to_bytes};
 use litefs_py_base::durable;
 use litefs_py_store::read_or_zeros;
 
@@ -23,6 +23,13 @@ const PIECES_OFFSET: u64 = 1 << 20;
 
 /// How many written ranges a spool has room for, each with two numbers.
 pub const RANGES_MAX: usize = (PIECES_OFFSET - RANGES_OFFSET) as usize / 16;
+
+/// How many ids of pieces a page of the spool has.
+pub const PIECES_A_PAGE: usize = 512;
+
+fn name_of(Instance { file, number }: Instance, serial: u64) -> String {
+    format!("{PREFIX}{file}-{number}-{serial}")
+}
 
 pub struct Spool {
     file: File,
@@ -35,8 +42,7 @@ pub struct Spool {
 
 impl Spool {
     pub fn create(directory: &Path, instance: Instance, serial: u64) -> io::Result<Self> {
-        let Instance { file, number } = instance;
-        let path = directory.join(format!("{PREFIX}{file}-{number}-{serial}"));
+        let path = directory.join(name_of(instance, serial));
         let file =
             File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
         Ok(Self { file, path, file_bytes_max: FILE_BYTES_MAX, is_durable: false })
@@ -66,6 +72,34 @@ impl Spool {
             }
         }
         Ok(found)
+    }
+
+    /// The version that its name has, if the spool was passed on.
+    pub fn version(&self) -> Option<i64> {
+        self.path.file_name()?.to_str()?.split('-').nth(4)?.parse().ok()
+    }
+
+    pub fn name_version(
+        &mut self,
+        instance: Instance,
+        serial: u64,
+        version: i64,
+    ) -> io::Result<()> {
+        self.rename(&format!("{}-{version}", name_of(instance, serial)))
+    }
+
+    /// A killed daemon may have left the version of the draft before in the name.
+    pub fn forget_version(&mut self, instance: Instance, serial: u64) -> io::Result<()> {
+        self.version().map_or(Ok(()), |_| self.rename(&name_of(instance, serial)))
+    }
+
+    fn rename(&mut self, name: &str) -> io::Result<()> {
+        let path = self.path.with_file_name(name);
+        fs::rename(&self.path, &path).map(|()| self.path = path)
+    }
+
+    pub fn is_durable(&self) -> bool {
+        self.is_durable
     }
 
     pub fn write_state(&self, state: &[u8]) -> io::Result<()> {
@@ -99,6 +133,17 @@ impl Spool {
             return Err(io::Error::from_raw_os_error(libc::EFBIG));
         }
         self.file.write_all_at(&to_bytes(pieces), PIECES_OFFSET + first as u64 * 8)
+    }
+
+    /// Writes the pages of ids that differ from the `earlier` ones, which holes follow.
+    pub fn change_pieces(&self, earlier: &[PieceId], pieces: &[PieceId]) -> io::Result<()> {
+        let mut earlier = earlier.chunks(PIECES_A_PAGE);
+        for (first, page) in (0..).step_by(PIECES_A_PAGE).zip(pieces.chunks(PIECES_A_PAGE)) {
+            if page != earlier.next().unwrap_or(&[HOLE; PIECES_A_PAGE][..page.len()]) {
+                self.write_pieces(first, page)?;
+            }
+        }
+        Ok(())
     }
 
     /// Reads the piece ids of a file of this size.

@@ -38,6 +38,10 @@ impl Unseen {
         self.0.extract_if(indices(range), |_, _| true).for_each(drop);
     }
 
+    pub fn pieces(&self) -> impl Iterator<Item = PieceId> {
+        self.0.values().flatten().flat_map(|(before, after)| [*before, *after])
+    }
+
     pub fn clear(&mut self) {
         self.0.clear();
     }

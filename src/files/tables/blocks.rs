@@ -96,9 +96,7 @@ impl<'a> BlockTable<'a> {
     /// Postpones the expiry of a block that no file uses.
     pub fn renew(&self, id: BlockId) -> Result<()> {
         let renew = "UPDATE blocks SET expires_ns = ? WHERE id = ? AND uses = 0";
-        self.transaction
-            .run(renew, [self.transaction.now_ns() + self.transaction.expiry_ns(), id])
-            .map(drop)
+        self.transaction.run(renew, [self.transaction.replaced_stamp() & !1, id]).map(drop)
     }
 
     /// `None`: it has expired.
@@ -122,9 +120,7 @@ impl<'a> BlockTable<'a> {
                 .run("UPDATE block_totals SET bytes = bytes + ?", [block.bytes.cast_signed()])?;
         }
         let add = "UPDATE blocks SET uses = uses + ?, expires_ns = ? WHERE id = ?";
-        self.transaction
-            .run(add, [change, self.transaction.now_ns() + self.transaction.expiry_ns(), id])
-            .map(drop)
+        self.transaction.run(add, [change, self.transaction.replaced_stamp(), id]).map(drop)
     }
 
     pub(super) fn delete(&self, id: BlockId) -> Result<()> {

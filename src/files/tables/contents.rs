@@ -7,7 +7,9 @@ use rusqlite::params;
 use super::blocks::BlockTable;
 use super::entries::{Entries, PATH_BYTES_MAX};
 use super::entry::{Entry, FileId, Permissions, ROOT, join};
-use super::layout::{HOLE, PieceId, block_of, encode};
+use super::layout::{
+    HOLE, PieceId, RANGE_PIECES, block_of, differences, encode, is_loose, pieces_of_range,
+};
 use super::loose_files::LooseFiles;
 use super::pieces::{Piece, Pieces};
 use super::schema::check_size;
@@ -52,11 +54,16 @@ impl<'a> Contents<'a> {
         let old = self.entries.pieces(file)?;
         let mut of_pieces = BTreeMap::<PieceId, i64>::new();
         let mut of_blocks = BTreeMap::<BlockId, i64>::new();
-        for index in 0..old.len().max(pieces.len()) {
+        let mut changed_ranges = BTreeSet::from([pieces.len().saturating_sub(1) / RANGE_PIECES]);
+        for index in differences(&old, pieces) {
+            changed_ranges.insert(index / RANGE_PIECES);
             let [before, now] = [&old, pieces].map(|all| all.get(index).copied().unwrap_or(HOLE));
+            if self.pieces.take_over_use(now, before)? {
+                continue;
+            }
             for (id, change) in [(before, -1), (now, 1)] {
                 match block_of(id) {
-                    _ if before == now || id == HOLE => {}
+                    _ if id == HOLE => {}
                     Some((block, _)) => *of_blocks.entry(block).or_default() += change,
                     None => *of_pieces.entry(id).or_default() += change,
                 }
@@ -73,7 +80,10 @@ impl<'a> Contents<'a> {
         let content = encode(pieces);
         self.transaction
             .run("UPDATE entries SET content = ? WHERE id = ?", params![content, file])?;
-        if old.len().max(pieces.len()) > 1 {
+        let is_loose = |range| is_loose(&pieces[pieces_of_range(range, pieces.len())]);
+        if old.len().max(pieces.len()) > 1
+            && (changed_ranges.into_iter().any(is_loose) || self.loose_files.has(file)?)
+        {
             self.loose_files.note(file, pieces)?;
         }
         Ok(())

@@ -3,6 +3,9 @@
 //! Rule 74: a row expires when one node has seen it unused and unchanged for long enough, by its own monotonic clock. So
 //! a wrong clock deletes no block of a running upload. The time in the row comes from the writer's clock, and serves only
 //! as a *stamp* that shows a renewal.
+//!
+//! The stamp of *replaced* content is odd: it has lost its last use, and nobody has asked for it since. Only such content can
+//! be [released](crate::expiring) sooner.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,13 +14,13 @@ use super::blocks::BlockTable;
 use super::contents::Contents;
 use super::entries::Entries;
 use super::entry::REMOVED;
-use super::layout::is_patch;
+use super::layout::{PieceId, in_block, is_patch};
 use super::pieces::{AHEAD, is_sent_ahead};
 use super::transaction::Transaction;
 use crate::error::Result;
 
 /// How many rows of each table a node watches. The others begin to wait when these are gone.
-const WATCHED_MAX: i64 = 200_000;
+const WATCHED_MAX: usize = 200_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Table {
@@ -46,6 +49,19 @@ pub struct UnusedRow {
 }
 
 impl UnusedRow {
+    /// The [id](super::row_of) and the stamp of a piece or a block.
+    pub fn content(&self) -> Option<(PieceId, i64)> {
+        match self.table {
+            Table::Entries => None,
+            Table::Pieces => Some((self.id, self.stamp)),
+            Table::Blocks => Some((in_block(self.id, 0), self.stamp)),
+        }
+    }
+
+    fn is_replaced(&self) -> bool {
+        self.table != Table::Entries && self.stamp & 1 == 1
+    }
+
     fn lifetime(&self, expiry: Duration) -> Duration {
         match self.table {
             // For programs that have just looked it up.
@@ -66,6 +82,16 @@ impl ExpiryTimers {
         self.0 = rows.iter().map(|row| (*row, self.0.get(row).copied().unwrap_or(now))).collect();
         let expired = self.0.iter().filter(|(row, since)| now >= **since + row.lifetime(expiry));
         expired.map(|(row, _)| *row).collect()
+    }
+
+    /// The content that was seen replaced before this time. There is none while some pieces are not watched, because
+    /// a patch among those may need any of the others.
+    pub fn replaced_before(&self, limit: Instant) -> Vec<UnusedRow> {
+        if self.0.keys().filter(|row| row.table == Table::Pieces).count() >= WATCHED_MAX {
+            return Vec::new();
+        }
+        let replaced = self.0.iter().filter(|(row, since)| row.is_replaced() && **since < limit);
+        replaced.map(|(row, _)| *row).collect()
     }
 }
 
@@ -92,11 +118,22 @@ impl<'a> UnusedRows<'a> {
         for table in [Table::Entries, Table::Pieces, Table::Blocks] {
             all.extend(self.transaction.rows(
                 &format!("{} LIMIT ?", table.unused()),
-                [WATCHED_MAX],
+                [WATCHED_MAX.cast_signed()],
                 |row| Ok(UnusedRow { table, id: row.get(0)?, stamp: row.get(1)? }),
             )?);
         }
         Ok(all)
+    }
+
+    /// The size of the replaced content.
+    pub fn replaced_bytes(&self) -> Result<u64> {
+        let query = "SELECT
+            (SELECT coalesce(sum(bytes), 0) FROM blocks WHERE uses = 0 AND expires_ns & 1) +
+            (SELECT coalesce(sum(coalesce(
+                (SELECT length(bytes) FROM patches WHERE patches.id = pieces.id),
+                (SELECT length(bytes) FROM piece_bytes WHERE piece_bytes.id = pieces.id))), 0)
+            FROM pieces WHERE uses = 0 AND expires_ns & 1)";
+        Ok(self.transaction.value(query, [])?.map_or(0, i64::cast_unsigned))
     }
 
     /// Deletes a row, unless it was used or renewed since it was read.
@@ -128,8 +165,35 @@ impl<'a> UnusedRows<'a> {
 
 #[cfg(test)]
 mod tests {
-    use crate::tables::Piece;
-    use crate::tables::fixtures::{leader, on, tree};
+    use super::*;
+    use crate::tables::fixtures::{FILE, leader, on, tree};
+    use crate::tables::{EXPIRY, PIECE_BYTES, Piece, ROOT};
+
+    #[test]
+    fn content_is_replaced_only_after_its_last_use_and_until_somebody_asks_for_it() {
+        let sql = tree();
+        let tables = on(&sql, 1, 0);
+        let mut file = tables.entries().insert(ROOT, b"a", FILE, b"").unwrap();
+        let (block, _) = tables.blocks().register([7; 32], 9).unwrap();
+        let piece = tables.pieces().store(&Piece::new(vec![1; 30])).unwrap();
+        let replaced = || {
+            let (mut timers, now) = (ExpiryTimers::default(), Instant::now());
+            timers.update(&tables.unused_rows().all().unwrap(), now, EXPIRY);
+            assert_eq!(timers.replaced_before(now), []);
+            let rows = timers.replaced_before(now + EXPIRY).len();
+            (rows, tables.unused_rows().replaced_bytes().unwrap())
+        };
+        assert_eq!(replaced(), (0, 0), "both are on their way into a file");
+        tables
+            .contents()
+            .set(&mut file, &[in_block(block.id, 0), piece], PIECE_BYTES + 30)
+            .unwrap();
+        assert_eq!(replaced(), (0, 0));
+        tables.contents().set(&mut file, &[], 0).unwrap();
+        assert_eq!(replaced(), (2, 39));
+        tables.blocks().renew(block.id).unwrap();
+        assert_eq!(replaced(), (1, 30));
+    }
 
     /// Rule 74: a wrong clock must neither delete the blocks of a running upload nor keep space in use.
     #[test]

@@ -26,6 +26,11 @@ pub fn block_of(piece: PieceId) -> Option<(BlockId, usize)> {
         .then(|| ((piece - IN_BLOCK) >> INDEX_BITS, piece.cast_unsigned() as usize % RANGE_PIECES))
 }
 
+/// The id that stands for the row of a piece. All pieces of a block have that of its first one.
+pub fn row_of(piece: PieceId) -> PieceId {
+    block_of(piece).map_or(piece, |(block, _)| in_block(block, 0))
+}
+
 const PATCH: PieceId = 1 << 61;
 
 /// In the id of a patch: the piece beneath all patches is in a block, or a hole.
@@ -68,6 +73,19 @@ pub fn pieces_of_range(range: usize, pieces: usize) -> Range<usize> {
     (range * RANGE_PIECES).min(pieces)..((range + 1) * RANGE_PIECES).min(pieces)
 }
 
+/// The indices at which two versions have other pieces. Holes follow the end of each. It passes equal ranges quickly.
+pub fn differences<'a>(
+    one: &'a [PieceId],
+    other: &'a [PieceId],
+) -> impl Iterator<Item = usize> + 'a {
+    let len = one.len().max(other.len());
+    let ranges = (0..len.div_ceil(RANGE_PIECES)).map(move |range| pieces_of_range(range, len));
+    ranges
+        .filter(|range| one.get(range.clone()) != other.get(range.clone()))
+        .flatten()
+        .filter(|index| one.get(*index).unwrap_or(&HOLE) != other.get(*index).unwrap_or(&HOLE))
+}
+
 /// Whether a range becomes a new block, if this many of its pieces have changed. Small files and small changes stay in
 /// the tree, and a block costs at most four times the changed pieces.
 pub fn is_worth_a_block(changed: usize, pieces: usize) -> bool {
@@ -108,12 +126,17 @@ pub fn from_bytes(bytes: &[u8]) -> Vec<i64> {
 /// The column `content` of a file. A negative number `-n` repeats the step of the piece before it `n`
 /// times: a hole is followed by holes, and a piece of a block by the next ones. So a range takes 16 bytes.
 pub fn encode(pieces: &[PieceId]) -> Vec<u8> {
-    let follows = |a: &PieceId, b: &PieceId| Some(*b) == step_of(*a).map(|step| a + step);
-    let numbers = pieces.chunk_by(follows).flat_map(|run| {
-        let more = run.len().cast_signed() as i64 - 1;
-        [Some(run[0]), (more > 0).then_some(-more)].into_iter().flatten()
-    });
-    to_bytes(&numbers.collect::<Vec<_>>())
+    let mut numbers = Vec::new();
+    let mut rest = pieces;
+    while let Some((first, following)) = rest.split_first() {
+        let more = step_of(*first).map_or(0, |step| {
+            rest.iter().zip(following).take_while(|(a, b)| **b == **a + step).count()
+        });
+        numbers.push(*first);
+        numbers.extend((more > 0).then_some(-(more.cast_signed() as i64)));
+        rest = &following[more..];
+    }
+    to_bytes(&numbers)
 }
 
 /// It gives at most `pieces_max` pieces, whatever a damaged tree says.
@@ -154,6 +177,9 @@ mod tests {
             for (index, id) in changes {
                 pieces[index] = id;
             }
+            let unchanged = [whole(7), whole(8)].concat();
+            let differ = |index: &usize| pieces[*index] != *unchanged.get(*index).unwrap_or(&HOLE);
+            prop_assert!(differences(&unchanged, &pieces).eq((0..192).filter(differ)));
             let content = encode(&pieces);
             prop_assert!(content.len() <= most);
             prop_assert_eq!(decode(&content, 192), pieces);

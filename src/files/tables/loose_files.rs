@@ -33,6 +33,13 @@ impl<'a> LooseFiles<'a> {
         }
     }
 
+    pub(super) fn has(&self, file: FileId) -> Result<bool> {
+        Ok(self
+            .transaction
+            .value::<i64>("SELECT 1 FROM loose_files WHERE file = ?", [file])?
+            .is_some())
+    }
+
     /// The first file after this one that has a range to be packed now.
     pub fn next_due(&self, after: FileId) -> Result<Option<FileId>> {
         let query =

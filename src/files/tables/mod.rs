@@ -29,10 +29,10 @@ mod xattrs;
 pub use actions::{Action, NewAttributes, NewContent, NewPiece};
 pub use all::Tables;
 pub use entry::{Entry, Expected, FileId, Name, Permissions, ROOT, Subject, TOMBSTONE, join};
-pub use expiry::ExpiryTimers;
+pub use expiry::{ExpiryTimers, UnusedRow};
 pub use layout::{
-    HOLE, PieceId, RANGE_PIECES, block_of, can_be_patched, from_bytes, in_block, is_loose,
-    is_patch, is_worth_a_block, patch_id, pieces_of_range, to_bytes,
+    HOLE, PieceId, RANGE_PIECES, block_of, can_be_patched, differences, from_bytes, in_block,
+    is_loose, is_patch, is_worth_a_block, patch_id, pieces_of_range, row_of, to_bytes,
 };
 pub use lock_waiters::Wanted;
 pub use locks::{FileLock, Locker};

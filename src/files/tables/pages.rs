@@ -27,8 +27,14 @@ impl<'a> Pages<'a> {
         Ok(self.pragma("auto_vacuum")? != 0)
     }
 
-    pub fn has_some_to_give_back(&self) -> Result<bool> {
-        Ok(self.can_shrink()? && self.pragma("freelist_count")? > FREE_PAGES_MAX)
+    /// The size of the free pages that can be given back.
+    pub fn spare_bytes(&self) -> Result<u64> {
+        let free = if self.can_shrink()? { self.pragma("freelist_count")? } else { 0 };
+        Ok(((free - FREE_PAGES_MAX).max(0) * self.pragma("page_size")?).cast_unsigned())
+    }
+
+    pub fn bytes(&self) -> Result<u64> {
+        Ok((self.pragma("page_count")? * self.pragma("page_size")?).cast_unsigned())
     }
 
     pub fn give_back(&self) -> Result<()> {
@@ -65,8 +71,8 @@ mod tests {
         let fill_and_empty =
             "INSERT INTO piece_bytes VALUES (9, zeroblob(300 * 4096)); DELETE FROM piece_bytes";
         sql.execute_batch(fill_and_empty).unwrap();
-        assert!(tables.pages().has_some_to_give_back().unwrap());
+        assert!(tables.pages().spare_bytes().unwrap() > 0);
         tables.pages().give_back().unwrap();
-        assert!(!tables.pages().has_some_to_give_back().unwrap());
+        assert_eq!(tables.pages().spare_bytes().unwrap(), 0);
     }
 }

@@ -1,12 +1,13 @@
 //! The content of files. Equal pieces are stored once, so of a large file only what changed travels.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use rusqlite::params;
 use sha2::{Digest, Sha256};
 
 use super::blocks::BlockTable;
-use super::layout::{HOLE, PieceId, block_of, is_patch};
+use super::layout::{HOLE, PieceId, block_of, is_patch, patch_id, row_of};
 use super::patches::Patch;
 use super::transaction::Transaction;
 use crate::error::{FileError, Result};
@@ -136,9 +137,8 @@ impl<'a> Pieces<'a> {
         self.transaction.run("INSERT INTO piece_bytes VALUES (?, ?)", params![id, bytes]).map(drop)
     }
 
-    /// The `expires_ns` of a piece whose last use ends now.
     fn expires_ns(&self) -> i64 {
-        (self.transaction.now_ns() + self.transaction.expiry_ns()) | 1
+        self.transaction.replaced_stamp()
     }
 
     /// Rule 33: fails if the piece has expired, because nobody has its content. Rule 85: the first and the last use of a
@@ -160,6 +160,42 @@ impl<'a> Pieces<'a> {
         Ok(())
     }
 
+    /// Gives a new patch the use that its base had in a file, so that the base's row stays as it is. Returns false if this
+    /// is no such patch.
+    pub(super) fn take_over_use(&self, id: PieceId, base: PieceId) -> Result<bool> {
+        let take = "UPDATE pieces SET uses = 1
+            WHERE id = ?1 AND uses = 0 AND (SELECT base FROM patches WHERE id = ?1) = ?2";
+        Ok(is_patch(id) && self.transaction.run(take, [id, base])? > 0)
+    }
+
+    /// The piece `id`, made of `new_base` in place of `base`, which has the same content. `None`: it is neither `base` nor a
+    /// chain of patches on that.
+    pub fn moved(&self, id: PieceId, base: PieceId, new_base: PieceId) -> Result<Option<PieceId>> {
+        let (found, patches) = self.patches_above(id, base)?;
+        if found != base {
+            return Ok(None);
+        }
+        let add = |base, patch: &Patch| {
+            let id = patch_id(self.transaction.next_number()?, base, patch.bytes());
+            self.insert_patch(id, base, patch).map(|()| id)
+        };
+        patches.iter().try_fold(new_base, add).map(Some)
+    }
+
+    /// These [rows](row_of), and all that lie beneath the patches among them.
+    pub fn with_bases(&self, rows: &BTreeSet<PieceId>) -> Result<BTreeSet<PieceId>> {
+        let mut all = BTreeSet::new();
+        for mut id in rows.iter().copied() {
+            while all.insert(id) && is_patch(id) {
+                match self.base_of(id) {
+                    Err(FileError::PieceGone) => break,
+                    base => id = row_of(base?),
+                }
+            }
+        }
+        Ok(all)
+    }
+
     pub(super) fn insert_patch(&self, id: PieceId, base: PieceId, patch: &Patch) -> Result<()> {
         let bytes = postcard::to_allocvec(patch).map_err(std::io::Error::other)?;
         self.transaction
@@ -176,9 +212,14 @@ impl<'a> Pieces<'a> {
     }
 
     /// The piece beneath all patches of this one, and these patches in the order in which they apply.
-    pub fn unpatched(&self, mut id: PieceId) -> Result<(PieceId, Vec<Patch>)> {
+    pub fn unpatched(&self, id: PieceId) -> Result<(PieceId, Vec<Patch>)> {
+        self.patches_above(id, HOLE)
+    }
+
+    /// Like [`Self::unpatched`], but it goes no further down than to `bottom`.
+    fn patches_above(&self, mut id: PieceId, bottom: PieceId) -> Result<(PieceId, Vec<Patch>)> {
         let mut patches = Vec::new();
-        while is_patch(id) {
+        while is_patch(id) && id != bottom {
             let query = "SELECT base, bytes FROM patches WHERE id = ?";
             let row: Option<(PieceId, Vec<u8>)> =
                 self.transaction.rows(query, [id], |row| row.try_into())?.pop();
@@ -206,7 +247,7 @@ mod tests {
     use super::*;
     use crate::tables::Expected;
     use crate::tables::fixtures::{FILE, leader, on, tree};
-    use crate::tables::{EXPIRY, ROOT, patch_id};
+    use crate::tables::{EXPIRY, ROOT};
 
     /// Rule 33: no version may refer to content that nobody has.
     #[test]
@@ -257,11 +298,16 @@ mod tests {
         [0, 2 * expiry].into_iter().for_each(&mut tidy);
         assert_eq!(tables.pieces().read(chain[3]).unwrap(), content);
         tables.contents().set(&mut file, &[], 0).unwrap();
+        assert!(chain.iter().all(|id| tables.pieces().uses(*id).unwrap() == Some(0)));
         tidy(2 * expiry);
         assert_eq!(
             tables.pieces().read(chain[3]).unwrap(),
             content,
             "a reader may still have it open"
+        );
+        assert_eq!(
+            tables.pieces().with_bases(&[chain[2]].into()).unwrap(),
+            chain[..3].iter().copied().collect()
         );
         tidy(3 * expiry);
         assert!(chain.iter().all(|id| tables.pieces().uses(*id).unwrap().is_none()));

@@ -10,7 +10,7 @@ use rusqlite::{Connection, OptionalExtension, Params, Row};
 use crate::error::{FileError, Result};
 use litefs_py_blocks::{Block, BlockError};
 
-/// How long content stays after its last use, for programs that still have it open.
+/// How long content stays after its last use, unless all members release it sooner.
 pub const EXPIRY: Duration = Duration::from_mins(2);
 
 pub fn now_ns() -> i64 {
@@ -75,6 +75,11 @@ impl<'a> Transaction<'a> {
 
     pub(super) fn expiry_ns(&self) -> i64 {
         self.expiry_ns
+    }
+
+    /// The `expires_ns` of content whose last use ends now. It is [odd](super::expiry).
+    pub(super) fn replaced_stamp(&self) -> i64 {
+        (self.now_ns + self.expiry_ns) | 1
     }
 
     pub(super) fn read_piece(&self, block: &Block, index: usize) -> Result<Vec<u8>> {

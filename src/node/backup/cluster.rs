@@ -213,7 +213,8 @@ impl Cluster for LedCluster {
     }
 
     fn watch(&self, name: &DatabaseName) -> Result<Box<dyn Watch>, BackupError> {
-        Ok(Box::new(Reader::open(&self.databases, name)?))
+        let files = name.is_tree().then(|| self.files().cloned()).transpose()?;
+        Ok(Box::new(Reader::open(&self.databases, name, files)?))
     }
 
     fn list_blocks(
@@ -225,8 +226,8 @@ impl Cluster for LedCluster {
         let rows = files.retention.block_rows(published_after).map_err(|_| tree_is_busy())?;
         let Some(BlockRows { blocks, last_number }) = rows else { return Ok(None) };
         let pin = self.blocks.pin(blocks.iter().map(|(_, block)| block.id).collect());
-        // Rule 68: the rows are newer than the state that is backed up, but none of its blocks can have expired yet.
-        // Otherwise the stored tree could name a block that never arrives.
+        // Rule 68: the rows are newer than the state that is backed up, but none of its blocks can have expired yet,
+        // because its reader holds them. Otherwise the stored tree could name a block that never arrives.
         if since_boot().saturating_sub(read_at) > files.retention.expiry() / 2 {
             return Err(tree_is_busy());
         }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use litefs_py_backup::{BackupError, Image, Version, Watch};
 use litefs_py_base::DatabaseName;
 use litefs_py_commit::AllDatabases;
+use litefs_py_files::{Files, Hold};
 use litefs_py_store::{Database, PageSet, PageWatch, Reading, StoreError};
 
 /// A writer often blocks the reader for a moment, so the reader retries this many times, with this delay.
@@ -16,12 +17,23 @@ pub struct Reader {
     databases: Arc<AllDatabases>,
     store: Arc<Database>,
     pages: PageWatch,
+    /// The files, if the database is their tree.
+    files: Option<Arc<Files>>,
 }
 
 impl Reader {
-    pub fn open(databases: &Arc<AllDatabases>, name: &DatabaseName) -> Result<Self, BackupError> {
+    pub fn open(
+        databases: &Arc<AllDatabases>,
+        name: &DatabaseName,
+        files: Option<Arc<Files>>,
+    ) -> Result<Self, BackupError> {
         let store = store_of(databases, name).ok_or_else(|| BackupError::Busy(name.clone()))?;
-        Ok(Self { databases: Arc::clone(databases), pages: store.history().watch_pages(), store })
+        Ok(Self {
+            databases: Arc::clone(databases),
+            pages: store.history().watch_pages(),
+            store,
+            files,
+        })
     }
 }
 
@@ -38,6 +50,7 @@ impl Watch for Reader {
         mut sums: Option<&mut Vec<u64>>,
     ) -> Result<Option<Box<dyn Image + '_>>, BackupError> {
         let name = self.store.name();
+        let hold = self.files.as_ref().map(|files| files.retention.hold());
         for _ in 0..ATTEMPTS {
             if !store_of(&self.databases, name).is_some_and(|now| Arc::ptr_eq(&now, &self.store)) {
                 return Ok(None);
@@ -47,7 +60,11 @@ impl Watch for Reader {
                     std::thread::sleep(RETRY_DELAY);
                 }
                 reading => {
-                    return Ok(Some(Box::new(Transaction { reader: self, reading: reading? })));
+                    return Ok(Some(Box::new(Transaction {
+                        reader: self,
+                        reading: reading?,
+                        _hold: hold,
+                    })));
                 }
             }
         }
@@ -58,6 +75,8 @@ impl Watch for Reader {
 struct Transaction<'a> {
     reader: &'a Reader,
     reading: Reading<'a>,
+    /// Rule 68: the blocks of this state stay until the backup has listed and pinned them.
+    _hold: Option<Hold>,
 }
 
 impl Image for Transaction<'_> {

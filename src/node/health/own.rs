@@ -249,6 +249,7 @@ impl OwnHealth {
             room: self.view.last_room(*id),
         };
         let members: Vec<_> = known.members.keys().map(member).collect();
+        files.set_cluster_version(self.raft.cluster_version());
         files.set_size_limit(size_limit(&members, self.peers.witness_votes()));
     }
 }

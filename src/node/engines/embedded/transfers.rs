@@ -65,6 +65,9 @@ impl Transfers for EmbeddedEngine {
         database: DatabaseName,
         timeout: Duration,
     ) -> BoxedFuture<'_, Result<Export, TransferError>> {
+        if let Some(files) = self.files.as_ref().filter(|_| database.is_tree()) {
+            files.retention.hold_for_export();
+        }
         let databases = Arc::clone(&self.databases);
         let uploads = Arc::clone(&self.uploads);
         Box::pin(blocking(move || databases.export(&database, uploads.directory(), timeout)))
