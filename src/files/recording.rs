@@ -17,7 +17,7 @@ const PIECES_MAX: usize = 256;
 const WHOLE_BYTES_MAX: usize = 256 << 10;
 const BYTES_MAX: usize = 1 << 20;
 
-/// A smaller piece is stored whole, so that equal files share it.
+/// A smaller piece is stored whole, because a patch would save little.
 const PATCHED_BYTES_MIN: usize = 512;
 
 enum ChangedPiece {

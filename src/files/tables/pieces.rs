@@ -12,6 +12,7 @@ use super::patches::Patch;
 use super::transaction::Transaction;
 use crate::error::{FileError, Result};
 use litefs_py_blocks::PIECE_BYTES;
+use litefs_py_store::OwnTransaction;
 
 /// A chain is never this long, because each patch has a weight ([`super::layout::patch_id`]).
 const CHAIN_MAX: usize = 256;
@@ -40,6 +41,12 @@ impl Piece {
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }
+}
+
+/// The hash by which equal files share a piece of a record. Each hash changes another page of a large index, which a piece
+/// below the size of a page could never make up for.
+fn shared_hash(bytes: &[u8]) -> Option<[u8; 32]> {
+    (bytes.len() >= OwnTransaction::PAGE_SIZE as usize).then(|| Sha256::digest(bytes).into())
 }
 
 fn damaged(id: PieceId) -> FileError {
@@ -106,8 +113,8 @@ impl<'a> Pieces<'a> {
 
     /// The id of the piece that has these bytes, or else a new one.
     pub fn id_for(&self, bytes: &[u8]) -> Result<PieceId> {
-        self.with_hash(Sha256::digest(bytes).into())?
-            .map_or_else(|| self.transaction.next_number(), Ok)
+        let equal = shared_hash(bytes).map(|sha256| self.with_hash(sha256)).transpose()?.flatten();
+        equal.map_or_else(|| self.transaction.next_number(), Ok)
     }
 
     fn with_hash(&self, sha256: [u8; 32]) -> Result<Option<PieceId>> {
@@ -120,8 +127,10 @@ impl<'a> Pieces<'a> {
         if self.uses(id)?.is_some() {
             return Ok(());
         }
-        let sha256 = Sha256::digest(bytes).into();
-        let unique = self.with_hash(sha256)?.is_none().then_some(sha256);
+        let unique = match shared_hash(bytes) {
+            Some(sha256) if self.with_hash(sha256)?.is_none() => Some(sha256),
+            _ => None,
+        };
         self.insert_piece(id, unique, bytes, self.expires_ns())
     }
 
@@ -248,6 +257,20 @@ mod tests {
     use crate::tables::Expected;
     use crate::tables::fixtures::{FILE, leader, on, tree};
     use crate::tables::{EXPIRY, ROOT};
+
+    #[test]
+    fn only_a_piece_that_fills_a_page_gets_into_the_index_of_hashes_by_a_record() {
+        let sql = tree();
+        let tables = on(&sql, 1, 0);
+        for (bytes, is_shared) in [(vec![1; 4095], false), (vec![1; 4096], true)] {
+            let id = tables.pieces().id_for(&bytes).unwrap();
+            tables.pieces().store_as(id, &bytes).unwrap();
+            assert_eq!(tables.pieces().read(id).unwrap(), bytes);
+            assert_eq!(tables.pieces().id_for(&bytes).unwrap() == id, is_shared);
+        }
+        let hashes = tables.transaction().value("SELECT count(sha256) FROM pieces", []).unwrap();
+        assert_eq!(hashes, Some(1));
+    }
 
     /// Rule 33: no version may refer to content that nobody has.
     #[test]
