@@ -47,6 +47,16 @@ impl RestartState {
         self.handles.save_for_restart(RestartValue::Users, users);
     }
 
+    /// Adds a change to the saved users. Returns false if the caller has to save them whole instead.
+    pub fn append_to_users(&self, change: &[u8]) -> bool {
+        self.handles.files_if_open().is_ok_and(|files| files.restart.append(change))
+    }
+
+    /// What the next daemon would inherit now. Returns `None` if the files are closed.
+    pub fn saved(&self) -> Option<Inherited> {
+        Some(self.handles.files_if_open().ok()?.restart.inherited())
+    }
+
     /// Saves the transaction that is about to be proposed, for the next daemon.
     pub fn save_proposal(&self, proposal: &[u8]) {
         self.handles.save_for_restart(RestartValue::Proposal, proposal);
@@ -96,7 +106,7 @@ mod tests {
     fn what_was_inherited_is_taken_once() {
         let fixture = Fixture::new(JournalMode::Wal);
         let restart = fixture.database.restart_state();
-        restart.inherit(Inherited { users: vec![7], proposal: None });
+        restart.inherit(Inherited { users: vec![7], changes_of_users: Vec::new(), proposal: None });
         assert_eq!(restart.take_inherited().unwrap().users, [7]);
         assert!(restart.take_inherited().is_none());
     }

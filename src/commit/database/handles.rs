@@ -28,6 +28,10 @@ pub struct Handles {
     fenced: BTreeSet<Handle>,
     /// The number by which the kernel knows the wal-index.
     backing_id: Option<u32>,
+    /// The open handles that are [`Reach::Unproven`].
+    unproven: BTreeSet<Handle>,
+    /// For [`Self::take_changed`].
+    changed: BTreeSet<Handle>,
 }
 
 impl Handles {
@@ -37,7 +41,14 @@ impl Handles {
         fenced: BTreeSet<Handle>,
         backing_id: Option<u32>,
     ) -> Self {
-        Self { open, fenced, backing_id }
+        let unproven = open.iter().filter(|(_, opened)| opened.reach == Reach::Unproven);
+        let unproven = unproven.map(|(handle, _)| *handle).collect();
+        Self { open, fenced, backing_id, unproven, changed: BTreeSet::new() }
+    }
+
+    /// The handles that were opened, changed, fenced or closed since the last call.
+    pub fn take_changed(&mut self) -> BTreeSet<Handle> {
+        std::mem::take(&mut self.changed)
     }
 
     pub fn open(&self) -> &HashMap<Handle, Opened> {
@@ -81,26 +92,34 @@ impl Handles {
     pub fn add(&mut self, handle: Handle, kind: FileKind) {
         let opened = Opened { kind, lockers: Vec::new(), reach: Reach::default() };
         self.open.insert(handle, opened);
+        self.unproven.remove(&handle);
+        self.changed.insert(handle);
     }
 
     /// Returns the owners that still have locks through the handle, or `None` if it was not open. A fenced handle stays
     /// fenced until [`Self::forget_fence`].
     pub fn remove(&mut self, handle: Handle) -> Option<Vec<Owner>> {
+        self.unproven.remove(&handle);
+        self.changed.insert(handle);
         self.open.remove(&handle).map(|opened| opened.lockers)
     }
 
     /// Returns whether any handle was open.
     pub fn remove_all(&mut self) -> bool {
+        self.unproven.clear();
+        self.changed.extend(self.open.keys());
         !std::mem::take(&mut self.open).is_empty()
     }
 
     /// Call it when the handle is closed and its locks are released.
     pub fn forget_fence(&mut self, handle: Handle) {
         self.fenced.remove(&handle);
+        self.changed.insert(handle);
     }
 
     /// Rule 54: no handle that is open now may write again, so that an old instance cannot overwrite a later one.
     pub fn fence_all(&mut self) {
+        self.changed.extend(self.fenced.iter().chain(self.open.keys()));
         self.fenced = self.open.keys().copied().collect();
     }
 
@@ -119,6 +138,7 @@ impl Handles {
         let Some(opened) = self.open.get_mut(&request.handle) else { return };
         if !opened.lockers.contains(&request.owner) {
             opened.lockers.push(request.owner);
+            self.changed.insert(request.handle);
         }
     }
 
@@ -127,6 +147,7 @@ impl Handles {
         let Some(opened) = self.open.get_mut(&handle) else { return false };
         let has_locked = opened.lockers.contains(&owner);
         opened.lockers.retain(|locker| *locker != owner);
+        self.changed.insert(handle);
         has_locked
     }
 
@@ -140,25 +161,26 @@ impl Handles {
     }
 
     pub fn note_evidence(&mut self, handle: Handle, evidence: Evidence) {
-        if let Some(opened) = self.open.get_mut(&handle) {
-            opened.reach = Reach::after(evidence);
-        }
+        let Some(opened) = self.open.get_mut(&handle) else { return };
+        opened.reach = Reach::after(evidence);
+        match opened.reach {
+            Reach::Unproven => self.unproven.insert(handle),
+            Reach::Trusted => self.unproven.remove(&handle),
+        };
+        self.changed.insert(handle);
     }
 
     /// Rule 138: the process that reads through this handle, if it may be about to use a WAL in another directory. It has
     /// not looked into ours since it locked, and does not have our wal-index open.
     pub fn unproven_reader(&self, locks: &FileLocks, handle: Handle) -> Option<u32> {
         let opened = self.open.get(&handle).filter(|opened| opened.reach == Reach::Unproven)?;
-        let owner = opened.lockers.iter().find(|owner| locks.lacks_the_index(**owner))?;
-        locks.of_database_file().find(|held| held.owner == *owner).map(|held| held.pid)
+        opened.lockers.iter().find_map(|owner| locks.reader_without_index(*owner))
     }
 
     /// All handles that have an [unproven reader](Self::unproven_reader), each with that process.
     pub fn unproven_readers(&self, locks: &FileLocks) -> Vec<(Handle, u32)> {
-        let unproven = self.open.iter().filter(|(_, opened)| opened.reach == Reach::Unproven);
-        unproven
-            .filter_map(|(handle, _)| Some((*handle, self.unproven_reader(locks, *handle)?)))
-            .collect()
+        let with_process = |handle: &Handle| Some((*handle, self.unproven_reader(locks, *handle)?));
+        self.unproven.iter().filter_map(with_process).collect()
     }
 }
 

@@ -28,7 +28,7 @@ pub fn lock_request(database: &Arc<Database>, request: LockRequest, reply: Reply
         database.recall(state, lock_caches::affected_by(request), deferred);
         if request.kind == LockKind::Unlock {
             database.step_in(state, Event::Unlock(request), deferred);
-            deferred.answer(reply, Ok(()));
+            database.answer_in_turn(state, request, (reply, Ok(())), deferred);
         } else if state.journal_choice.locks_out(request)
             || is_fenced_off(&database.storage, state, request)
             || (request.is_to_write() && has_lost_lock(&database.storage, request.pid))

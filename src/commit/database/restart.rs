@@ -32,7 +32,7 @@ use litefs_py_store::{Inherited, StoreError};
 /// The previous daemon's record cannot be read.
 pub fn resume(database: &Arc<Database>, left: &Inherited) -> Result<(), StoreError> {
     let unreadable = |reason: String| StoreError::Invalid { name: database.name.clone(), reason };
-    let users = read_users(&left.users).map_err(|error| unreadable(error.to_string()))?;
+    let users = read_users(left).map_err(|error| unreadable(error.to_string()))?;
     let proposal = left.proposal.as_deref().and_then(|left| postcard::from_bytes(left).ok());
     // The header alone does not tell whether the previous daemon showed a WAL.
     let is_wal_open = users.open.values().any(|opened| opened.kind == FileKind::Wal);

@@ -1,4 +1,7 @@
 //! What a daemon records about the applications, so that the next daemon can resume serving them ([`super::restart`]).
+//!
+//! The record changes with every lock, and grows with the number of connections. So the daemon appends only what has
+//! changed, and writes the whole record again when the store takes no further change.
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};
@@ -9,11 +12,14 @@ use super::handles::Opened;
 use super::storage::Storage;
 use crate::file_api::{Handle, Owner};
 use crate::old_formats;
-use litefs_py_base::{Position, TransactionId};
+use litefs_py_base::{ClusterVersion, Position, TransactionId};
 use litefs_py_logic::gate::{ClusterLock, FileLocks, Hold};
-use litefs_py_store as store;
+use litefs_py_store::{self as store, Inherited};
 
 pub const VERSION: u8 = 2;
+
+/// Room for the change of one connection.
+const USUAL_BYTES: usize = 256;
 
 /// The open files and locks of the applications, as postcard. A node may go back to the release before, which reads the
 /// fields before `version` and ignores the rest.
@@ -33,17 +39,76 @@ pub struct Users<'a> {
     pub version: u8,
 }
 
-/// Writes the record whenever it changes. That is checked at every lock, so two buffers are reused in turn.
+/// The owners whose locks have changed, and the handles that have.
+#[derive(Serialize, Deserialize)]
+pub struct Changed {
+    pub owners: BTreeSet<Owner>,
+    pub handles: BTreeSet<Handle>,
+}
+
+/// What is appended to the record. It replaces the locks and the handles that have changed, and all other fields.
+#[derive(Serialize, Deserialize)]
+struct Change {
+    changed: Changed,
+    users: Users<'static>,
+}
+
+impl Change {
+    fn of(users: &Users<'_>, changed: Changed) -> Self {
+        let handles = changed.handles.iter().copied();
+        let open = handles.clone().filter_map(|it| Some((it, users.open.get(&it)?.clone())));
+        let users = Users {
+            locks: Cow::Owned(users.locks.of_owners(&changed.owners)),
+            open: Cow::Owned(open.collect()),
+            fenced: Cow::Owned(handles.filter(|it| users.fenced.contains(it)).collect()),
+            ..*users
+        };
+        Self { changed, users }
+    }
+
+    fn apply_to(self, earlier: Users<'static>) -> Result<Users<'static>, RecordError> {
+        let Self { changed, users: later } = self;
+        let Users { mut locks, mut open, mut fenced, .. } = earlier;
+        if !locks.to_mut().replace(&changed.owners, &later.locks) {
+            return Err(RecordError::Conflict);
+        }
+        for handle in &changed.handles {
+            open.to_mut().remove(handle);
+            fenced.to_mut().remove(handle);
+        }
+        open.to_mut().extend(later.open.iter().map(|(handle, it)| (*handle, it.clone())));
+        fenced.to_mut().extend(later.fenced.iter());
+        Ok(Users { locks, open, fenced, ..later })
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum RecordError {
+    #[error("the record of its open files cannot be read: {0}")]
+    Encoding(#[from] postcard::Error),
+    #[error("the record of its open files has locks that exclude each other")]
+    Conflict,
+}
+
+/// What was written last, which need not be written again.
+#[derive(Default, PartialEq, Eq)]
+enum Written {
+    #[default]
+    Nothing,
+    Whole(Vec<u8>),
+    Change(Vec<u8>),
+}
+
+/// Writes the record whenever it changes.
 #[derive(Default)]
 pub struct RestartState {
-    written: Vec<u8>,
-    spare: Vec<u8>,
+    written: Written,
 }
 
 impl RestartState {
     /// Prepares the files for the first record. That is written in any case.
     pub fn begin(&mut self, storage: &Storage) {
-        self.written.clear();
+        self.written = Written::Nothing;
         if let Err(error) = storage.store().history().begin_use() {
             tracing::debug!(
                 database = %storage.name(), %error,
@@ -52,30 +117,55 @@ impl RestartState {
         }
     }
 
-    pub fn record(&mut self, storage: &Storage, record: &Users<'_>) {
-        let mut bytes = std::mem::take(&mut self.spare);
-        bytes.clear();
-        if !record.open.is_empty() {
-            bytes = match postcard::to_extend(record, bytes) {
-                Ok(bytes) => bytes,
-                Err(error) => {
-                    return tracing::error!(database = %storage.name(), %error, "cannot record the open files for a restart");
-                }
-            };
+    pub fn record(&mut self, storage: &Storage, users: &Users<'_>, changed: Changed) {
+        if let Err(error) = self.try_record(storage, users, changed) {
+            tracing::error!(database = %storage.name(), %error, "cannot record the open files for a restart");
         }
-        if bytes != self.written {
-            storage.store().restart_state().save_users(&bytes);
-            std::mem::swap(&mut bytes, &mut self.written);
+    }
+
+    fn try_record(
+        &mut self,
+        storage: &Storage,
+        users: &Users<'_>,
+        changed: Changed,
+    ) -> postcard::Result<()> {
+        let file = storage.store().restart_state();
+        // Until the cluster's version is raised, the next daemon may be of the release before, which reads no changes.
+        if !users.open.is_empty() && storage.shared().group.cluster_version() >= ClusterVersion::V5
+        {
+            let bytes = encode(&Change::of(users, changed))?;
+            let is_written = matches!(&self.written, Written::Change(last) if *last == bytes);
+            if is_written || file.append_to_users(&bytes) {
+                self.written = Written::Change(bytes);
+                return Ok(());
+            }
         }
-        self.spare = bytes;
+        let bytes = if users.open.is_empty() { Vec::new() } else { encode(users)? };
+        if !matches!(&self.written, Written::Whole(last) if *last == bytes) {
+            file.save_users(&bytes);
+            self.written = Written::Whole(bytes);
+        }
+        Ok(())
     }
 }
 
-pub fn read_users(bytes: &[u8]) -> postcard::Result<Users<'static>> {
+fn encode(value: &impl Serialize) -> postcard::Result<Vec<u8>> {
+    postcard::to_extend(value, Vec::with_capacity(USUAL_BYTES))
+}
+
+fn read_whole(bytes: &[u8]) -> postcard::Result<Users<'static>> {
     if bytes.is_empty() {
         return Ok(Users::default());
     }
     postcard::from_bytes(bytes).or_else(|_| postcard::from_bytes(&old_formats::users(bytes)))
+}
+
+/// The users as the previous daemon knew them last, without its own locks.
+pub fn read_users(left: &Inherited) -> Result<Users<'static>, RecordError> {
+    let mut whole = read_whole(&left.users)?;
+    whole.locks = Cow::Owned(whole.locks.into_owned().of_applications());
+    let apply = |users, bytes: &Vec<u8>| postcard::from_bytes::<Change>(bytes)?.apply_to(users);
+    left.changes_of_users.iter().try_fold(whole, apply)
 }
 
 /// A proposed transaction, and the position that it leads to.
@@ -91,7 +181,82 @@ pub fn record_proposal(store: &store::Database, id: TransactionId, new: Position
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::file_api::FileKind;
+    use crate::database::Database;
+    use crate::file_api::{Access, DatabaseFiles, FileKind, LockRequest};
+    use crate::testing::{TIMEOUT, TestNode, reply};
+    use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
+    use litefs_py_logic::sqlite::locks::{DMS, READ0, WRITE};
+
+    /// The connection of this number asks for a byte of the wal-index.
+    fn lock(database: &Database, number: u64, byte: u64, kind: LockKind) {
+        let range = ByteRange { start: byte, end: byte };
+        let unlock = LockRequest::unlock(Handle(number), Owner(number), LockFile::Shm, range);
+        let (reply, told) = reply();
+        database.set_lock(LockRequest { kind, ..unlock }, reply);
+        told.recv_timeout(TIMEOUT).unwrap().unwrap();
+    }
+
+    fn connect(database: &Database, number: u64) {
+        database.open(FileKind::Shm, Handle(number), Access::Write).unwrap();
+        lock(database, number, DMS, LockKind::Shared);
+    }
+
+    fn saved(database: &Database) -> Inherited {
+        database.store().restart_state().saved().unwrap()
+    }
+
+    fn assert_recorded(database: &Database) {
+        let state = database.state().lock();
+        let read = read_users(&saved(database)).unwrap();
+        let sorted = |open: &HashMap<Handle, Opened>| {
+            encode(&open.iter().collect::<std::collections::BTreeMap<_, _>>()).unwrap()
+        };
+        assert_eq!(*read.locks, state.gate.locks().clone().of_applications());
+        assert_eq!(sorted(&read.open), sorted(state.handles.open()));
+        assert_eq!((&*read.fenced, read.hold), (state.handles.fenced(), state.gate.hold));
+    }
+
+    #[test]
+    fn the_record_is_exact_after_every_request() {
+        let (_node, database) = TestNode::with_database();
+        for number in 1..=60 {
+            connect(&database, number);
+            assert_recorded(&database);
+            let writer = [(WRITE + 1, LockKind::Shared), (WRITE + 1, LockKind::Unlock)];
+            for (byte, kind) in [(READ0 + number % 5, LockKind::Shared)].into_iter().chain(writer) {
+                lock(&database, number, byte, kind);
+                assert_recorded(&database);
+            }
+            if number % 7 == 0 {
+                database.fence_open_handles();
+            } else if number % 3 == 0 {
+                database.flush(FileKind::Shm, Handle(number - 1), Owner(number - 1));
+                database.release(FileKind::Shm, Handle(number - 1), None);
+            }
+            assert_recorded(&database);
+        }
+    }
+
+    #[test]
+    fn what_a_read_records_does_not_grow_with_the_idle_connections() {
+        let bytes_of_reads = |idle| {
+            let (_node, database) = TestNode::with_database();
+            (1..=idle).for_each(|number| connect(&database, number));
+            let mut last = saved(&database);
+            let mut bytes = 0;
+            for kind in [LockKind::Shared, LockKind::Unlock].repeat(500) {
+                lock(&database, 1, READ0, kind);
+                let now = saved(&database);
+                let is_appended = now.changes_of_users.len() > last.changes_of_users.len();
+                bytes +=
+                    now.changes_of_users.last().filter(|_| is_appended).unwrap_or(&now.users).len();
+                last = now;
+            }
+            bytes
+        };
+        let (few, many) = (bytes_of_reads(10), bytes_of_reads(500));
+        assert!(many < 2 * few, "{few} bytes beside 10, and {many} beside 500");
+    }
 
     #[test]
     fn the_record_of_the_release_before_is_read_and_is_the_beginning_of_this_one() {
@@ -99,11 +264,11 @@ mod tests {
         let idle =
             postcard::to_allocvec(&(FileLocks::default(), [0_u8; 2], ClusterLock::default()));
         let released = [&idle.unwrap()[..], &[1, 3, 2, 1, 7, 0, 0, 1, 9, 0, 0, 1, 3]].concat();
-        let users = read_users(&released).unwrap();
+        let users = read_whole(&released).unwrap();
         assert_eq!((users.open[&Handle(3)].kind, users.backing_id), (FileKind::Wal, Some(9)));
         assert_eq!(*users.fenced, [Handle(3)].into());
         let written = postcard::to_allocvec(&Users { version: VERSION, ..users }).unwrap();
         assert_eq!(written, [&released[..], &[VERSION]].concat());
-        assert!(read_users(&released[..released.len() - 6]).is_err());
+        assert!(read_whole(&released[..released.len() - 6]).is_err());
     }
 }

@@ -11,7 +11,7 @@ use super::lock_caches::LockCaches;
 use super::lock_holder::HolderTracker;
 use super::open_transaction::{Follow, OpenTransaction};
 use super::requests::Requests;
-use super::restart_state::{RestartState, Users, VERSION};
+use super::restart_state::{Changed, RestartState, Users, VERSION};
 use super::storage::Storage;
 use crate::file_api::{Errno, LockRequest, Owner};
 use litefs_py_base::EntryId;
@@ -99,9 +99,12 @@ impl State {
         self.marked_at.is_some_and(|entry| !is_alone || entry == storage.store().applied())
     }
 
-    /// Records the applications' open files and locks for the next daemon. `is_first` says that no application had the
-    /// database open until now.
+    /// Records the applications' open files and locks for the next daemon.
     pub fn record_for_restart(&mut self, storage: &Storage) {
+        let changed = Changed {
+            owners: self.gate.take_changed_owners(),
+            handles: self.handles.take_changed(),
+        };
         let transaction = self.transaction.as_ref();
         let users = Users {
             locks: Cow::Borrowed(self.gate.locks()),
@@ -115,7 +118,7 @@ impl State {
             fenced: Cow::Borrowed(self.handles.fenced()),
             version: VERSION,
         };
-        self.restart.record(storage, &users);
+        self.restart.record(storage, &users, changed);
     }
 
     /// Like [`Self::record_for_restart`], when no application had the database open until now.

@@ -129,7 +129,23 @@ impl Database {
             }
             Answer::Deleted => libc::EIO,
         };
-        deferred.answer(reply, Err(Errno(errno)));
+        self.answer_in_turn(state, request, (reply, Err(Errno(errno))), deferred);
+    }
+
+    /// Answers an unlock or refuses a lock, as soon as the gate lets the program go on.
+    pub(super) fn answer_in_turn(
+        &self,
+        state: &mut State,
+        request: LockRequest,
+        (reply, result): (Reply<()>, Result<(), Errno>),
+        deferred: &mut Deferred,
+    ) {
+        let delay = state.gate.delay_of_answer(request, self.shared.now());
+        if delay.is_zero() {
+            deferred.answer(reply, result);
+        } else {
+            self.after(delay, move |_| reply(result));
+        }
     }
 
     fn begin_write(self: &Arc<Self>, state: &mut State, id: RequestId, deferred: &mut Deferred) {

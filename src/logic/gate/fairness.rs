@@ -2,8 +2,9 @@
 //!
 //! SQLite does not queue for a lock. It retries, eventually every 100 ms (`sqliteDefaultBusyCallback`). Beside programs
 //! that write without a pause, it may find the lock taken each time until its busy timeout expires. So from time to
-//! time the gate keeps the free lock for the program that has waited longest.
+//! time the gate keeps the free lock for the program that has waited longest, from shortly before it will ask again.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -14,6 +15,10 @@ use super::request::Owner;
 const DUE_AFTER: Duration = Duration::from_millis(500);
 /// A program that does not ask again within this has given up. Longer than the longest pause of SQLite's.
 const GIVEN_UP_AFTER: Duration = Duration::from_millis(150);
+/// The longest pause of SQLite's.
+const PAUSE_MAX: Duration = Duration::from_millis(100);
+/// A program may come back so much earlier than the last time.
+const JITTER: Duration = Duration::from_millis(3);
 /// How often a SQLite asks that was built without usleep(3) (`unixSleep`, `os_unix.c`).
 const SLOW_INTERVAL: Duration = Duration::from_secs(1);
 /// The lock is kept free for one program at most once in this time, so that it is mostly in use.
@@ -22,15 +27,23 @@ const KEPT_FREE_INTERVAL: Duration = Duration::from_millis(500);
 /// A program that was told that the lock is taken. Times are since the node's start.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 struct Refused {
-    owner: Owner,
     first: Duration,
+    /// It lies ahead while the program is in the [retry queue](super::retry_queue).
     last: Duration,
+    /// It is not expected back until so long after `last`.
+    pause: Duration,
     /// It was seen to come back after [`SLOW_INTERVAL`].
     slow: bool,
+    /// It has released a lock since `last`.
+    has_let_go: bool,
 }
 
 impl Refused {
-    /// Whether it may ask again any moment.
+    fn new(now: Duration) -> Self {
+        Self { first: now, last: now, pause: Duration::ZERO, slow: false, has_let_go: false }
+    }
+
+    /// Whether it waits, as far as its retries tell.
     fn waits(&self, now: Duration) -> bool {
         let since = now.saturating_sub(self.last);
         if self.slow { is_slow(since) } else { since <= GIVEN_UP_AFTER }
@@ -53,6 +66,8 @@ impl Refused {
         }
         self.slow = slow;
         self.last = now;
+        self.pause = since.min(PAUSE_MAX);
+        self.has_let_go = false;
     }
 
     fn is_due(&self, now: Duration) -> bool {
@@ -67,7 +82,9 @@ fn is_slow(pause: Duration) -> bool {
 /// The programs that were refused lately.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Fairness {
-    refused: Vec<Refused>,
+    refused: BTreeMap<Owner, Refused>,
+    /// When the last hold began.
+    granted: Duration,
     /// When a program got the lock that was kept free for it.
     served: Option<Duration>,
 }
@@ -75,16 +92,32 @@ pub struct Fairness {
 impl Fairness {
     /// The program was told that the lock is taken.
     pub fn refuse(&mut self, owner: Owner, now: Duration) {
-        self.refused.retain(|one| !one.is_gone(now));
-        match self.refused.iter_mut().find(|one| one.owner == owner) {
-            Some(one) => one.refuse(now),
-            None => self.refused.push(Refused { owner, first: now, last: now, slow: false }),
+        if let Some(one) = self.refused.get_mut(&owner).filter(|one| !one.is_gone(now)) {
+            return one.refuse(now);
         }
+        self.refused.retain(|_, one| !one.is_gone(now));
+        self.refused.insert(owner, Refused::new(now));
+    }
+
+    /// The program has waited for another node, and the lock that arrives next is for it, however long its pause is.
+    pub fn expect_at_once(&mut self, owner: Owner) {
+        self.refused.entry(owner).and_modify(|one| one.pause = Duration::ZERO);
+    }
+
+    /// The program releases a lock. Returns whether that is the first since it was refused.
+    pub fn lets_go(&mut self, owner: Owner) -> bool {
+        let refused = self.refused.get_mut(&owner);
+        refused.is_some_and(|one| !std::mem::replace(&mut one.has_let_go, true))
+    }
+
+    /// The program begins its pause so much later.
+    pub fn postpone(&mut self, owner: Owner, delay: Duration) {
+        self.refused.entry(owner).and_modify(|one| one.last += delay);
     }
 
     /// How long the program will be away, if that is longer than usual.
     pub fn pause(&self, owner: Owner) -> Option<Duration> {
-        self.refused.iter().any(|one| one.owner == owner && one.slow).then_some(SLOW_INTERVAL)
+        self.refused.get(&owner).is_some_and(|one| one.slow).then_some(SLOW_INTERVAL)
     }
 
     /// Whether the free lock is not kept for another program.
@@ -92,17 +125,20 @@ impl Fairness {
         if self.served.is_some_and(|at| now.saturating_sub(at) < KEPT_FREE_INTERVAL) {
             return true;
         }
-        let due = self.refused.iter().filter(|one| one.waits(now) && one.is_due(now));
-        due.min_by_key(|one| one.first).is_none_or(|one| one.owner == owner)
+        // The next hold has to end before that program asks, even if it takes twice as long as the last one.
+        let lead = JITTER + 2 * now.saturating_sub(self.granted);
+        let due = self.refused.iter().filter(|(_, one)| one.waits(now) && one.is_due(now));
+        let next = due.min_by_key(|(_, one)| one.first);
+        next.is_none_or(|(next, one)| *next == owner || now + lead < one.last + one.pause)
     }
 
     /// The program got the lock.
     pub fn grant(&mut self, owner: Owner, now: Duration) {
-        if let Some(at) = self.refused.iter().position(|one| one.owner == owner)
-            && self.refused.swap_remove(at).is_due(now)
-        {
+        if self.refused.remove(&owner).is_some_and(|one| one.is_due(now)) {
             self.served = Some(now);
         }
+        self.refused.retain(|_, one| !one.is_gone(now));
+        self.granted = now;
     }
 }
 
@@ -200,5 +236,28 @@ mod tests {
             !fairness.may_go(C, now + KEPT_FREE_INTERVAL)
                 && fairness.may_go(B, now + KEPT_FREE_INTERVAL)
         );
+    }
+
+    #[test]
+    fn the_lock_is_kept_free_only_if_the_next_hold_would_be_in_the_way() {
+        let may_go = |held_ms: u32, ms: u32| {
+            let mut fairness = Fairness::default();
+            let now = waits(&mut fairness, A, Duration::ZERO) + ms * MS;
+            fairness.grant(B, now.saturating_sub(held_ms * MS));
+            fairness.may_go(B, now)
+        };
+        assert_eq!([may_go(1, 10), may_go(1, 90), may_go(1, 98)], [true, true, false]);
+        assert!(!may_go(200, 10));
+    }
+
+    #[test]
+    fn the_time_in_the_retry_queue_is_no_pause() {
+        let mut fairness = Fairness::default();
+        fairness.refuse(A, Duration::ZERO);
+        fairness.postpone(A, SLOW_INTERVAL);
+        let now = SLOW_INTERVAL + MS;
+        fairness.refuse(A, now);
+        assert_eq!(fairness.pause(A), None);
+        assert!(!fairness.may_go(B, now + MS), "it has waited from the beginning");
     }
 }

@@ -66,11 +66,8 @@ impl FileLocks {
         if request.is_for_shm(locks::DMS) && self.has_index_open(request.owner) {
             // Newer versions ask so whether others have the wal-index open, before they ask for exclusive use
             // (`unixIsSharingShmNode`). The daemon's own lock is no hindrance to that.
-            let is_others = |held: &&Lock<LockOwner>| {
-                matches!(held.owner, LockOwner::App(other) if other != request.owner)
-                    && covers(held.range, locks::DMS)
-            };
-            with = *self.shm.locks().find(is_others)?;
+            let is_others = |held: &&Lock<LockOwner>| matches!(held.owner, LockOwner::App(other) if other != request.owner);
+            with = *self.shm.locks_in(byte(locks::DMS)).find(is_others)?;
         }
         Some(Conflict { range: with.range, kind: with.kind, pid: with.pid })
     }
@@ -93,8 +90,7 @@ impl FileLocks {
     /// Whether this application has opened the wal-index. With `locking_mode=EXCLUSIVE` set before its first access,
     /// SQLite keeps an index of its own in memory.
     pub fn has_index_open(&self, owner: Owner) -> bool {
-        let owner = LockOwner::App(owner);
-        self.shm.locks().any(|held| held.owner == owner && covers(held.range, locks::DMS))
+        self.shm.locks_of(LockOwner::App(owner)).any(|held| covers(held.range, locks::DMS))
     }
 
     /// Whether this application has the database to itself in WAL mode, with an index of its own.
@@ -126,12 +122,11 @@ impl FileLocks {
     }
 
     pub fn is_database_locked(&self) -> bool {
-        self.database.locks().len() > 0
+        self.database.locks().next().is_some()
     }
 
     pub fn holders_of_read_mark(&self, mark: usize) -> impl Iterator<Item = LockOwner> {
-        let byte = locks::READ0 + mark as u64;
-        self.shm.locks().filter(move |held| covers(held.range, byte)).map(|held| held.owner)
+        self.shm.locks_in(byte(locks::READ0 + mark as u64)).map(|held| held.owner)
     }
 
     /// The processes that read: what the WAL has beyond their snapshots stays there.
@@ -143,21 +138,15 @@ impl FileLocks {
         readers.map(|held| held.pid).collect()
     }
 
-    /// Whether the owner holds SHARED on the database although its process has not opened the wal-index, which would
+    /// The owner's process, if it holds SHARED on the database although it has not opened the wal-index, which would
     /// show as a lock of byte 128.
-    pub fn lacks_the_index(&self, owner: Owner) -> bool {
-        let owner = LockOwner::App(owner);
-        let reads = self
-            .database
-            .locks()
-            .find(|held| held.owner == owner && covers(held.range, locks::SHARED_FIRST));
+    pub fn reader_without_index(&self, owner: Owner) -> Option<u32> {
+        let mut own = self.database.locks_of(LockOwner::App(owner));
+        let pid = own.find(|held| covers(held.range, locks::SHARED_FIRST))?.pid;
         // Locks of an open file description have an owner for each file.
-        reads.is_some_and(|reads| {
-            !self.shm.locks().any(|held| {
-                covers(held.range, locks::DMS)
-                    && (held.owner == owner || (held.pid == reads.pid && reads.pid != 0))
-            })
-        })
+        let has_index = self.has_index_open(owner)
+            || (pid != 0 && self.shm.locks_in(byte(locks::DMS)).any(|held| held.pid == pid));
+        (!has_index).then_some(pid)
     }
 
     /// Whether the daemon reads beside an application that has the database to itself.
@@ -166,7 +155,7 @@ impl FileLocks {
     }
 
     pub fn has_any(&self, file: LockFile, owner: Owner) -> bool {
-        self.table(file).locks().any(|held| held.owner == LockOwner::App(owner))
+        self.table(file).locks_of(LockOwner::App(owner)).next().is_some()
     }
 
     /// The processes that use the database file: with a rollback journal nothing is applied beneath them.
@@ -216,7 +205,7 @@ impl FileLocks {
     /// and reads nothing any more.
     pub(super) fn purpose(&self, request: LockRequest) -> ExclusiveUse {
         let owner = LockOwner::App(request.owner);
-        let reads = self.shm.locks().any(|held| held.owner == owner && held.range.end < locks::DMS);
+        let reads = self.shm.locks_of(owner).any(|held| held.range.end < locks::DMS);
         if self.has_index_open(request.owner) && !reads {
             ExclusiveUse::ToEndWal
         } else {
@@ -255,15 +244,13 @@ impl FileLocks {
             && request.kind == LockKind::Exclusive
             && (request.range.start, request.range.end) == (first, last)
             && self.app_checkpoints()
-            && self.shm.locks().any(|held| held.owner == owner && covers(held.range, locks::READ0))
+            && self.shm.locks_of(owner).any(|held| covers(held.range, locks::READ0))
     }
 
     /// Whether this application has any lock of a reader on the database file.
     pub fn reads_database(&self, owner: Owner) -> bool {
         let owner = LockOwner::App(owner);
-        self.database
-            .locks()
-            .any(|held| held.owner == owner && held.range.end >= locks::SHARED_FIRST)
+        self.database.locks_of(owner).any(|held| held.range.end >= locks::SHARED_FIRST)
     }
 
     /// Whether anybody else has a lock of the database file.
@@ -272,10 +259,45 @@ impl FileLocks {
     }
 }
 
-/// Changes of the locks.
+/// The locks of the applications, as one daemon records them for the next.
 impl FileLocks {
+    /// The applications whose locks have changed since the last call.
+    pub(super) fn take_changed_owners(&mut self) -> BTreeSet<Owner> {
+        let changed = self.database.take_changed_owners().chain(self.shm.take_changed_owners());
+        let application = |owner| match owner {
+            LockOwner::App(owner) => Some(owner),
+            LockOwner::Daemon(_) => None,
+        };
+        changed.filter_map(application).collect()
+    }
+
+    /// Only the locks of these applications.
+    #[must_use]
+    pub fn of_owners(&self, owners: &BTreeSet<Owner>) -> Self {
+        let part = |table: &LockTable<LockOwner>| {
+            let locks = owners.iter().flat_map(|owner| table.locks_of(LockOwner::App(*owner)));
+            locks.copied().collect()
+        };
+        Self { database: part(&self.database), shm: part(&self.shm), beside: Vec::new() }
+    }
+
+    /// Gives these applications the locks that [`Self::of_owners`] has found later. Returns false if those conflict with
+    /// the others.
+    #[must_use]
+    pub fn replace(&mut self, owners: &BTreeSet<Owner>, later: &Self) -> bool {
+        [LockFile::Database, LockFile::Shm].into_iter().all(|file| {
+            let table = self.table_mut(file);
+            for owner in owners {
+                table.unlock_all(LockOwner::App(*owner));
+            }
+            let mut locks = later.table(file).locks();
+            locks.all(|it| table.try_lock(it.owner, it.pid, it.range, it.kind).is_ok())
+        })
+    }
+
     /// Removes the locks of the previous daemon.
-    pub(super) fn of_applications(mut self) -> Self {
+    #[must_use]
+    pub fn of_applications(mut self) -> Self {
         for table in [&mut self.database, &mut self.shm] {
             let owners: BTreeSet<_> = table.locks().map(|held| held.owner).collect();
             for owner in owners.iter().filter(|owner| matches!(owner, LockOwner::Daemon(_))) {
@@ -284,7 +306,10 @@ impl FileLocks {
         }
         self
     }
+}
 
+/// Changes of the locks.
+impl FileLocks {
     fn table_mut(&mut self, file: LockFile) -> &mut LockTable<LockOwner> {
         match file {
             LockFile::Database => &mut self.database,
@@ -355,9 +380,10 @@ impl FileLocks {
     fn end_exclusive_use(&mut self, owner: LockOwner) {
         // The byte of its next read transaction is locked again by then, for sharing.
         let is_exclusive = |held: &&Lock<LockOwner>| {
-            held.owner == owner && held.kind == LockKind::Exclusive && held.range.end <= INDEX.end
+            held.kind == LockKind::Exclusive && held.range.end <= INDEX.end
         };
-        let ranges: Vec<_> = self.shm.locks().filter(is_exclusive).map(|held| held.range).collect();
+        let ranges: Vec<_> =
+            self.shm.locks_of(owner).filter(is_exclusive).map(|held| held.range).collect();
         for range in ranges {
             self.shm.unlock(owner, range);
         }

@@ -31,6 +31,7 @@ mod leader;
 mod new_readers;
 pub mod request;
 mod requests;
+mod retry_queue;
 mod state;
 mod step;
 #[cfg(test)]

@@ -244,6 +244,7 @@ impl Gate {
     /// shortly before that, instead of being kept meanwhile.
     fn refuse_for_now(&mut self, request: LockRequest, step: &mut Step<'_>) {
         self.fairness.refuse(request.owner, step.at.now);
+        self.fairness.expect_at_once(request.owner);
         if let Some(pause) = self.fairness.pause(request.owner) {
             let time = pause.saturating_sub(RESERVATION);
             step.effects.push(Effect::After { time, event: Event::AskAhead });

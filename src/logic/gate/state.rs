@@ -1,6 +1,6 @@
 //! The state of the gate, and the queries on it.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -10,7 +10,8 @@ use super::fairness::Fairness;
 use super::file_locks::FileLocks;
 use super::hold::Hold;
 use super::new_readers::NewReaders;
-use super::request::{LockRequest, RequestId};
+use super::request::{LockRequest, Owner, RequestId};
+use super::retry_queue::RetryQueue;
 use super::turn::Turn;
 use crate::cluster::{Payload, Ticket};
 use litefs_py_base::{EntryId, Incarnation, Position};
@@ -116,6 +117,7 @@ pub struct Gate {
     /// The one request that waits for the cluster's lock.
     pub(super) pending: Option<Waiting>,
     pub(super) fairness: Fairness,
+    pub(super) retry_queue: RetryQueue,
     pub(super) turn: Turn,
     pub(super) new_readers: NewReaders,
     /// When an application last asked for the write lock, since the node's start.
@@ -145,6 +147,7 @@ impl Gate {
             waiting: Vec::new(),
             pending: None,
             fairness: Fairness::default(),
+            retry_queue: RetryQueue::default(),
             turn: Turn::default(),
             new_readers: NewReaders::default(),
             wanted: None,
@@ -158,6 +161,11 @@ impl Gate {
 
     pub fn locks(&self) -> &FileLocks {
         &self.locks
+    }
+
+    /// The applications whose locks have changed since the last call.
+    pub fn take_changed_owners(&mut self) -> BTreeSet<Owner> {
+        self.locks.take_changed_owners()
     }
 
     /// The daemon changes the files just now.

@@ -405,3 +405,57 @@ fn a_shared_recovery_lock_is_not_exclusive_use() {
     let other = request(2, LockFile::Shm, locks::RECOVER, LockKind::Exclusive);
     assert_eq!(gate.locks().conflict(other), None);
 }
+
+/// A program that reads asks for the write lock in vain, and lets go. Returns how long it waits for the two answers.
+fn attempt(gate: &mut Gate, owner: u64, now: &Conditions) -> [Duration; 2] {
+    let reads = |kind| match now.mode {
+        Mode::Wal => request(owner, LockFile::Shm, locks::READ0 + 1, kind),
+        _ => whole(owner, kind),
+    };
+    gate.step(now, Event::Lock { id: ID, request: reads(LockKind::Shared) });
+    let request = write_lock(owner, now.mode, LockKind::Exclusive);
+    assert_eq!(answers(&gate.step(now, Event::Lock { id: ID, request })), [Answer::Taken]);
+    let refusal = gate.delay_of_answer(request, now.now);
+    gate.step(now, Event::Unlock(reads(LockKind::Unlock)));
+    [refusal, gate.delay_of_answer(reads(LockKind::Unlock), now.now)]
+}
+
+#[test]
+fn a_crowd_of_writers_retries_in_order_and_holds_nothing_meanwhile() {
+    for mode in [Mode::Wal, Mode::Rollback] {
+        let mut gate = written(mode);
+        for place in 1..=1200_u64 {
+            let delay = Duration::from_millis(place.saturating_sub(50).min(1000));
+            assert_eq!(attempt(&mut gate, 1 + place, &at(mode)), [Duration::ZERO, delay]);
+        }
+        assert_eq!(gate.locks().applications().len(), 1, "only the holder");
+        let again = write_lock(2, mode, LockKind::Unlock);
+        for unlock in [write_lock(1, mode, LockKind::Unlock), again] {
+            gate.step(&at(mode), Event::Unlock(unlock));
+            assert_eq!(gate.delay_of_answer(unlock, Duration::ZERO), Duration::ZERO);
+        }
+        // Those in the queue may all be dead.
+        let request = write_lock(9999, mode, LockKind::Exclusive);
+        let next = gate.step(&at(mode), Event::Lock { id: ID, request });
+        assert_eq!(next, [Effect::BeginWrite { id: ID }]);
+    }
+}
+
+#[test]
+fn a_few_waiters_are_never_delayed() {
+    let mut gate = written(Mode::Wal);
+    for ms in (0..3000).step_by(100) {
+        let now = Conditions { now: Duration::from_millis(ms), ..at(Mode::Wal) };
+        for owner in 2..50 {
+            assert_eq!(attempt(&mut gate, owner, &now), [Duration::ZERO; 2]);
+        }
+    }
+}
+
+#[test]
+fn readers_that_a_rollback_journal_keeps_out_join_the_queue() {
+    let mut gate = written(Mode::Rollback);
+    let mut delay = |owner| gate.delay_of_answer(whole(owner, LockKind::Shared), Duration::ZERO);
+    assert_eq!((2..=61).map(&mut delay).max(), Some(Duration::from_millis(10)));
+    assert_eq!(delay(1), Duration::ZERO, "the holder");
+}

@@ -1,6 +1,8 @@
 //! The locks that are held.
 
-use serde::{Deserialize, Serialize};
+use std::hash::{Hash, Hasher};
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::range::{common, hull, overlap, touch, without};
 use litefs_py_base::ports::{ByteRange, LockKind};
@@ -29,17 +31,57 @@ pub struct Conflict<O> {
 /// The locks of one file.
 ///
 /// A range whose start lies beyond its end is empty, and locking it does nothing.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone)]
 pub struct LockTable<O> {
-    /// The locks of one owner never overlap, and differ in kind if they are adjacent. They are sorted by start and
-    /// owner, so a search finds the first one in the file. A file has at most a few dozen, one for each reader, so a
-    /// linear search is fastest.
-    held: Vec<Lock<O>>,
+    /// A group has the locks of one range, sorted by owner. They are of one kind, because an exclusive lock is alone.
+    /// SQLite uses about ten ranges, however many connections it has, so a search passes over whole groups. They are
+    /// sorted by range, and none is empty.
+    ///
+    /// The locks of one owner never overlap, and differ in kind if they are adjacent.
+    groups: Vec<Vec<Lock<O>>>,
+    /// For [`Self::take_changed_owners`], sorted. It is no part of the table's value.
+    changed: Vec<O>,
 }
 
 impl<O> Default for LockTable<O> {
     fn default() -> Self {
-        Self { held: Vec::new() }
+        Self { groups: Vec::new(), changed: Vec::new() }
+    }
+}
+
+impl<O: PartialEq> PartialEq for LockTable<O> {
+    fn eq(&self, other: &Self) -> bool {
+        self.groups == other.groups
+    }
+}
+
+impl<O: Eq> Eq for LockTable<O> {}
+
+impl<O: Hash> Hash for LockTable<O> {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.groups.hash(state);
+    }
+}
+
+/// A table is stored as the list of its locks.
+impl<O: Serialize> Serialize for LockTable<O> {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        self.groups.iter().flatten().collect::<Vec<_>>().serialize(to)
+    }
+}
+
+impl<'a, O: Deserialize<'a> + Copy + Ord> Deserialize<'a> for LockTable<O> {
+    fn deserialize<D: Deserializer<'a>>(from: D) -> Result<Self, D::Error> {
+        Vec::deserialize(from).map(Self::from_iter)
+    }
+}
+
+/// The locks have to be those of a table.
+impl<O: Copy + Ord> FromIterator<Lock<O>> for LockTable<O> {
+    fn from_iter<I: IntoIterator<Item = Lock<O>>>(locks: I) -> Self {
+        let mut table = Self::default();
+        locks.into_iter().for_each(|lock| table.add(lock));
+        table
     }
 }
 
@@ -68,6 +110,7 @@ impl<O: Copy + Eq + Ord> LockTable<O> {
         self.unlock(owner, range);
         if kind != LockKind::Unlock && range.start <= range.end {
             self.insert(Lock { owner, pid, range, kind });
+            self.note_change(owner);
         }
         Ok(())
     }
@@ -76,22 +119,20 @@ impl<O: Copy + Eq + Ord> LockTable<O> {
     /// run that its owner holds with that kind.
     #[must_use]
     pub fn get_lock(&self, owner: O, range: ByteRange, kind: LockKind) -> Option<Lock<O>> {
-        self.in_range(range).find(|held| held.owner != owner && conflict(held.kind, kind)).copied()
+        let conflicting = self.groups_in(range).filter(|group| conflict(group[0].kind, kind));
+        conflicting.flatten().find(|held| held.owner != owner).copied()
     }
 
     /// Releases the owner's locks on these bytes, and returns the parts that were released.
     pub fn unlock(&mut self, owner: O, range: ByteRange) -> Vec<Lock<O>> {
-        let mut released = Vec::new();
-        let mut rests = Vec::new();
-        self.held.retain(|held| {
-            let common = common(held.range, range).filter(|_| held.owner == owner);
-            let Some(common) = common else { return true };
-            released.push(Lock { range: common, ..*held });
-            rests.extend(without(held.range, common).map(|rest| Lock { range: rest, ..*held }));
-            false
-        });
-        self.held.extend(rests);
-        self.sort();
+        let mut released = self.take(owner, |held| overlap(held.range, range));
+        for held in &mut released {
+            for rest in without(held.range, range) {
+                self.add(Lock { range: rest, ..*held });
+            }
+            held.range = common(held.range, range).unwrap_or(held.range);
+            self.note_change(owner);
+        }
         released
     }
 
@@ -103,47 +144,88 @@ impl<O: Copy + Eq + Ord> LockTable<O> {
     /// Whether anyone holds an exclusive lock on any of these bytes.
     #[must_use]
     pub fn is_locked_exclusively(&self, range: ByteRange) -> bool {
-        self.in_range(range).any(|held| held.kind == LockKind::Exclusive)
+        self.groups_in(range).any(|group| group[0].kind == LockKind::Exclusive)
     }
 
     /// Who holds any of these bytes: the first exclusive lock, or else the first shared one.
     #[must_use]
     pub fn holder_of(&self, range: ByteRange) -> Option<Lock<O>> {
-        self.in_range(range)
-            .find(|held| held.kind == LockKind::Exclusive)
-            .or_else(|| self.in_range(range).next())
-            .copied()
+        let exclusive = self.groups_in(range).find(|group| group[0].kind == LockKind::Exclusive);
+        exclusive.or_else(|| self.groups_in(range).next()).map(|group| group[0])
     }
 
-    /// All locks, sorted by their first byte.
-    pub fn locks(&self) -> impl ExactSizeIterator<Item = &Lock<O>> {
-        self.held.iter()
+    /// All locks, sorted by range and owner.
+    pub fn locks(&self) -> impl Iterator<Item = &Lock<O>> {
+        self.groups.iter().flatten()
     }
 
-    /// The locks that overlap this range, sorted by their first byte.
-    fn in_range(&self, range: ByteRange) -> impl Iterator<Item = &Lock<O>> {
-        self.held.iter().filter(move |held| overlap(held.range, range))
+    /// The locks that overlap this range, sorted by range and owner.
+    pub fn locks_in(&self, range: ByteRange) -> impl Iterator<Item = &Lock<O>> {
+        self.groups_in(range).flatten()
+    }
+
+    /// The locks of one owner, sorted by range.
+    pub fn locks_of(&self, owner: O) -> impl Iterator<Item = &Lock<O>> {
+        self.groups.iter().filter_map(move |group| Some(&group[position(group, owner).ok()?]))
+    }
+
+    /// The owners whose locks have changed since the last call.
+    pub fn take_changed_owners(&mut self) -> impl Iterator<Item = O> {
+        self.changed.drain(..)
+    }
+
+    fn note_change(&mut self, owner: O) {
+        if let Err(at) = self.changed.binary_search(&owner) {
+            self.changed.insert(at, owner);
+        }
+    }
+
+    fn groups_in(&self, range: ByteRange) -> impl Iterator<Item = &Vec<Lock<O>>> {
+        self.groups.iter().filter(move |group| overlap(group[0].range, range))
+    }
+
+    /// Removes the owner's locks from the groups whose range and kind `matches` accepts.
+    fn take(&mut self, owner: O, matches: impl Fn(&Lock<O>) -> bool) -> Vec<Lock<O>> {
+        let mut taken = Vec::new();
+        self.groups.retain_mut(|group| {
+            if matches(&group[0])
+                && let Ok(at) = position(group, owner)
+            {
+                taken.push(group.remove(at));
+            }
+            !group.is_empty()
+        });
+        taken
     }
 
     /// Adds a lock on bytes of which its owner holds none. Adjacent locks of the same owner and kind are merged into
     /// it, and get its process id.
     fn insert(&mut self, mut lock: Lock<O>) {
         // There is at most one neighbour on each side, and it touches no further lock of that kind.
-        self.held.retain(|held| {
-            let merges =
-                held.owner == lock.owner && held.kind == lock.kind && touch(held.range, lock.range);
-            if merges {
-                lock.range = hull(held.range, lock.range);
-            }
-            !merges
-        });
-        self.held.push(lock);
-        self.sort();
+        let merges = |held: &Lock<O>| held.kind == lock.kind && touch(held.range, lock.range);
+        for neighbour in self.take(lock.owner, merges) {
+            lock.range = hull(neighbour.range, lock.range);
+        }
+        self.add(lock);
     }
 
-    fn sort(&mut self) {
-        self.held.sort_unstable_by_key(|held| (held.range.start, held.owner));
+    /// Puts a lock into the group of its range.
+    fn add(&mut self, lock: Lock<O>) {
+        let key = |lock: &Lock<O>| (lock.range.start, lock.range.end);
+        match self.groups.binary_search_by_key(&key(&lock), |group| key(&group[0])) {
+            Ok(at) => {
+                let group = &mut self.groups[at];
+                let (Ok(at) | Err(at)) = position(group, lock.owner);
+                group.insert(at, lock);
+            }
+            Err(at) => self.groups.insert(at, vec![lock]),
+        }
     }
+}
+
+/// Where a group has the owner's lock, or else where it would.
+fn position<O: Copy + Ord>(group: &[Lock<O>], owner: O) -> Result<usize, usize> {
+    group.binary_search_by_key(&owner, |held| held.owner)
 }
 
 /// Whether locks of these kinds, of two owners, exclude each other.

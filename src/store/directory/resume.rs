@@ -33,9 +33,9 @@ pub fn resume(id: u64, directory: &Path) -> Result<Option<Database>, StoreError>
     let files = OpenFiles::reopen(directory, generation)?;
     // If no progress was saved, nothing has changed since the files were opened.
     let Some(progress) = files.restart.read(RestartValue::Progress) else { return Ok(None) };
-    let users = files.restart.read(RestartValue::Users).unwrap_or_default();
-    let is_used = !users.is_empty();
-    match resume_with(id, directory, (files, generation), &progress, users) {
+    let inherited = files.restart.inherited();
+    let is_used = !inherited.users.is_empty();
+    match resume_with(id, directory, (files, generation), &progress, inherited) {
         Err(why) if !is_used => {
             tracing::debug!(%why, "the log is replayed into a database that nobody has open");
             forget_applied(directory)?;
@@ -50,7 +50,7 @@ fn resume_with(
     directory: &Path,
     (files, generation): (OpenFiles, u64),
     progress: &[u8],
-    users: Vec<u8>,
+    inherited: Inherited,
 ) -> Result<Database, StoreError> {
     let path = directory.join("record");
     let unusable = |reason: String| StoreError::Record { path: path.clone(), reason };
@@ -97,7 +97,6 @@ fn resume_with(
         return Err(StoreError::Header { name: record.name, source });
     }
     let mode = open_files::journal_mode(&files.main).map_err(io_at("reading", directory))?;
-    let proposal = files.restart.read(RestartValue::Proposal);
     let location = Location::new(record.name.clone(), directory);
     let handles = FileHandles::inherited(location, files, mode, generation);
     let state = State {
@@ -113,7 +112,7 @@ fn resume_with(
     };
     let database = Database::new(id, handles, state);
     database.rollback_journal().reopen();
-    database.restart_state().inherit(Inherited { users, proposal });
+    database.restart_state().inherit(inherited);
     Ok(database)
 }
 

@@ -49,7 +49,7 @@ impl Model {
                 cell += run.len();
             }
         }
-        locks.sort_by_key(|lock| (lock.range.start, lock.owner));
+        locks.sort_by_key(|lock| (lock.range.start, lock.range.end, lock.owner));
         locks
     }
 
@@ -113,6 +113,7 @@ proptest! {
         let mut model = Model::default();
         let mut table = LockTable::new();
         for step in steps {
+            let before = model.locks();
             match step {
                 Step::Set(owner, first, last, kind) => {
                     let conflict = model.get_lock(owner, first, last, kind);
@@ -140,6 +141,18 @@ proptest! {
                 }
             }
             prop_assert_eq!(table.locks().copied().collect::<Vec<_>>(), model.locks());
+            let changed: Vec<_> = table.take_changed_owners().collect();
+            for owner in 0..OWNERS {
+                let own = |locks: &[Lock<usize>]| -> Vec<_> {
+                    locks.iter().filter(|lock| lock.owner == owner).copied().collect()
+                };
+                let now = own(&model.locks());
+                prop_assert_eq!(&table.locks_of(owner).copied().collect::<Vec<_>>(), &now);
+                prop_assert!(changed.contains(&owner) || own(&before) == now);
+            }
         }
+        let stored = postcard::to_stdvec(&table).unwrap();
+        prop_assert_eq!(&stored, &postcard::to_stdvec(&model.locks()).unwrap());
+        prop_assert_eq!(postcard::from_bytes::<LockTable<usize>>(&stored).unwrap(), table);
     }
 }

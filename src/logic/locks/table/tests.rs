@@ -120,3 +120,45 @@ fn an_exclusive_lock_is_the_holder_even_behind_a_shared_one() {
     table.set(2, 1, 1, Exclusive);
     assert_eq!(table.0.holder_of(range(0, 9)), Some(lock(2, 1, 1, Exclusive)));
 }
+
+thread_local!(static COMPARISONS: std::cell::Cell<u32> = const { std::cell::Cell::new(0) });
+
+/// An owner that counts how often it is compared.
+#[derive(Debug, Clone, Copy, Eq)]
+struct Counted(u32);
+
+impl Ord for Counted {
+    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
+        COMPARISONS.set(COMPARISONS.get() + 1);
+        self.0.cmp(&other.0)
+    }
+}
+
+impl PartialOrd for Counted {
+    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Counted {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+#[test]
+fn a_request_does_not_look_at_the_holders_of_other_bytes() {
+    let comparisons = |idle| {
+        let mut table = LockTable::new();
+        for owner in 0..idle {
+            table.try_lock(Counted(owner), 0, range(128, 128), Shared).unwrap();
+        }
+        table.take_changed_owners().for_each(drop);
+        COMPARISONS.set(0);
+        for (byte, kind) in [(124, Shared), (120, Exclusive), (120, Unlock), (124, Unlock)] {
+            table.try_lock(Counted(0), 0, range(byte, byte), kind).unwrap();
+        }
+        COMPARISONS.get()
+    };
+    assert_eq!(comparisons(1000), comparisons(1));
+}
