@@ -115,6 +115,7 @@ fn primary() -> Status {
         members: vec![member(1, MemberRole::Leader), member(2, MemberRole::Voter)],
         indeterminate: Vec::new(),
         snapshots: Vec::new(),
+        work: Vec::new(),
         backups: Vec::new(),
         unpublished_files: Vec::new(),
         unpublished_age_ms: 0,

@@ -155,6 +155,7 @@ impl Withhold for Status {
         let Self {
             indeterminate,
             snapshots,
+            work,
             backups,
             unpublished_files,
             blocks,
@@ -189,6 +190,7 @@ impl Withhold for Status {
         } = self;
         indeterminate.retain(|one| may_learn(one.database.as_str()));
         snapshots.retain(|one| may_learn(one.database.as_str()));
+        work.retain(|one| may_learn(one.database.as_str()));
         unpublished_files.retain(|path| may_learn(path));
         blocks.unreadable_files.retain(|path| may_learn(path));
         for difference in data_differences {

@@ -5,7 +5,7 @@ use unicode_width::UnicodeWidthStr;
 use super::Failure;
 use super::output::{Size, cut, or_dash, utc};
 use super::target::Target;
-use super::views::{applications, members, progress, safety, summary};
+use super::views::{applications, members, running, safety, summary};
 use litefs_py_base::engine::{DatabaseStatus, Status};
 use litefs_py_base::history::LeaderChange;
 
@@ -43,8 +43,7 @@ pub fn drawing(lines: &[String]) -> String {
 pub fn page(view: &ClusterView, databases: &str, size: Size) -> Vec<String> {
     let Size { columns, lines } = size;
     let change = view.history.last().map(change).unwrap_or_default();
-    let moving: Vec<String> =
-        view.status.snapshots.iter().map(|snapshot| cut(&progress(snapshot), columns)).collect();
+    let moving: Vec<String> = running(&view.status).iter().map(|line| cut(line, columns)).collect();
     let mut page = wrapped(&summary(&view.status), columns, lines);
     page.push(cut(&safety(&view.status), columns));
     let below = |lines: &[String]| if lines.is_empty() { 0 } else { lines.len() + 1 };

@@ -29,7 +29,8 @@ pub fn cluster(status: &Status) -> String {
     if !applications.is_empty() {
         text = text + "\n" + &applications;
     }
-    if !(status.snapshots.is_empty() && status.backups.is_empty() && status.webhooks.is_empty()) {
+    let running = running(status);
+    if !(running.is_empty() && status.backups.is_empty() && status.webhooks.is_empty()) {
         text.push('\n');
     }
     text.extend(status.backups.iter().map(backup));
@@ -55,9 +56,7 @@ pub fn cluster(status: &Status) -> String {
         let _ = writeln!(text, "only this node has the newest content of {path:?}");
     }
     text += &blocks(&status.blocks);
-    for snapshot in &status.snapshots {
-        let _ = writeln!(text, "{}", progress(snapshot));
-    }
+    text.extend(running.into_iter().map(|line| line + "\n"));
     let _ =
         writeln!(text, "\nversion: {}, cluster version {}", status.version, status.cluster_version);
     for reason in &status.unfinished_upgrade {
@@ -68,6 +67,12 @@ pub fn cluster(status: &Status) -> String {
         let _ = writeln!(text, "  {}\n    next: {}", problem.text, problem.next_step);
     }
     text
+}
+
+/// A line for each database that is on its way, or being worked on.
+pub fn running(status: &Status) -> Vec<String> {
+    let work = status.work.iter().map(ToString::to_string);
+    status.snapshots.iter().map(progress).chain(work).collect()
 }
 
 /// A line for each thing about large files that an operator should know.
@@ -241,7 +246,7 @@ pub fn backup(target: &BackupStatus) -> String {
 }
 
 /// `app.db to n4: sending, 2.1 of 5.0 GiB (41 %), 180 MiB/s, 17 s left; 1.2 GiB were there`
-pub fn progress(snapshot: &SnapshotProgress) -> String {
+fn progress(snapshot: &SnapshotProgress) -> String {
     let (way, stage) = match snapshot.stage {
         SnapshotStage::Sending => ("to", "sending"),
         SnapshotStage::Comparing => ("with", "comparing the pages"),

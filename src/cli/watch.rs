@@ -10,7 +10,7 @@ use super::Failure;
 use super::output::{Size, or_dash, terminal, utc, write_out};
 use super::screen::{self, ClusterView, drawing, wrapped};
 use super::target::Target;
-use super::views::{databases_within, progress, role, safety};
+use super::views::{databases_within, role, running, safety};
 use litefs_py_base::clock::signed_unix_ms;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -81,8 +81,8 @@ fn line(view: &ClusterView) -> String {
         let node = application.node.as_ref().map(|node| format!(" on {node}")).unwrap_or_default();
         let _ = write!(line, "; {} {}{node}", application.name, application.state.word());
     }
-    for snapshot in &status.snapshots {
-        let _ = write!(line, "; {}", progress(snapshot));
+    for work in running(status) {
+        let _ = write!(line, "; {work}");
     }
     let _ = writeln!(line, "; {}", safety(status));
     line

@@ -92,19 +92,28 @@ impl<'a> Closing<'a> {
         let shared = self.catalog.shared();
         let up_to = *shared.applied.borrow();
         let deadline = Instant::now() + limit;
-        for database in self.catalog.all() {
-            while !database.state().shows(up_to.index) && Instant::now() < deadline {
+        let goes_on = |database: &Arc<Database>| !shared.work.was_ended(&database.name);
+        for database in &self.catalog.all() {
+            while !database.state().shows(up_to.index)
+                && goes_on(database)
+                && Instant::now() < deadline
+            {
                 std::thread::sleep(POLL_INTERVAL);
             }
         }
         shared.stopped.store(true, Ordering::Release);
         let deadline = Instant::now() + LAST_ENTRY_TIMEOUT;
-        let databases = self.catalog.all();
+        let mut databases = self.catalog.all();
         for database in &databases {
-            while database.state().lock().gate.is_applying() && Instant::now() < deadline {
+            while database.state().lock().gate.is_applying()
+                && goes_on(database)
+                && Instant::now() < deadline
+            {
                 std::thread::sleep(POLL_INTERVAL);
             }
         }
+        // The files of the others are as after a crash.
+        databases.retain(goes_on);
         all_durable(&databases, up_to)
     }
 

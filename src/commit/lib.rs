@@ -17,6 +17,7 @@
 //! | [`own_database`], [`own_proposals`] | Commit the daemon's own transactions and records |
 //! | [`announcements`], [`announced_changes`] | Tell other nodes of changes of the tree, and hold their readers back |
 //! | [`ordinary_files`] | Turns a file into a database, and back |
+//! | [`long_work`] | Shows the progress of conversions and large transactions, and ends them for a stop |
 //! | [`member_survey`], [`service`] | Ask other nodes, and answer them |
 //! | [`closing`], [`admission`] | End the writing for a stop or a restart |
 //!
@@ -43,6 +44,7 @@ pub mod file_api;
 pub mod fuzzing;
 mod last_entries;
 mod log_entries;
+mod long_work;
 mod member_survey;
 mod notice;
 mod old_formats;
@@ -71,6 +73,7 @@ pub use consensus::rpc::WRITE_METHOD;
 pub use consensus::wait_limit::CALLER_POLL_INTERVAL;
 pub use database::{Database, LOST_LOCK, Shared, StateMonitor};
 pub use databases::AllDatabases;
+pub use long_work::{Job, LongWork};
 pub use ordinary_files::Except;
 pub use own_database::{OwnOutcome, WriteReservation};
 pub use own_epochs::{KERNEL_DELAY, SOLE_WRITER_CACHE_EXPIRY, SOLE_WRITER_CACHE_TIME};

@@ -43,12 +43,16 @@ impl Replica for AllDatabases {
     fn make_durable(&self, up_to: EntryId) -> io::Result<()> {
         let databases = self.all();
         for database in &databases {
+            let was_ended = || self.shared().work.was_ended(&database.name);
             wait_until(
                 &database.name,
                 BUSY_TIMEOUT,
                 "to show all that is to be made durable",
-                || database.state().shows(up_to.index),
+                || database.state().shows(up_to.index) || was_ended(),
             )?;
+            if was_ended() {
+                return Err(io::Error::new(io::ErrorKind::ResourceBusy, "the node is stopping"));
+            }
         }
         all_durable(&databases, up_to).map_err(not_yet)
     }

@@ -3,6 +3,7 @@
 //! That takes two entries of the log. The database is made first and the file's content is dropped second. The database
 //! hides the file meanwhile, so a node may die between the two.
 
+use std::cell::Cell;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -21,12 +22,13 @@ use super::pool::Pool;
 use super::publish::{Cause, Publisher};
 use super::queue::{CommitQueue, Kind};
 use super::space::check_room;
-use super::tables::{Entry, FileId, ROOT, Tables};
+use super::tables::{Entry, FileId, HOLE, PIECE_BYTES, ROOT, Tables};
 use super::to_file::{POLL_INTERVAL, lasting_user};
 use super::tree::Tree;
 use super::tree_copy::write_out;
 use super::unfit::LastUnfit;
 use crate::tables::Expected;
+use litefs_py_base::engine::WorkStage;
 use litefs_py_base::{DatabaseName, SQLITE_MAGIC};
 use litefs_py_commit::file_api::{DatabaseFiles, Databases};
 use litefs_py_commit::{Except, Usage};
@@ -406,14 +408,14 @@ impl ToDatabase {
 
     /// Imports the parts as a database, or says why they are not one. Blocks.
     fn import(&self, name: &DatabaseName, parts: &Parts) -> Result<Option<Unfit>> {
-        // Two copies here, the transaction, and the database.
+        // A copy here, the transaction, its pages while they are checked, and the database.
         check_room(
             &self.tree.scratch(),
             4 * parts.iter().flatten().map(|entry| entry.size).sum::<u64>(),
         )?;
         let directory = self.tree.scratch().join(format!("{:016x}", rand::random::<u64>()));
         fs::create_dir(&directory)?;
-        let imported = match self.copy_out(parts, &directory.join("database")) {
+        let imported = match self.copy_out(name, parts, &directory.join("database")) {
             Ok(Ok(file)) => self
                 .tree
                 .databases
@@ -434,9 +436,11 @@ impl ToDatabase {
     /// Makes one file of the parts, as SQLite would find them after a crash.
     fn copy_out(
         &self,
+        name: &DatabaseName,
         parts: &Parts,
         path: &Path,
     ) -> Result<std::result::Result<SqliteFile, Unfit>> {
+        let job = self.tree.databases.shared().work.begin(name);
         for (suffix, entry) in PARTS.iter().zip(parts).filter(|(suffix, _)| **suffix != "-shm") {
             let Some(entry) = entry else { continue };
             let _hold = self.tree.holds.take();
@@ -446,14 +450,18 @@ impl ToDatabase {
             })?;
             let file = File::create_new(beside(path, suffix))?;
             let mut end = [0; 8];
-            write_out(&file, entry.size, &pieces, |id| self.tree.fetch_piece(id))?;
+            let bytes = pieces.iter().filter(|id| **id != HOLE).count() as u64 * PIECE_BYTES;
+            let done = Cell::new(0);
+            write_out(&file, entry.size, &pieces, |id| {
+                job.report(WorkStage::Reading, done.replace(done.get() + PIECE_BYTES), bytes)?;
+                self.tree.fetch_piece(id)
+            })?;
             file.read_at(&mut end, entry.size.saturating_sub(8))?;
             // The daemon's SQLite would open and delete whatever path that is (`pager_delsuper`).
             if *suffix == "-journal" && end == JOURNAL_MAGIC {
                 return Ok(Err(Unfit("its journal names a super-journal".to_owned())));
             }
         }
-        let whole = beside(path, "-whole");
         let merge = || {
             play_back(path)?;
             let file = SqliteFile::open(path)?;
@@ -461,10 +469,8 @@ impl ToDatabase {
                 let why = UNEVEN_END.to_owned();
                 return Err(SqliteFileError::Damaged { path: path.to_owned(), why });
             }
-            let checks_structure = false;
-            file.copy_to(&whole, file.checksum()?, checks_structure)?;
-            read_schema(&whole)?;
-            SqliteFile::open(&whole)
+            let file = file.absorb_wal()?;
+            read_schema(path).map(|()| file)
         };
         Ok(match merge() {
             Ok(file) => Ok(file),

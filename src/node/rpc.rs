@@ -233,7 +233,7 @@ mod tests {
         r#"{"status":{"cluster":"c","id":1,"name":"a","version":"0.5.0","cluster_version":4,"unfinished_upgrade":[],"uptime_seconds":5,"role":"primary","#,
         r#""raft_role":"leader","term":2,"leader":"a","quorum":{"ok":true,"age_ms":1},"applied_index":9,"#,
         r#""committed_index":9,"lag_ms":0,"serving":true,"not_ready":[],"stuck":null,"members":[],"#,
-        r#""indeterminate":[],"snapshots":[],"backups":[],"unpublished_files":[],"unpublished_age_ms":0,"#,
+        r#""indeterminate":[],"snapshots":[],"work":[],"backups":[],"unpublished_files":[],"unpublished_age_ms":0,"#,
         r#""blocks":{"format":2,"bytes":0,"missing_bytes":0,"lost_bytes":0,"unreachable_bytes":0,"#,
         r#""unreadable_files":[],"under_replicated_bytes":0,"missing_bytes_by_member":{}},"webhooks":[],"config_differences":[],"data_differences":[],"catch_up_failures":[],"#,
         r#""applications":[],"drained":[],"witness":null,"safety":{"level":"safe","problems":[]}},"#,

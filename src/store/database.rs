@@ -350,8 +350,18 @@ impl Database {
     /// `Diverged`: the transaction builds on another position, or leads to another checksum here
     /// than on the node that made it. The file is unchanged.
     pub fn apply_in_place(&self, ltx: impl Read, entry: EntryId) -> Result<Position, StoreError> {
+        self.apply_in_place_with(ltx, entry, &|_, _| Ok(()))
+    }
+
+    /// Like [`Self::apply_in_place`]. After an error of `progress`, the file is as after a crash, and must not be read.
+    pub fn apply_in_place_with(
+        &self,
+        ltx: impl Read,
+        entry: EntryId,
+        progress: crate::Progress<'_>,
+    ) -> Result<Position, StoreError> {
         InPlaceApplier::new(&self.handles, &self.ports, &self.history, &self.choice)
-            .apply_in_place(ltx, entry)
+            .apply_in_place(ltx, entry, progress)
     }
 
     /// The end of the WAL, as the live wal-index has it. A remembered end would be wrong after an application has

@@ -98,6 +98,7 @@ pub use directory::{
 pub use error::StoreError;
 pub use external::bare;
 pub use external::error::SqliteFileError;
+pub use external::page_writer::{LaterPages, PageWriter};
 pub use external::replace::{opens_as_database, replace};
 pub use external::sqlite_check::{
     beside, find_corruption, immutable_uri, play_back, quick_check, read_schema,
@@ -122,6 +123,9 @@ pub use read::{Image, Reading, Scrubbed, Snapshot};
 pub use record::Record;
 pub use restart::RestartState;
 pub use rollback_journal::RollbackJournal;
+
+/// It is told the bytes that are done, and all bytes. Its error ends the work.
+pub type Progress<'a> = &'a dyn Fn(u64, u64) -> std::io::Result<()>;
 
 pub use litefs_py_base::JournalMode;
 pub use litefs_py_logic::sqlite::DatabaseHeader;

@@ -251,7 +251,9 @@ def package_steps() -> list[Step]:
     pack = [[sys.executable, f"images/packaging/{kind}.py"] for kind in ("deb", "oci")]
     users = [
         machines_step("machines", "--fast"),
-        machines_step("added", "compose_failover", "seed", "postgresql", "proxy"),
+        machines_step(
+            "added", "added_databases", "compose_failover", "seed", "postgresql", "proxy"
+        ),
         pytest_step("packages", "tests/packaging"),
     ]
     return [

@@ -70,6 +70,9 @@ pub struct Status {
     /// Databases that are being sent from or to this node.
     #[serde(default)]
     pub snapshots: Vec<SnapshotProgress>,
+    /// What this node is doing to large databases.
+    #[serde(default)]
+    pub work: Vec<WorkProgress>,
     /// The targets of the backup.
     #[serde(default)]
     pub backups: Vec<BackupStatus>,
@@ -248,6 +251,57 @@ pub enum SnapshotStage {
     Receiving,
     /// All pages have arrived, and are being installed.
     Installing,
+}
+
+/// The conversion of a file into a database, an import, or a large transaction that this node applies.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct WorkProgress {
+    pub database: DatabaseName,
+    pub stage: WorkStage,
+    /// The bytes that this stage has to get through.
+    pub bytes: u64,
+    /// How many of them are done.
+    pub done: u64,
+    /// Milliseconds since this stage began.
+    pub running_ms: u64,
+}
+
+/// The first three stages make a database of a file, on one node. Every node goes through the others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum WorkStage {
+    /// An ordinary file is read.
+    Reading,
+    /// Its pages are compressed into one transaction.
+    Packing,
+    /// That is sent to the other nodes.
+    Sending,
+    /// A committed transaction is decompressed and checked.
+    Unpacking,
+    /// Its pages are written into the database file.
+    Writing,
+}
+
+impl WorkStage {
+    /// Whether the node lags behind its leader meanwhile.
+    pub fn is_applying(self) -> bool {
+        matches!(self, Self::Unpacking | Self::Writing)
+    }
+}
+
+impl std::fmt::Display for WorkProgress {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let what = match self.stage {
+            WorkStage::Reading => "is becoming a database: reading",
+            WorkStage::Packing => "is becoming a database: packing",
+            WorkStage::Sending => "is becoming a database: sending",
+            WorkStage::Unpacking => "gets a large transaction: unpacking",
+            WorkStage::Writing => "gets a large transaction: writing",
+        };
+        let share = u128::from(self.done) * 100 / u128::from(self.bytes.max(1));
+        let [done, bytes] = [self.done, self.bytes].map(size);
+        write!(f, "{} {what}, {done} of {bytes} ({share} %)", self.database)
+    }
 }
 
 /// A COMMIT that got an error although the transaction was, or may have been, committed.

@@ -1,13 +1,17 @@
 //! Writes other nodes' transactions into this node's files.
 
+use std::io::Read;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::monitor::StateMonitor;
 use super::staging::open_payload;
 use super::state::State;
 use super::storage::Storage;
+use litefs_py_base::engine::WorkStage;
+use litefs_py_logic::cluster::Payload;
 use litefs_py_logic::gate::{Life, Queued};
-use litefs_py_store::{JournalMode, StoreError};
+use litefs_py_store::{JournalMode, Progress, StoreError};
 
 /// The log warns if transactions of other nodes wait longer than this for a reader.
 const LONG_READ: Duration = Duration::from_secs(5);
@@ -27,6 +31,20 @@ impl<'a> Applier<'a> {
     /// Writes one transaction into the files. The gate has given the daemon the write lock for it.
     pub fn apply(self, queued: &Queued) -> Result<(), StoreError> {
         let reader = open_payload(self.storage.shared(), &queued.payload)?;
+        let Payload::Staged { len, .. } = queued.payload else {
+            return self.write(queued, reader, &|_, _| Ok(()));
+        };
+        let job = self.storage.shared().work.begin(self.storage.name());
+        let reader = Arc::clone(&job).reading(WorkStage::Unpacking, reader, len);
+        self.write(queued, reader, &|done, bytes| job.report(WorkStage::Writing, done, bytes))
+    }
+
+    fn write(
+        self,
+        queued: &Queued,
+        reader: impl Read,
+        progress: Progress<'_>,
+    ) -> Result<(), StoreError> {
         let serving = self.state.lock().gate.is_open_to_applications();
         let appends = serving && self.storage.mode() == JournalMode::Wal;
         if appends && queued.page_size == self.storage.store().page_size() {
@@ -40,7 +58,7 @@ impl<'a> Applier<'a> {
                 // A WAL has pages of one size.
                 self.storage.store().exclusive_use().end_wal()?;
             }
-            self.storage.store().apply_in_place(reader, queued.entry)?;
+            self.storage.store().apply_in_place_with(reader, queued.entry, progress)?;
             self.storage.mode_may_have_changed()?;
         }
         let found = self.storage.store().head();
@@ -58,6 +76,10 @@ impl<'a> Applier<'a> {
     /// Rule 13: if an entry does not fit a database that is not served yet, the database is lost and fetched again.
     /// Otherwise the process stops, because a committed entry can be neither skipped nor refused (Rule 7).
     pub fn handle_failure(self, queued: &Queued, error: &StoreError) {
+        if self.storage.shared().work.was_ended(self.storage.name()) {
+            // The applier keeps its locks, so nobody sees a part of the transaction, and nothing follows it.
+            return;
+        }
         let mut state = self.state.lock();
         if state.gate.life == Life::Deleted {
             // The files were removed while the entry was being applied.

@@ -249,7 +249,7 @@ impl Database {
         let was_open = state.handles.remove_all();
         let owners = state.gate.locks().applications();
         drop(state);
-        if was_open && let Err(error) = replace_index(&self.store, &self.state) {
+        if was_open && let Err(error) = replace_index(&self.storage, &self.state) {
             tracing::warn!(
                 database = %self.name, %error,
                 "programs that had the database open may read old rows; restart them"
@@ -288,11 +288,13 @@ impl Database {
 }
 
 /// Gives the database a new wal-index, as soon as no transaction is being applied.
-fn replace_index(store: &store::Database, monitor: &StateMonitor) -> Result<(), StoreError> {
+fn replace_index(storage: &Storage, monitor: &StateMonitor) -> Result<(), StoreError> {
     let deadline = Instant::now() + APPLY_TIMEOUT;
-    let stop_writes = || Some(monitor.lock()).filter(|state| !state.gate.is_applying());
+    let was_ended = || storage.shared().work.was_ended(storage.name());
+    let stop_writes =
+        || Some(monitor.lock()).filter(|state| !state.gate.is_applying() || was_ended());
     loop {
-        match store.replace_index(stop_writes) {
+        match storage.store().replace_index(stop_writes) {
             Err(StoreError::Busy { .. }) if Instant::now() < deadline => {
                 std::thread::sleep(RETRY_DELAY);
             }

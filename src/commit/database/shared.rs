@@ -20,6 +20,7 @@ use crate::consensus::contact::{Contact, SILENCE_MAX};
 use crate::consensus::group::{Leadership, SharedGroup};
 use crate::consensus::propose::Proposer;
 use crate::counters::Counters;
+use crate::long_work::LongWork;
 use crate::record_source::{EarlierRecords, RecordSource};
 use crate::settings::{LiveSettings, Settings};
 use crate::stop::stop_to_recover;
@@ -49,6 +50,7 @@ pub struct Shared {
     /// The directory in which large transactions are staged.
     pub staged: std::path::PathBuf,
     pub counters: Counters,
+    pub work: LongWork,
     names: OnceLock<Names>,
     lost_locks: OnceLock<LostLocks>,
     /// Pages that reads have found corrupt.
@@ -93,6 +95,7 @@ impl Shared {
             arbiter: RwLock::new(Weak::new()),
             staged,
             counters: Counters::default(),
+            work: LongWork::default(),
             names: OnceLock::new(),
             lost_locks: OnceLock::new(),
             corrupt: CorruptPages::default(),

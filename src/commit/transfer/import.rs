@@ -10,6 +10,8 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
@@ -21,7 +23,7 @@ use crate::database::Shared;
 use crate::database::commit_time::NO_WRITER;
 use crate::database::staging::{Target, payload_bytes};
 use litefs_py_base::clock::signed_unix_ms;
-use litefs_py_base::engine::JournalMode;
+use litefs_py_base::engine::{JournalMode, WorkStage};
 use litefs_py_base::transfer::{Imported, TransferError, Upload};
 use litefs_py_base::{DatabaseName, Incarnation, Position, sha256_of};
 use litefs_py_logic::cluster::{Command, Commit, Payload, Refusal, Verdict};
@@ -42,7 +44,7 @@ const SPEED_MIN: u64 = 8 << 20;
 /// minutes (`raft::staged`).
 const ROUND_TIMEOUT: Duration = Duration::from_mins(5);
 
-/// How often the import checks whether this node shows the database.
+/// How often the import checks whether the node is stopping, or shows the database.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A database that is ready to be proposed.
@@ -87,7 +89,12 @@ pub(crate) fn prepare_file(
     let target = Target::new(shared, outside.bytes(), &name).map_err(full)?;
     let node = if from == ImportedFrom::Mount { NO_WRITER } else { shared.group.me().0 };
     let as_wal = from != ImportedFrom::Mount && shared.settings.now().turn_to_wal;
-    let encoded = outside.encode(target, node, signed_unix_ms(), as_wal);
+    let job = shared.work.begin(database);
+    let progress = |done, bytes| job.report(WorkStage::Packing, done, bytes);
+    let encoded = outside.encode(target, node, signed_unix_ms(), as_wal, &progress);
+    if shared.work.was_ended(database) {
+        return Err(unavailable(database, "the node is stopping"));
+    }
     let (target, encoded) = encoded.map_err(unfit)?;
     let payload = target.finish(shared).map_err(full)?;
     Ok(Prepared { encoded, payload })
@@ -122,7 +129,7 @@ impl<'a> Import<'a> {
         let len = payload_bytes(&payload);
         let limit = shared.settings.now().stall_timeout() + Duration::from_secs(len / SPEED_MIN);
         if let Some(staged) = StagedPayload::of(&payload) {
-            self.give_to_all(staged).await?;
+            self.give_to_all(staged, len).await?;
             if !staged.to_leader(&shared.group, limit).await {
                 return Err(unavailable(
                     self.name,
@@ -162,17 +169,28 @@ impl<'a> Import<'a> {
     }
 
     /// Sends the staged file to all nodes, and succeeds if a quorum has it.
-    async fn give_to_all(self, staged: StagedPayload) -> Result<(), TransferError> {
+    async fn give_to_all(self, staged: StagedPayload, len: u64) -> Result<(), TransferError> {
         let shared = self.catalog.shared();
         let group = &shared.group;
         let others = group.others();
+        let give = move |node| async move { (node, staged.to_node(group, node).await) };
+        let job = shared.work.begin(self.name);
+        let report = |nodes: usize| {
+            let reported =
+                job.report(WorkStage::Sending, len * nodes as u64, len * others.len() as u64);
+            reported.map_err(|error| unavailable(self.name, &error.to_string()))
+        };
         loop {
             let begun = Instant::now();
-            let given = others.iter().map(|node| staged.to_node(group, *node));
-            let given = futures::future::join_all(given).await;
+            let mut transfers: FuturesUnordered<_> = others.iter().copied().map(give).collect();
+            let mut given = Vec::new();
+            while !transfers.is_empty() {
+                report(given.len())?;
+                given.extend(timeout(POLL_INTERVAL, transfers.next()).await.ok().flatten());
+            }
             let mut holders = vec![group.me()];
             let mut without = Vec::new();
-            for (node, given) in others.iter().zip(&given) {
+            for (node, given) in &given {
                 match given {
                     Ok(()) => holders.push(*node),
                     Err(why) => {

@@ -6,19 +6,19 @@
 use std::collections::{BTreeSet, HashSet};
 use std::fs::Metadata;
 use std::os::unix::fs::FileTypeExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use super::claims::Claims;
+use super::database_copy::is_large_database;
 use super::mirror::{Progress, copy_all};
 use super::observer::Observation;
 use super::original::Original;
-use super::transfer::{self, Transfer, begun_on, check_complete, check_unwritten};
+use super::transfer::{Transfer, begun_on, check_complete, check_unwritten};
 use super::{Capture, Definition, Installation, Store, WayBack};
 use crate::accounts::Accounts;
 use crate::compose::shows;
 use crate::error::{GuardError, failed};
-use crate::gaps::is_database;
 use crate::health::first_in_use;
 use crate::holding::holds_clients;
 use crate::mode::Mode;
@@ -42,7 +42,8 @@ const DEACTIVATION_TIME_MAX: Duration = Duration::from_mins(5);
 /// What a small machine takes to install a definition, and what it gets through in a second while the application is down.
 const INSTALLATION_TIME: Duration = Duration::from_secs(5);
 const CHECKED_FILES_PER_SECOND: u64 = 20_000;
-const DATABASE_BYTES_PER_SECOND: u64 = 25 << 20;
+const COMPARED_BYTES_PER_SECOND: u64 = 500 << 20;
+const CONVERTED_BYTES_PER_SECOND: u64 = 25 << 20;
 
 /// What a place begins with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -187,11 +188,9 @@ impl Adoption {
                                 path.display()
                             )));
                         }
-                        self.database_bytes += if found.len() > 1 << 20 && is_database(&path) {
-                            found.len()
-                        } else {
-                            0
-                        };
+                        if is_large_database(&path, found) {
+                            self.database_bytes += found.len();
+                        }
                         files.insert(FileId::of(found));
                     }
                     self.seen.notes.extend(notes_on(place, &entries));
@@ -304,11 +303,12 @@ impl Adoption {
         all
     }
 
-    /// How long the application will be down, apart from its own stop and start. The mount converts each SQLite database
-    /// when it is first opened.
+    /// How long the application will be down, apart from its own stop and start. Only an addition converts the databases
+    /// beforehand, and then has to compare them.
     pub fn expected_downtime(&self) -> Duration {
-        let seconds = self.extent().files / CHECKED_FILES_PER_SECOND
-            + self.database_bytes / DATABASE_BYTES_PER_SECOND;
+        let speed =
+            if self.is_new { COMPARED_BYTES_PER_SECOND } else { CONVERTED_BYTES_PER_SECOND };
+        let seconds = self.extent().files / CHECKED_FILES_PER_SECOND + self.database_bytes / speed;
         INSTALLATION_TIME + Duration::from_secs(seconds)
     }
 
@@ -465,7 +465,7 @@ impl Adoption {
         if let Some(observed) = observed
             .filter(|_| !self.copies().is_empty() || self.is_new || !self.seen.pids.is_empty())
         {
-            owners::adopt(&data, observed, &[Path::new(transfer::PARTIAL_DIRECTORY)])
+            owners::adopt(&data, observed, &transfer.copies())
                 .map_err(failed("change the owners in", &data))?;
         }
         for (place, _) in self.places.iter().filter(|(_, content)| *content == Content::Empty) {

@@ -18,6 +18,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, XattrFlags};
 
+use super::database_copy::{DatabaseCopy, SUFFIXES, is_large_database};
 use crate::error::{GuardError, failed};
 use crate::gaps::is_database;
 use crate::observation::{FileId, written_files};
@@ -25,9 +26,10 @@ use crate::paths::is_mounted;
 use crate::tree::{Extent, MOUNT_THREADS, join, remove_all, unless_removed, walk};
 use litefs_py_base::parallel::in_parallel;
 use litefs_py_base::procfs::pids;
+use litefs_py_store::beside;
 
 /// The mount stores a change of a large file in pieces of this size.
-const BLOCK_BYTES: usize = 64 << 10;
+pub(super) const BLOCK_BYTES: usize = 64 << 10;
 const BUFFER_BYTES: usize = 16 * BLOCK_BYTES;
 
 /// Some file systems store only whole seconds.
@@ -48,12 +50,39 @@ struct Copied {
     block_hashes: Vec<u64>,
 }
 
+/// A database that the mount has converted.
+struct Converted {
+    copy: DatabaseCopy,
+    /// The original and the files beside it, as the last pass has found them.
+    files: Vec<Copied>,
+}
+
 pub struct Mirror {
     label: String,
     from: PathBuf,
     to: PathBuf,
     copied: BTreeMap<PathBuf, Copied>,
+    /// Their files are not in `copied`.
+    converted: BTreeMap<PathBuf, Converted>,
     hasher: RandomState,
+}
+
+impl Copied {
+    /// Whether nothing can have changed since.
+    fn is_still(&self, now: &Self) -> bool {
+        self.is_settled && is_unchanged(&now.found, &self.found)
+    }
+}
+
+/// A database's own file comes first.
+fn files_of(database: &Path) -> impl Iterator<Item = PathBuf> {
+    [""].into_iter().chain(SUFFIXES).map(|suffix| beside(database, suffix))
+}
+
+/// Whether the database is there, and its files are ordinary ones with one name each.
+fn is_plain(entries: &BTreeMap<PathBuf, Copied>, database: &Path) -> bool {
+    let mut files = files_of(database).filter_map(|within| entries.get(&within));
+    entries.contains_key(database) && files.all(|one| one.found.is_file() && one.found.nlink() == 1)
 }
 
 fn is_unchanged(now: &Metadata, before: &Metadata) -> bool {
@@ -119,6 +148,7 @@ impl Mirror {
             from: from.to_owned(),
             to: to.to_owned(),
             copied: BTreeMap::new(),
+            converted: BTreeMap::new(),
             hasher: RandomState::new(),
         }
     }
@@ -129,7 +159,70 @@ impl Mirror {
 
     /// What the last pass has found.
     pub fn entries(&self) -> impl Iterator<Item = &Metadata> {
-        self.copied.values().map(|one| &one.found)
+        let converted = self.converted.values().flat_map(|one| &one.files);
+        self.copied.values().chain(converted).map(|one| &one.found)
+    }
+
+    /// Renames the copy, unless it is there. The mount would turn its databases back into files.
+    pub fn move_to(&mut self, target: &Path) -> io::Result<()> {
+        if self.to != target {
+            target.parent().iter().try_for_each(fs::create_dir_all)?;
+            fs::rename(&self.to, target)?;
+            target.clone_into(&mut self.to);
+        }
+        Ok(())
+    }
+
+    /// The databases that the mount would take long to convert.
+    pub fn large_databases(&self) -> Vec<PathBuf> {
+        let is_large = |(within, one): &(&PathBuf, &Copied)| {
+            let from = join(&self.from, within);
+            within.file_name().is_some()
+                && is_large_database(&from, &one.found)
+                && is_plain(&self.copied, within)
+                && DatabaseCopy::is_possible(&from)
+        };
+        self.copied.iter().filter(is_large).map(|(within, _)| within.clone()).collect()
+    }
+
+    /// Has the mount convert one of the [`Self::large_databases`]. If it does not, the copy stays an ordinary file. In
+    /// both cases, it needs another pass.
+    pub fn convert(&mut self, within: &Path, progress: Progress<'_>) -> Result<(), GuardError> {
+        for other in files_of(within).skip(1).filter(|other| self.copied.remove(other).is_some()) {
+            let path = join(&self.to, &other);
+            remove_all(&path).map_err(failed("remove", &path))?;
+        }
+        if let Some(directory) = within.parent().and_then(|parent| self.copied.get_mut(parent)) {
+            directory.is_settled = false;
+        }
+        let Some(mut file) = self.copied.remove(within) else { return Ok(()) };
+        let from = join(&self.from, within);
+        progress(&format!("converting {}", from.display()), 0, file.found.len());
+        match DatabaseCopy::convert(&from, &join(&self.to, within), &file.block_hashes) {
+            Ok(copy) => {
+                self.converted.insert(within.to_owned(), Converted { copy, files: Vec::new() });
+            }
+            Err(error) => {
+                tracing::warn!(%error, "a database is converted only when it is first opened");
+                file.is_settled = false;
+                // Its header may have changed.
+                file.block_hashes.iter_mut().take(1).for_each(|hash| *hash = !*hash);
+                self.copied.insert(within.to_owned(), file);
+            }
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::pass`], when nothing writes any more. Rule 195: a database that is not exact even then, for example
+    /// because it has a hot journal, is copied again as ordinary files.
+    pub fn last_pass(&mut self, progress: Progress<'_>) -> Result<(), GuardError> {
+        self.pass(progress)?;
+        let inexact: Vec<_> = self.converted.extract_if(.., |_, it| !it.copy.is_exact()).collect();
+        for (within, _) in &inexact {
+            let path = join(&self.to, within);
+            remove_all(&path).map_err(failed("remove", &path))?;
+        }
+        if inexact.is_empty() { Ok(()) } else { self.pass(progress).map(drop) }
     }
 
     /// Makes the copy equal to the original, which is exact only if nothing writes meanwhile. Returns what it had to read.
@@ -157,13 +250,10 @@ impl Mirror {
             let link_to = first.filter(|first| *first != within);
             present.insert(within, Copied { found, is_settled, link_to, block_hashes: Vec::new() });
         }
+        self.update_converted(&mut present, progress)?;
         self.remove_outdated(&present)?;
-        present.retain(|within, now| {
-            !self
-                .copied
-                .get(within)
-                .is_some_and(|last| last.is_settled && is_unchanged(&now.found, &last.found))
-        });
+        present
+            .retain(|within, now| !self.copied.get(within).is_some_and(|last| last.is_still(now)));
         let changed: Vec<_> = present.into_iter().collect();
         let (directories, others): (Vec<_>, Vec<_>) =
             changed.into_iter().partition(|(_, one)| one.found.is_dir());
@@ -206,6 +296,42 @@ impl Mirror {
         Ok(read)
     }
 
+    /// Updates the converted databases, and takes their files out of `present`. One that cannot be updated is removed, and
+    /// its files stay there.
+    fn update_converted(
+        &mut self,
+        present: &mut BTreeMap<PathBuf, Copied>,
+        progress: Progress<'_>,
+    ) -> io::Result<()> {
+        for (within, Converted { mut copy, files }) in std::mem::take(&mut self.converted) {
+            let now: Vec<_> = files_of(&within).filter_map(|it| present.get(&it)).collect();
+            let is_still = now.len() == files.len()
+                && files.iter().zip(&now).all(|(last, now)| last.is_still(now));
+            let is_kept = is_plain(present, &within)
+                && ((is_still && copy.is_exact())
+                    || self.update(&mut copy, &now[0].found, progress));
+            if is_kept {
+                self.finish(&within, &now[0].found)?;
+                let files = files_of(&within).filter_map(|it| present.remove(&it)).collect();
+                self.converted.insert(within, Converted { copy, files });
+            } else {
+                remove_all(&join(&self.to, &within))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the copy is still of use.
+    fn update(&self, copy: &mut DatabaseCopy, found: &Metadata, progress: Progress<'_>) -> bool {
+        let done_bytes = AtomicU64::new(0);
+        let advance = |bytes| {
+            let done = done_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+            progress(&self.label, done.min(found.len()), found.len());
+        };
+        let failed = |error: &_| tracing::warn!(%error, "a database is copied again");
+        copy.pass(&self.hasher, &advance).inspect_err(failed).is_ok()
+    }
+
     /// Removes the copies that cannot be changed in place into what is there now.
     fn remove_outdated(&mut self, present: &BTreeMap<PathBuf, Copied>) -> io::Result<()> {
         let is_kept = |within: &PathBuf, last: &Copied| {
@@ -215,9 +341,7 @@ impl Mirror {
                 let is_alone = now.found.nlink() == 1 && last.found.nlink() == 1;
                 let may_change = last.found.is_file() && (is_same_file || is_alone);
                 now.found.file_type() == last.found.file_type()
-                    && (last.found.is_dir()
-                        || may_change
-                        || (last.is_settled && is_unchanged(&now.found, &last.found)))
+                    && (last.found.is_dir() || may_change || last.is_still(now))
             })
         };
         let outdated = self.copied.iter().filter(|(within, last)| !is_kept(within, last));
@@ -421,5 +545,40 @@ mod tests {
             std::thread::sleep(Duration::from_millis(100));
         }
         assert_eq!(mirror.pass(&|_, _, _| {}).unwrap(), Extent { files: 1, bytes: 4 });
+    }
+
+    /// Rule 195. No mount keeps the position of the copy here, so the test writes it.
+    #[test]
+    fn a_converted_database_stays_only_if_it_has_the_checksum_of_its_original() {
+        for is_intact in [true, false] {
+            let top = tempfile::tempdir().unwrap();
+            let [from, to] = ["from", "to"].map(|name| top.path().join(name));
+            let [original, copy] = [&from, &to].map(|directory| directory.join("app.db"));
+            fs::create_dir(&from).unwrap();
+            let run =
+                |sql| rusqlite::Connection::open(&original).unwrap().execute_batch(sql).unwrap();
+            let set_position = |of: &Path| {
+                let sum = litefs_py_store::SqliteFile::open(of).unwrap().checksum().unwrap();
+                fs::write(beside(&copy, "-pos"), format!("1/{:x}", sum.0)).unwrap();
+            };
+            run("CREATE TABLE t AS SELECT randomblob(2000000)");
+            let mut mirror = Mirror::new("from", &from, &to);
+            mirror.pass(&|_, _, _| {}).unwrap();
+            assert_eq!(mirror.large_databases(), [Path::new("app.db")]);
+            if !is_intact {
+                File::options()
+                    .write(true)
+                    .open(&copy)
+                    .unwrap()
+                    .write_all_at(b"wrong", 500_000)
+                    .unwrap();
+            }
+            set_position(&copy);
+            mirror.convert("app.db".as_ref(), &|_, _, _| {}).unwrap();
+            assert_eq!(mirror.converted.len(), 1);
+            mirror.last_pass(&|_, _, _| {}).unwrap();
+            assert_eq!(mirror.converted.len(), usize::from(is_intact));
+            assert!(fs::read(&copy).unwrap() == fs::read(&original).unwrap());
+        }
     }
 }

@@ -6,8 +6,8 @@
 //! project. No two have the same [`claims`].
 //!
 //! The [`adoption`] of an application stops the [`original`] for the end of the [`transfer`] of its data, with a [`way_back`], and the
-//! [`handback`] copies that out again. Both use a [`mirror`], and so does the copy from which to [`undo`] an update. All calls
-//! block, except those that are async.
+//! [`handback`] copies that out again. Both use a [`mirror`], and so does the copy from which to [`undo`] an update. A large
+//! database becomes a [`database_copy`]. All calls block, except those that are async.
 
 mod adoption;
 mod capture;
@@ -15,6 +15,7 @@ mod claims;
 mod cloned_project;
 mod cloning;
 mod content;
+mod database_copy;
 pub(crate) mod editable;
 mod format;
 mod handback;

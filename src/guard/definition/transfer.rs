@@ -19,8 +19,9 @@ use litefs_py_base::durable;
 
 const MARKER: &str = "litefs-py-app-add-is-incomplete";
 
-/// An update has no marker, so a place gets its name only when it is complete.
-pub(super) const PARTIAL_DIRECTORY: &str = "partial-copy";
+/// An update has no marker, so a place gets its name only when it is complete. With a marker, one that has large
+/// databases gets it before they are converted.
+const PARTIAL_DIRECTORY: &str = "partial-copy";
 
 /// Passes are repeated while the application runs, until one is this short. One that writes faster than the cluster takes
 /// it never gets there.
@@ -105,7 +106,30 @@ impl Transfer {
             ));
         }
         catch_up(mirrors.iter_mut().map(|(mirror, _)| mirror), progress)?;
-        Ok(Self { data: data.to_owned(), mirrors })
+        let mut transfer = Self { data: data.to_owned(), mirrors };
+        if marker.is_some() {
+            transfer.convert_databases(progress)?;
+        }
+        Ok(transfer)
+    }
+
+    fn convert_databases(&mut self, progress: Progress<'_>) -> Result<(), GuardError> {
+        let mut is_behind = false;
+        for (mirror, target) in &mut self.mirrors {
+            for database in mirror.large_databases() {
+                mirror.move_to(target).map_err(failed("create", target))?;
+                mirror.convert(&database, progress)?;
+                is_behind = true;
+            }
+        }
+        let mirrors = self.mirrors.iter_mut().map(|(mirror, _)| mirror);
+        if is_behind { catch_up(mirrors, progress) } else { Ok(()) }
+    }
+
+    /// Where the copies are now, within the application's directory.
+    pub(super) fn copies(&self) -> Vec<&Path> {
+        let copies = self.mirrors.iter().map(|(mirror, _)| mirror.copy());
+        copies.filter_map(|copy| copy.strip_prefix(&self.data).ok()).collect()
     }
 
     /// The users and the groups that own the files.
@@ -118,17 +142,13 @@ impl Transfer {
 
     /// Copies what has changed, and gives the places their names. The application has to be stopped.
     pub(super) fn complete(&mut self, progress: Progress<'_>) -> Result<(), GuardError> {
-        self.mirrors.iter_mut().try_for_each(|(mirror, _)| mirror.pass(progress).map(drop))?;
+        self.mirrors.iter_mut().try_for_each(|(mirror, _)| mirror.last_pass(progress))?;
         check_unwritten(
             &self.mirrors.iter().flat_map(|(mirror, _)| mirror.entries()).map(FileId::of).collect(),
             &[],
         )?;
-        for (mirror, target) in &self.mirrors {
-            let cannot_create = failed("create", target);
-            if let Some(parent) = target.parent() {
-                fs::create_dir_all(parent).map_err(&cannot_create)?;
-            }
-            fs::rename(mirror.copy(), target).map_err(cannot_create)?;
+        for (mirror, target) in &mut self.mirrors {
+            mirror.move_to(target).map_err(failed("create", target))?;
         }
         let partial = self.data.join(PARTIAL_DIRECTORY);
         remove_all(&partial).map_err(failed("remove", &partial))

@@ -5,6 +5,7 @@ use std::os::unix::fs::FileExt;
 use super::incoming_snapshot::IncomingSnapshot;
 use super::page_source::PageSource;
 use super::zero_pages::ZeroPages;
+use crate::Progress;
 use crate::checksums::{Changes, Preview};
 use crate::error::StoreError;
 use crate::file_handles::FileHandles;
@@ -51,7 +52,11 @@ impl<'a> FileWriter<'a> {
 
     /// Writes a committed transaction into the database file. Syncs the log's committed mark first, so that the
     /// next start replays a transaction of which the file has only a part (Rule 10).
-    pub(crate) fn write_down(&self, overlay: &Overlay) -> Result<(), StoreError> {
+    pub(crate) fn write_down(
+        &self,
+        overlay: &Overlay,
+        progress: Progress<'_>,
+    ) -> Result<(), StoreError> {
         self.ports.sync_mark()?;
         self.history.save_pending_file_write();
         let files = self.handles.files()?;
@@ -62,7 +67,7 @@ impl<'a> FileWriter<'a> {
             }
         }
         overlay
-            .write_down(&files.main)
+            .write_down(&files.main, progress)
             .map_err(|e| self.location.io_error("writing", "database", e))
     }
 
@@ -195,7 +200,7 @@ mod tests {
         let files = fixture.database.files().unwrap();
         overlay.write(&files.main, &fixture.database.directory(), 4096, &[7; 8192]).unwrap();
         let writer = fixture.database.file_writer();
-        writer.write_down(&overlay).unwrap();
+        writer.write_down(&overlay, &|_, _| Ok(())).unwrap();
         writer.tell_end().unwrap();
         assert!(fixture.file()[4096..] == [7; 8192]);
         assert_eq!(*fixture.mount.size.lock(), 3 * 4096);

@@ -6,6 +6,7 @@
 use std::io::Read;
 
 use super::file_writer::{FileWriter, offset_of};
+use crate::Progress;
 use crate::checksums::Changes;
 use crate::error::StoreError;
 use crate::file_handles::FileHandles;
@@ -48,16 +49,26 @@ impl<'a> InPlaceApplier<'a> {
     }
 
     /// Applies the transaction in an LTX file, or replays it while the database recovers.
-    pub fn apply_in_place(&self, ltx: impl Read, entry: EntryId) -> Result<Position, StoreError> {
+    pub fn apply_in_place(
+        &self,
+        ltx: impl Read,
+        entry: EntryId,
+        progress: Progress<'_>,
+    ) -> Result<Position, StoreError> {
         self.history.begin_use()?;
         if self.history.state().recovering {
             self.replay(ltx, entry)
         } else {
-            self.apply(ltx, entry)
+            self.apply(ltx, entry, progress)
         }
     }
 
-    fn apply(&self, ltx: impl Read, entry: EntryId) -> Result<Position, StoreError> {
+    fn apply(
+        &self,
+        ltx: impl Read,
+        entry: EntryId,
+        progress: Progress<'_>,
+    ) -> Result<Position, StoreError> {
         let mut decoder = Decoder::new(ltx).map_err(|e| self.location.ltx_error(e))?;
         let header = *decoder.header();
         self.history.check_header(&header, Carried::Transaction)?;
@@ -93,7 +104,7 @@ impl<'a> InPlaceApplier<'a> {
             trailer.post_apply,
             "the position after a transaction",
         )?;
-        self.writer.write_down(&overlay)?;
+        self.writer.write_down(&overlay, progress)?;
         // Rule 16: tell the kernel before anyone can take the locks that make the new pages readable.
         self.writer.tell_end()?;
         self.writer.invalidate(&overlay);

@@ -141,7 +141,7 @@ impl RollbackOverlay {
             overlay
                 .truncate(main, &self.location.directory(), end)
                 .map_err(|e| self.location.io_error("truncating the overlay", "database", e))?;
-            self.file_writer().write_down(overlay)?;
+            self.file_writer().write_down(overlay, &|_, _| Ok(()))?;
         }
         // The kernel's cache has these bytes already, because the application wrote them through
         // it.

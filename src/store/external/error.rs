@@ -11,6 +11,8 @@ use litefs_py_logic::sqlite::HeaderError;
 pub enum SqliteFileError {
     #[error("the content of {} cannot be replaced, and is unchanged: {why}", path.display())]
     Replace { path: PathBuf, why: String },
+    #[error("the pages of {} cannot be updated: {why}", path.display())]
+    Update { path: PathBuf, why: String },
     #[error("cannot {what} {}: {source}", path.display())]
     Io { what: &'static str, path: PathBuf, source: io::Error },
     #[error("{} is no SQLite database: {source}", path.display())]

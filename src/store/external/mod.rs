@@ -3,6 +3,7 @@
 pub mod bare;
 pub mod committed_frames;
 pub mod error;
+pub mod page_writer;
 pub mod replace;
 pub mod sqlite_check;
 pub mod sqlite_file;

@@ -13,6 +13,7 @@ use super::committed_frames::CommittedFrames;
 use super::error::SqliteFileError;
 use super::sqlite_check::{beside, is_hot, quick_check};
 use super::stamp::Stamp;
+use crate::Progress;
 use crate::files::bytes::{read_full, read_or_zeros};
 use litefs_py_base::engine::JournalMode;
 use litefs_py_base::{Checksum, Position, Txid};
@@ -224,6 +225,7 @@ impl SqliteFile {
         node: u64,
         timestamp_ms: i64,
         as_wal: bool,
+        progress: Progress<'_>,
     ) -> Result<(W, Encoded), SqliteFileError> {
         let ltx = |source| SqliteFileError::Ltx { path: self.path.clone(), source };
         let header = Header {
@@ -240,6 +242,8 @@ impl SqliteFile {
         let mut sum = Checksum(Checksum::FLAG);
         let is_wal = as_wal || self.header.is_wal();
         self.each_page(|pgno, page| {
+            let reported = progress(u64::from(pgno) * page.len() as u64, self.bytes());
+            reported.map_err(SqliteFileError::io("read", &self.path))?;
             if pgno == 1 && is_wal {
                 // File format 1.3.3: read and write version 2, as SQLite sets them for WAL mode.
                 page.iter_mut().skip(18).take(2).for_each(|version| *version = 2);
@@ -287,6 +291,26 @@ impl SqliteFile {
             quick_check(to)?;
         }
         Ok(sum)
+    }
+
+    /// Writes the pages of the WAL into the file itself and removes the WAL, as a checkpoint would. It is for a copy that
+    /// nobody else uses, and syncs nothing.
+    ///
+    /// # Errors
+    /// The files cannot be read or written.
+    pub fn absorb_wal(self) -> Result<Self, SqliteFileError> {
+        if self.frames.is_none() {
+            return Ok(self);
+        }
+        let writing = |error| SqliteFileError::io("write", &self.path)(error);
+        let main = File::options().write(true).open(&self.path).map_err(writing)?;
+        for pgno in self.pages_since(0) {
+            let offset = u64::from(pgno - 1) * u64::from(self.header.page_size);
+            main.write_all_at(&self.page(pgno)?, offset).map_err(writing)?;
+        }
+        main.set_len(self.bytes()).map_err(writing)?;
+        std::fs::remove_file(&self.wal).map_err(SqliteFileError::io("remove", &self.wal))?;
+        Self::open_parts(&self.path, &self.wal, &self.journal)
     }
 
     /// Where the last commit in the WAL ends, in bytes from the beginning of the WAL; 0 if there is

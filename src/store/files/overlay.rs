@@ -11,6 +11,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use super::bytes::read_or_zeros;
+use crate::Progress;
 
 /// Bytes of a block.
 const BLOCK: usize = 4096;
@@ -131,7 +132,7 @@ impl Overlay {
     }
 
     /// Writes all changed blocks into the file, and sets its size.
-    pub fn write_down(&self, below: &File) -> io::Result<()> {
+    pub fn write_down(&self, below: &File, progress: Progress<'_>) -> io::Result<()> {
         let cut = self.cut();
         if cut < self.original {
             // Old bytes beyond a truncation must not come back when the file grows again.
@@ -139,7 +140,8 @@ impl Overlay {
         }
         let mut run: Vec<u8> = Vec::new();
         let mut start = 0;
-        for &number in self.blocks.keys() {
+        for (done, &number) in self.blocks.keys().enumerate() {
+            progress((done * BLOCK) as u64, (self.blocks.len() * BLOCK) as u64)?;
             let offset = number * BLOCK as u64;
             if start + run.len() as u64 != offset || run.len() >= WRITE_MAX {
                 below.write_all_at(&run, start)?;
@@ -317,7 +319,7 @@ mod tests {
                 prop_assert_eq!(overlay.size(), model.metadata().unwrap().len());
             }
             prop_assert_eq!(content(&below), before);
-            overlay.write_down(&below).unwrap();
+            overlay.write_down(&below, &|_, _| Ok(())).unwrap();
             prop_assert_eq!(content(&below), content(&model));
         }
     }
@@ -346,7 +348,7 @@ mod tests {
         let mut read = vec![0; data.len()];
         assert_eq!(overlay.read(&below, 0, &mut read).unwrap(), data.len());
         assert!(read == data);
-        overlay.write_down(&below).unwrap();
+        overlay.write_down(&below, &|_, _| Ok(())).unwrap();
         assert!(content(&below) == data);
     }
 }

@@ -117,7 +117,7 @@ fn a_database_is_encoded_as_a_first_transaction() {
         let (_dir, path, connection) = new(1024, if wal { "wal" } else { "delete" });
         connection.execute_batch("INSERT INTO t VALUES ('last')").unwrap();
         let outside = SqliteFile::open(&path).unwrap();
-        let (ltx, encoded) = outside.encode(Vec::new(), 1, 0, as_wal).unwrap();
+        let (ltx, encoded) = outside.encode(Vec::new(), 1, 0, as_wal, &|_, _| Ok(())).unwrap();
         let mut decoder = litefs_py_logic::ltx::Decoder::new(&ltx[..]).unwrap();
         let mut page = Vec::new();
         let mut first = Vec::new();

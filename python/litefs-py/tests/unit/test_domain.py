@@ -50,6 +50,7 @@ def test_joined_tokens_keep_the_higher_position(one, other):
         (status.Indeterminate, "Indeterminate"),
         (status.Quorum, "Quorum"),
         (status.Snapshot, "SnapshotProgress"),
+        (status.Work, "WorkProgress"),
         (status.Backup, "BackupStatus"),
         (status.ConfigDifference, "ConfigDifference"),
         (status.DataDifference, "DataDifference"),

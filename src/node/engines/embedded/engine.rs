@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use super::lag_watch::LAG_MAX_MS;
+use super::lag_watch::{LAG_MAX_MS, describe_lag};
 use crate::health::StateReader;
 use crate::machine::MachineWatch;
 use crate::parts::Parts;
@@ -300,7 +300,7 @@ impl EmbeddedEngine {
         let lag = self.group.lag().map(|lag| lag.max(local.delay));
         let lag_ms = lag.map(|lag| u64::try_from(lag.as_millis()).unwrap_or(u64::MAX));
         if let Some(behind @ LAG_MAX_MS..) = lag_ms.filter(|_| !leading) {
-            not_ready.push(format!("this node is {} s behind its leader", behind / 1000));
+            not_ready.push(describe_lag(behind, &self.databases.shared().work.progress()));
         }
         let digests = shared_digests(&self.services.runtime_config.running());
         Status {
@@ -333,6 +333,7 @@ impl EmbeddedEngine {
             members: self.members(raft.leader),
             indeterminate: self.databases.shared().proposer.open_outcomes(),
             snapshots,
+            work: self.databases.shared().work.progress(),
             backups: self.services.backups.status(),
             unpublished_files: local.unpublished_files,
             unpublished_age_ms: local.unpublished_age.as_millis() as u64,

@@ -5,13 +5,20 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use litefs_py_base::engine::{Engine, Role, Status};
+use litefs_py_base::engine::{Engine, Role, Status, WorkProgress};
 use litefs_py_raft::RaftNode;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A node that lags by this much should get no work, and its operator should know.
 pub const LAG_MAX_MS: u64 = 3000;
+
+/// Why a node that lags is not ready. That must not name a database.
+pub fn describe_lag(lag_ms: u64, work: &[WorkProgress]) -> String {
+    let is_applying = work.iter().any(|work| work.stage.is_applying());
+    let cause = if is_applying { ", because it applies a large transaction" } else { "" };
+    format!("this node is {} s behind its leader{cause}", lag_ms / 1000)
+}
 
 #[derive(Debug, PartialEq, Eq)]
 enum Change {
@@ -49,6 +56,11 @@ pub async fn watch_lag(engine: Arc<dyn Engine>, raft: Arc<RaftNode>, data_dir: P
     loop {
         let status = engine.status();
         match watch.update(&status, Instant::now()) {
+            Some(Change::FellBehind)
+                if let Some(work) = status.work.iter().find(|work| work.stage.is_applying()) =>
+            {
+                tracing::warn!(lag_ms = status.lag_ms, "this node is behind its leader: {work}");
+            }
             Some(Change::FellBehind) => {
                 let why = cause(&raft, data_dir.clone()).await;
                 let leader = status.leader;

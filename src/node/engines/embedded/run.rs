@@ -31,6 +31,9 @@ use litefs_py_mount::{MountWatch, PausedMount, end_by_force};
 /// How long a daemon that is about to end may take to make its databases durable.
 const DURABLE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// A node that stops ends a conversion or a large transaction that has taken this long.
+const WORK_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// How long a leader that stops waits for the backup.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -61,6 +64,7 @@ pub async fn run(
     if !newcomer && !open_unless_stopped(parts, signals).await? {
         tracing::info!("stopping; the log is not replayed to its end");
         sd_status::report_stopping();
+        databases.shared().work.end(WORK_TIMEOUT);
         parts.hand_over().await;
         return Ok(Ended::BeforeReplay);
     }
@@ -112,6 +116,10 @@ pub async fn run(
 
     tracing::info!("stopping");
     sd_status::report_stopping();
+    // During a restart, a program that waits for a conversion must not get an error.
+    if matches!(outcome, Ended::Stopped(_)) {
+        databases.shared().work.end(WORK_TIMEOUT);
+    }
     if matches!(outcome, Ended::Restart | Ended::Stopped(Ok(()))) {
         // Applications continue meanwhile. The next daemon replays the log only from this point.
         let compacted = timeout(DURABLE_TIMEOUT, parts.raft.compact());

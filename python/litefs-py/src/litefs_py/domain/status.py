@@ -73,6 +73,17 @@ class Snapshot:
 
 
 @dataclass(frozen=True)
+class Work:
+    """A file that is becoming a database, or a large transaction that is being applied. The figures are its stage's."""
+
+    database: str
+    stage: Literal["reading", "packing", "sending", "unpacking", "writing"]
+    bytes: int
+    done: int
+    running_ms: int
+
+
+@dataclass(frozen=True)
 class Backup:
     """A backup target, as the leader reports it. `behind_ms` is a duration, and the other `*_ms` are Unix times."""
 
@@ -323,6 +334,7 @@ class Status:
     data_differences: list[DataDifference] = field(default_factory=list)
     cluster_version: int = 4
     unfinished_upgrade: list[str] = field(default_factory=list)
+    work: list[Work] = field(default_factory=list)
 
     @property
     def can_write(self) -> bool:

@@ -1,0 +1,159 @@
+//! Work on one database that can take minutes: `status` shows its progress, and a stop ends it.
+//!
+//! Ending it loses nothing. A file stays as it is until its database is committed. A committed transaction stays in the
+//! log, and the next start applies it as it would after a crash.
+
+use std::collections::BTreeSet;
+use std::io::{self, Read};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use litefs_py_base::DatabaseName;
+use litefs_py_base::engine::{WorkProgress, WorkStage};
+
+/// All jobs of a node.
+#[derive(Default)]
+pub struct LongWork {
+    jobs: Mutex<Vec<Weak<Job>>>,
+    ending: Arc<Ending>,
+}
+
+#[derive(Default)]
+struct Ending {
+    /// Once the node stops: how long a job may take in all.
+    timeout: OnceLock<Duration>,
+    /// The databases whose jobs have failed for that.
+    databases: Mutex<BTreeSet<DatabaseName>>,
+}
+
+/// It is over when it is dropped.
+pub struct Job {
+    database: DatabaseName,
+    began: Instant,
+    progress: Mutex<Option<Progress>>,
+    ending: Arc<Ending>,
+}
+
+#[derive(Clone, Copy)]
+struct Progress {
+    stage: WorkStage,
+    began: Instant,
+    done: u64,
+    bytes: u64,
+}
+
+impl LongWork {
+    /// The job is listed from its first report on.
+    pub fn begin(&self, database: &DatabaseName) -> Arc<Job> {
+        let job = Arc::new(Job {
+            database: database.clone(),
+            began: Instant::now(),
+            progress: Mutex::default(),
+            ending: Arc::clone(&self.ending),
+        });
+        let mut jobs = self.jobs.lock();
+        jobs.retain(|job| job.strong_count() > 0);
+        jobs.push(Arc::downgrade(&job));
+        job
+    }
+
+    pub fn progress(&self) -> Vec<WorkProgress> {
+        let progress_of = |job: Arc<Job>| {
+            let Progress { stage, began, done, bytes } = (*job.progress.lock())?;
+            let running_ms = began.elapsed().as_millis() as u64;
+            Some(WorkProgress { database: job.database.clone(), stage, bytes, done, running_ms })
+        };
+        self.jobs.lock().iter().filter_map(Weak::upgrade).filter_map(progress_of).collect()
+    }
+
+    /// From now on, a job fails when it has taken `timeout`. The tree's go on, because the stop has to write files.
+    pub fn end(&self, timeout: Duration) {
+        let _ = self.ending.timeout.set(timeout);
+    }
+
+    /// Whether [`Self::end`] has made a job of this database fail. Nothing more is applied to it then.
+    pub(crate) fn was_ended(&self, database: &DatabaseName) -> bool {
+        self.ending.databases.lock().contains(database)
+    }
+}
+
+impl Job {
+    /// # Errors
+    /// The node is stopping, so the job has to end.
+    pub fn report(&self, stage: WorkStage, done: u64, bytes: u64) -> io::Result<()> {
+        let mut progress = self.progress.lock();
+        let began =
+            progress.filter(|last| last.stage == stage).map_or_else(Instant::now, |it| it.began);
+        *progress = Some(Progress { stage, began, done: done.min(bytes), bytes });
+        let is_over = self.ending.timeout.get().is_some_and(|it| self.began.elapsed() >= *it);
+        if !is_over || self.database.is_tree() {
+            return Ok(());
+        }
+        if self.ending.databases.lock().insert(self.database.clone()) {
+            tracing::info!(database = %self.database, ?stage, done, bytes, "the stop ends the work on a database");
+        }
+        Err(io::Error::other("the node is stopping"))
+    }
+
+    /// Reports how many of the `bytes` of `reader` have been read.
+    pub(crate) fn reading(
+        self: Arc<Self>,
+        stage: WorkStage,
+        reader: impl Read,
+        bytes: u64,
+    ) -> impl Read {
+        Reading { job: self, stage, reader, done: 0, bytes }
+    }
+}
+
+struct Reading<R> {
+    job: Arc<Job>,
+    stage: WorkStage,
+    reader: R,
+    done: u64,
+    bytes: u64,
+}
+
+impl<R: Read> Read for Reading<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.job.report(self.stage, self.done, self.bytes)?;
+        self.reader.read(buffer).inspect(|read| self.done += *read as u64)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::name;
+
+    #[test]
+    fn a_job_is_listed_with_its_progress_until_it_is_dropped() {
+        let work = LongWork::default();
+        let mut reader = work.begin(&name("a.db")).reading(WorkStage::Unpacking, &[0; 8][..], 8);
+        assert_eq!(work.progress(), []);
+        for _ in 0..2 {
+            reader.read_exact(&mut [0; 2]).unwrap();
+        }
+        let told = work.progress()[0].to_string();
+        assert!(
+            told.starts_with("a.db gets a large transaction: unpacking")
+                && told.ends_with("(25 %)"),
+            "{told}"
+        );
+        drop(reader);
+        assert_eq!(work.progress(), []);
+    }
+
+    #[test]
+    fn a_stop_ends_only_a_job_that_has_had_its_time() {
+        for (timeout, is_ended) in [(Duration::MAX, false), (Duration::ZERO, true)] {
+            let work = LongWork::default();
+            let job = work.begin(&name("a.db"));
+            work.end(timeout);
+            assert_eq!(job.report(WorkStage::Packing, 1, 2).is_err(), is_ended);
+            assert_eq!(work.was_ended(&name("a.db")), is_ended);
+        }
+    }
+}

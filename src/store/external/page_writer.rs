@@ -1,0 +1,235 @@
+//! Writes single pages into a database on the mount, in a transaction like that of any program.
+//!
+//! It uses the table `sqlite_dbpage` as `sqlite3_rsync` does (sqlite.org/dbpage.html). `.cargo/config.toml` turns that on.
+
+use std::fs;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rusqlite::{Connection, OpenFlags, OptionalExtension};
+
+use super::error::SqliteFileError;
+use super::sqlite_check::beside;
+use litefs_py_base::Checksum;
+use litefs_py_logic::ltx::{lock_page, page_checksum};
+use litefs_py_logic::sqlite::{DatabaseHeader, header};
+
+/// Only the daemon uses the database too, but the cluster may be electing a leader.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The bytes of the header that a copy has for itself: the journal mode, and what SQLite sets at a commit
+/// (`pager_write_changecounter`, pager.c).
+const OWN_BYTES: [Range<usize>; 3] = [18..20, 24..28, 92..100];
+const PAGE_COUNT: Range<usize> = 28..32;
+
+/// The part of a database's checksum that the pages after the first one make.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LaterPages(Checksum);
+
+impl LaterPages {
+    pub const NONE: Self = Self(Checksum(Checksum::FLAG));
+
+    /// Of the whole pages that begin at `offset`.
+    pub fn of(page_size: u32, offset: u64, bytes: &[u8]) -> Self {
+        let sums = later_pages(page_size, offset, bytes).map(|(at, page)| page_checksum(at, page));
+        Self(sums.fold(Self::NONE.0, Checksum::toggle))
+    }
+
+    #[must_use]
+    pub fn and(self, others: Self) -> Self {
+        Self(self.0.toggle(others.0))
+    }
+}
+
+/// Each page with its number, except the first page and the lock page.
+fn later_pages(page_size: u32, offset: u64, bytes: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
+    let numbers = (offset / u64::from(page_size)) as u32 + 1..;
+    let pages = numbers.zip(bytes.chunks_exact(page_size as usize));
+    pages.filter(move |(number, _)| *number != 1 && *number != lock_page(page_size))
+}
+
+/// One transaction, which is rolled back if this is dropped. The pages need not make a sound database.
+pub struct PageWriter {
+    connection: Connection,
+    path: PathBuf,
+    first_page: Vec<u8>,
+    header: DatabaseHeader,
+}
+
+impl PageWriter {
+    /// On the mount, this makes a database of an ordinary file, which takes as long as a copy.
+    ///
+    /// # Errors
+    /// SQLite cannot read the file.
+    pub fn begin(path: &Path) -> Result<Self, SqliteFileError> {
+        let begin = || {
+            let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+            let connection = Connection::open_with_flags(path, flags)?;
+            connection.busy_timeout(BUSY_TIMEOUT)?;
+            // With the first setting, SQLite ignores most damage of the schema. A statement on a temporary table does not
+            // read the schema again when the first page has changed, which would fail in the middle of a transaction.
+            connection.execute_batch(
+                "PRAGMA writable_schema = ON; PRAGMA temp_store = MEMORY;
+                 CREATE VIRTUAL TABLE temp.pages USING sqlite_dbpage; BEGIN",
+            )?;
+            let first_page = read(&connection, 1)?.unwrap_or_default();
+            Ok((connection, first_page))
+        };
+        let (connection, first_page) = begin().map_err(failed(path))?;
+        let header = DatabaseHeader::parse(&first_page)
+            .map_err(|source| SqliteFileError::NotADatabase { path: path.to_owned(), source })?;
+        Ok(Self { connection, path: path.to_owned(), first_page, header })
+    }
+
+    /// Whether it can get the pages of this database.
+    pub fn fits(&self, original: &DatabaseHeader) -> bool {
+        // An extension may keep a checksum in reserved bytes, which would not cover [`OWN_BYTES`].
+        original.page_size == self.header.page_size
+            && original.reserved == 0
+            && (self.header.is_wal() || !original.is_wal())
+    }
+
+    /// Writes those of the whole pages from `offset` on that differ, except the first page.
+    ///
+    /// # Errors
+    /// SQLite fails.
+    pub fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), SqliteFileError> {
+        let write_page = |(number, page): (u32, &[u8])| {
+            let is_there = read(&self.connection, number)?.is_some_and(|there| there == page);
+            if is_there { Ok(()) } else { write(&self.connection, number, Some(page)) }
+        };
+        let mut pages = later_pages(self.header.page_size, offset, bytes);
+        pages.try_for_each(write_page).map_err(failed(&self.path))
+    }
+
+    /// Gives the database the first page and the size of an original that [fits](Self::fits), and commits. It commits
+    /// nothing if nothing differs.
+    ///
+    /// # Errors
+    /// SQLite fails.
+    pub fn commit(&self, mut first_page: Vec<u8>, pages: u32) -> Result<(), SqliteFileError> {
+        for own in OWN_BYTES {
+            first_page[own.clone()].copy_from_slice(&self.first_page[own]);
+        }
+        first_page[PAGE_COUNT].copy_from_slice(&pages.to_be_bytes());
+        let commit = || {
+            let before: u32 =
+                self.connection.pragma_query_value(None, "page_count", |it| it.get(0))?;
+            if first_page != self.first_page {
+                write(&self.connection, 1, Some(&first_page))?;
+            }
+            // This comes last, because each write undoes it (`dbpageUpdate`, dbpage.c).
+            if pages < before {
+                write(&self.connection, pages + 1, None)?;
+            }
+            self.connection.execute_batch("COMMIT")
+        };
+        commit().map_err(failed(&self.path))
+    }
+
+    /// What the mount knows of the committed pages.
+    ///
+    /// # Errors
+    /// The file is no database of a mount, or SQLite fails.
+    pub fn checksum(self) -> Result<LaterPages, SqliteFileError> {
+        // A reader keeps the daemon from changing the journal mode, and with it the first page.
+        let begin = || {
+            if self.connection.is_autocommit() {
+                self.connection.execute_batch("BEGIN")?;
+            }
+            read(&self.connection, 1)
+        };
+        let first_page = begin().map_err(failed(&self.path))?.unwrap_or_default();
+        let path = beside(&self.path, "-pos");
+        let position = fs::read_to_string(&path).map_err(SqliteFileError::io("read", &path))?;
+        let sum =
+            position.trim().split_once('/').and_then(|(_, it)| u64::from_str_radix(it, 16).ok());
+        let why = "it has no position".to_owned();
+        let sum = sum.ok_or(SqliteFileError::Damaged { path, why })?;
+        Ok(LaterPages(Checksum(sum).toggle(page_checksum(1, &first_page))))
+    }
+
+    /// Gives the header of a file the number of pages that the file has, so that a copy that was made while its original
+    /// grew can be opened.
+    ///
+    /// # Errors
+    /// The file is no database, or cannot be written.
+    pub fn even_out(path: &Path) -> Result<(), SqliteFileError> {
+        let even_out = || {
+            let file = fs::File::options().read(true).write(true).open(path)?;
+            let mut head = [0; header::SIZE];
+            file.read_exact_at(&mut head, 0)?;
+            let header = DatabaseHeader::parse(&head).map_err(std::io::Error::other)?;
+            let pages = (file.metadata()?.len() / u64::from(header.page_size)) as u32;
+            if header.pages.is_some_and(|said| said != pages) {
+                file.write_all_at(&pages.to_be_bytes(), PAGE_COUNT.start as u64)?;
+            }
+            file.sync_all()
+        };
+        even_out().map_err(SqliteFileError::io("write", path))
+    }
+}
+
+fn read(connection: &Connection, number: u32) -> rusqlite::Result<Option<Vec<u8>>> {
+    let mut select = connection.prepare_cached("SELECT data FROM sqlite_dbpage WHERE pgno = ?")?;
+    select.query_row([number], |row| row.get(0)).optional()
+}
+
+/// `None` cuts the database off before this page.
+fn write(connection: &Connection, number: u32, page: Option<&[u8]>) -> rusqlite::Result<()> {
+    let insert = "INSERT INTO temp.pages(pgno, data) VALUES (?, ?)";
+    connection.prepare_cached(insert)?.execute((number, page)).map(drop)
+}
+
+fn failed(path: &Path) -> impl FnOnce(rusqlite::Error) -> SqliteFileError {
+    move |error| SqliteFileError::Update { path: path.to_owned(), why: error.to_string() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::SqliteFile;
+
+    fn bytes_of(path: &Path) -> Vec<u8> {
+        let file = SqliteFile::open(path).unwrap();
+        let mut bytes = vec![0; file.bytes() as usize];
+        file.read_at(0, &mut bytes).unwrap();
+        for own in OWN_BYTES {
+            bytes[own].fill(0);
+        }
+        bytes
+    }
+
+    #[test]
+    fn a_copy_follows_its_original_as_that_grows_shrinks_and_changes_its_schema() {
+        let rows = "INSERT INTO t SELECT randomblob(3000) FROM t, (VALUES (1), (2), (3), (4), (5))";
+        for mode in ["journal_mode = wal", "journal_mode = delete", "auto_vacuum = full"] {
+            let directory = tempfile::tempdir().unwrap();
+            let [from, to] = ["from", "to"].map(|name| directory.path().join(name));
+            let first = format!("PRAGMA {mode}; CREATE TABLE t(x); INSERT INTO t VALUES (1)");
+            Connection::open(&from).unwrap().execute_batch(&first).unwrap();
+            // It was copied while it grew.
+            fs::write(&to, [fs::read(&from).unwrap(), vec![7; 8192]].concat()).unwrap();
+            PageWriter::even_out(&to).unwrap();
+            assert!(SqliteFile::open(&to).unwrap().ends_with_last_page().unwrap());
+            let original = Connection::open(&from).unwrap();
+            let changes =
+                ["", rows, rows, "CREATE INDEX i ON t(x)", "DROP INDEX i; DELETE FROM t; VACUUM"];
+            for change in changes {
+                original.execute_batch(change).unwrap();
+                let file = SqliteFile::open(&from).unwrap();
+                let writer = PageWriter::begin(&to).unwrap();
+                writer.write(0, &bytes_of(&from)).unwrap();
+                writer.commit(file.page(1).unwrap(), file.pages()).unwrap();
+                drop(writer);
+                assert!(bytes_of(&to) == bytes_of(&from), "{mode}: {change}");
+            }
+            let sum = SqliteFile::open(&to).unwrap().checksum().unwrap();
+            fs::write(beside(&to, "-pos"), format!("{:016x}/{:016x}\n", 1, sum.0)).unwrap();
+            let found = PageWriter::begin(&to).unwrap().checksum().unwrap();
+            assert_eq!(found, LaterPages::of(4096, 0, &bytes_of(&from)));
+        }
+    }
+}
