@@ -10,6 +10,9 @@ use litefs_py_base::parallel::in_parallel;
 /// A change on the mount waits for a quorum, and changes that wait at the same time share one commit.
 pub const MOUNT_THREADS: usize = 32;
 
+/// The mount stores a change of a large file in pieces of this size.
+pub const BLOCK_BYTES: usize = 64 << 10;
+
 /// Unlike [`Path::join`], it adds no slash for an empty path, so `top` may be a file.
 pub fn join(top: &Path, within: &Path) -> PathBuf {
     top.iter().chain(within).collect()

@@ -11,8 +11,8 @@ use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::thread::available_parallelism;
 
-use super::mirror::BLOCK_BYTES;
 use crate::gaps::is_database;
+use crate::tree::BLOCK_BYTES;
 use litefs_py_base::parallel::in_parallel;
 use litefs_py_store::{DatabaseHeader, LaterPages, PageWriter, SqliteFile, SqliteFileError};
 

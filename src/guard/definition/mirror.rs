@@ -23,13 +23,11 @@ use crate::error::{GuardError, failed};
 use crate::gaps::is_database;
 use crate::observation::{FileId, written_files};
 use crate::paths::is_mounted;
-use crate::tree::{Extent, MOUNT_THREADS, join, remove_all, unless_removed, walk};
+use crate::tree::{BLOCK_BYTES, Extent, MOUNT_THREADS, join, remove_all, unless_removed, walk};
 use litefs_py_base::parallel::in_parallel;
 use litefs_py_base::procfs::pids;
 use litefs_py_store::beside;
 
-/// The mount stores a change of a large file in pieces of this size.
-pub(super) const BLOCK_BYTES: usize = 64 << 10;
 const BUFFER_BYTES: usize = 16 * BLOCK_BYTES;
 
 /// Some file systems store only whole seconds.

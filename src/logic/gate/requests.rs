@@ -307,6 +307,24 @@ impl Gate {
         self.after_release(step);
     }
 
+    /// How long the answer to an unlock or the refusal of a lock is delayed ([`super::retry_queue`]). Call it once,
+    /// after the step.
+    pub fn delay_of_answer(&mut self, request: LockRequest, now: Duration) -> Duration {
+        let owner = request.owner;
+        let is_unlock = request.kind == LockKind::Unlock;
+        let has_let_go = match request.file {
+            LockFile::Database => !self.locks.has_any(LockFile::Database, owner),
+            LockFile::Shm => is_unlock,
+        };
+        // A program that is refused SHARED has nothing to unlock.
+        if !has_let_go || (is_unlock && !self.fairness.lets_go(owner)) {
+            return Duration::ZERO;
+        }
+        let delay = self.retry_queue.join(now);
+        self.fairness.postpone(owner, delay);
+        delay
+    }
+
     /// Resumes everything that can go on after a lock was released or an entry was applied.
     pub(super) fn after_release(&mut self, step: &mut Step<'_>) {
         self.keep_wal(step.at.mode);

@@ -13,10 +13,6 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::request::LockRequest;
-use super::state::Gate;
-use litefs_py_base::ports::{LockFile, LockKind};
-
 /// One program goes on in this time. That is about as long as a small commit, so the lock is seldom idle.
 const INTERVAL: Duration = Duration::from_millis(1);
 /// So many refusals at once are not delayed.
@@ -32,28 +28,9 @@ pub(super) struct RetryQueue {
 
 impl RetryQueue {
     /// Returns how long the program waits.
-    fn join(&mut self, now: Duration) -> Duration {
+    pub fn join(&mut self, now: Duration) -> Duration {
         let at_once = now + BURST * INTERVAL;
         self.last = (self.last.max(now) + INTERVAL).min(at_once + DELAY_MAX);
         self.last.saturating_sub(at_once)
-    }
-}
-
-impl Gate {
-    /// How long the answer to an unlock or the refusal of a lock is delayed. Call it once, after the step.
-    pub fn delay_of_answer(&mut self, request: LockRequest, now: Duration) -> Duration {
-        let owner = request.owner;
-        let is_unlock = request.kind == LockKind::Unlock;
-        let has_let_go = match request.file {
-            LockFile::Database => !self.locks.has_any(LockFile::Database, owner),
-            LockFile::Shm => is_unlock,
-        };
-        // A program that is refused SHARED has nothing to unlock.
-        if !has_let_go || (is_unlock && !self.fairness.lets_go(owner)) {
-            return Duration::ZERO;
-        }
-        let delay = self.retry_queue.join(now);
-        self.fairness.postpone(owner, delay);
-        delay
     }
 }
