@@ -254,6 +254,7 @@ def package_steps() -> list[Step]:
         machines_step(
             "added", "added_databases", "compose_failover", "seed", "postgresql", "proxy"
         ),
+        machines_step("example", "example"),
         pytest_step("packages", "tests/packaging"),
     ]
     return [
