@@ -57,7 +57,7 @@ WORDS = {
     "__exit__": "__aexit__",
     "return self.ask(": "return await self.ask(",
     "self.node_status()": "await self.node_status()",
-    "in self.databases()": "in await self.databases()",
+    "in self.databases(": "in await self.databases(",
     "time.sleep(": "await asyncio.sleep(",
     "plan.send(self._send(": "plan.send(await self._send(",
     ".handle_request(": ".handle_async_request(",

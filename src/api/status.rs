@@ -23,6 +23,8 @@ pub(super) struct DatabasesQuery {
     /// Whether the tree of files is listed, too.
     #[serde(default)]
     tree: bool,
+    /// The only database that is wanted.
+    name: Option<String>,
 }
 
 pub(super) async fn databases(
@@ -37,6 +39,7 @@ pub(super) async fn databases(
     let listed = tokio::task::spawn_blocking(move || match engine.databases() {
         Ok(mut databases) => {
             databases.retain(|database| query.tree || !database.name.is_tree());
+            databases.retain(|it| query.name.as_ref().is_none_or(|name| name == it.name.as_str()));
             let mut may_learn = viewer.sight(&*engine);
             databases.retain(|database| may_learn(database.name.as_str()));
             Json(databases).into_response()

@@ -28,6 +28,7 @@ fn reading() -> Vec<Route> {
         Route::get("/databases", status::databases)
             .named("databases", "The databases, as this node has applied them")
             .parameter(Parameter::flag("tree", tree))
+            .parameter(Parameter::text("name", "List only the database with this name."))
             .shows::<Vec<DatabaseStatus>>()
             .access(Access::Read)
             .error(503, "The node's disk hangs."),

@@ -5,6 +5,7 @@ from contextlib import closing
 
 import pytest
 from litefs_py import AsyncClient, Client, NodeDown, NotAllowed, QuorumLost, Refused, WaitTimeout
+from litefs_py.adapters.http import decode
 
 from harness.processes import TIMEOUT_FACTOR
 
@@ -17,6 +18,24 @@ def write(node, name, *statements):
         token = connection.token()
     connection.close()
     return token
+
+
+def test_the_position_of_one_database_takes_one_row(litefs_cluster, litefs_database, monkeypatch):
+    node, other = litefs_cluster.leader(), f"a b&{litefs_database}"
+    tokens = [write(node, name, "CREATE TABLE t(a)") for name in (litefs_database, other)]
+    rows, parse = [], decode.databases
+
+    def counted(answer):
+        rows.append(len(parsed := parse(answer)))
+        return parsed
+
+    monkeypatch.setattr(decode, "databases", counted)
+    assert node.client.position(other).txid >= tokens[1][other]
+    assert node.client.token(other).keys() == {other}
+    node.client.wait(tokens[0], 5 * TIMEOUT_FACTOR)
+    assert set(rows) == {1}
+    assert node.client.position("missing.db") is None
+    assert node.client.token(litefs_database, other).keys() == {litefs_database, other}
 
 
 def test_answers_are_parsed(litefs_cluster, litefs_database):

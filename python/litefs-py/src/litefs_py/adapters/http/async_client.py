@@ -68,9 +68,9 @@ class AsyncClient:
         """Runs a health check of this node, such as `primary`, `replica` (with `lag`) or `readiness`."""
         return await self.ask(calls.health(check, lag))
 
-    async def databases(self) -> list[Database]:
-        """The databases, as this node has applied them."""
-        return await self.ask(calls.databases())
+    async def databases(self, *names: str) -> list[Database]:
+        """The databases as this node has applied them: those with these names, or all."""
+        return await self.ask(calls.databases(*names))
 
     async def node_status(self) -> Status:
         """Returns this node's status. Raises `NodeDown` if it does not answer, even if another endpoint would."""
@@ -88,18 +88,12 @@ class AsyncClient:
 
     async def position(self, database: str) -> Position | None:
         """Returns this node's position in a database, or None if it does not have the database."""
-        found = [d.position for d in await self.databases() if d.name == database]
+        found = [d.position for d in await self.databases(database)]
         return found[0] if found else None
 
     async def token(self, *names: str) -> Token:
         """Returns a token with this node's positions in the named databases, or in all of them."""
-        return Token(
-            {
-                d.name: d.position.txid
-                for d in await self.databases()
-                if not names or d.name in names
-            }
-        )
+        return Token({d.name: d.position.txid for d in await self.databases(*names)})
 
     async def wait(self, token: Mapping[str, int] | str, timeout: float = 10.0) -> None:
         """Waits until this node has reached the token, or raises `WaitTimeout`."""
@@ -107,7 +101,7 @@ class AsyncClient:
         look = next(plan)
         while True:
             await asyncio.sleep(look[1])
-            positions = {d.name: d.position for d in await self.databases()}
+            positions = {d.name: d.position for d in await self.databases(*look[0])}
             try:
                 look = plan.send(positions)
             except StopIteration:

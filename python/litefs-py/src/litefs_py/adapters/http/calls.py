@@ -17,7 +17,7 @@ from litefs_py.domain.status import (
     Status,
     Switchover,
 )
-from litefs_py.usecases.endpoints import Call, Reach
+from litefs_py.usecases.endpoints import Answer, Call, Reach
 
 HEALTH_CHECKS = ("primary", "replica", "read-only", "health", "liveness", "readiness")
 
@@ -27,9 +27,14 @@ def status(reach: Reach = Reach.ANY_NODE) -> Call[Status]:
     return Call("GET", "/cluster", decode.status, reach)
 
 
-def databases() -> Call[list[Database]]:
-    """GET /databases, of the first endpoint."""
-    return Call("GET", "/databases", decode.databases, Reach.THIS_NODE)
+def databases(*names: str) -> Call[list[Database]]:
+    """GET /databases, of the first endpoint. The node leaves the others out only for a single name, and may ignore that."""
+
+    def named(answer: Answer) -> list[Database]:
+        return [one for one in decode.databases(answer) if not names or one.name in names]
+
+    query = {"name": names[0]} if len(names) == 1 else {}
+    return Call("GET", "/databases", named, Reach.THIS_NODE, query)
 
 
 def health(check: str, lag: str | None) -> Call[Health]:

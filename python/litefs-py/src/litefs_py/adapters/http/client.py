@@ -69,9 +69,9 @@ class Client:
         """Runs a health check of this node, such as `primary`, `replica` (with `lag`) or `readiness`."""
         return self.ask(calls.health(check, lag))
 
-    def databases(self) -> list[Database]:
-        """The databases, as this node has applied them."""
-        return self.ask(calls.databases())
+    def databases(self, *names: str) -> list[Database]:
+        """The databases as this node has applied them: those with these names, or all."""
+        return self.ask(calls.databases(*names))
 
     def node_status(self) -> Status:
         """Returns this node's status. Raises `NodeDown` if it does not answer, even if another endpoint would."""
@@ -89,14 +89,12 @@ class Client:
 
     def position(self, database: str) -> Position | None:
         """Returns this node's position in a database, or None if it does not have the database."""
-        found = [d.position for d in self.databases() if d.name == database]
+        found = [d.position for d in self.databases(database)]
         return found[0] if found else None
 
     def token(self, *names: str) -> Token:
         """Returns a token with this node's positions in the named databases, or in all of them."""
-        return Token(
-            {d.name: d.position.txid for d in self.databases() if not names or d.name in names}
-        )
+        return Token({d.name: d.position.txid for d in self.databases(*names)})
 
     def wait(self, token: Mapping[str, int] | str, timeout: float = 10.0) -> None:
         """Waits until this node has reached the token, or raises `WaitTimeout`."""
@@ -104,7 +102,7 @@ class Client:
         look = next(plan)
         while True:
             time.sleep(look[1])
-            positions = {d.name: d.position for d in self.databases()}
+            positions = {d.name: d.position for d in self.databases(*look[0])}
             try:
                 look = plan.send(positions)
             except StopIteration:
