@@ -144,6 +144,7 @@ def test_a_cluster_in_which_both_engines_have_written_keeps_both(machines, tmp_p
     for engine, machine in own.items():
         wait_for(lambda m=machine: m.ask("/cluster")[0] == 200, LONG, f"{machine} to answer")
         wait_for(lambda m=machine: "app.db" in m.databases(), LONG, "its database")
+        wait_for(lambda m=machine: "data_differs" in problems(m), LONG, "the dispute")
         assert "both engines" in problems(machine)["data_differs"]["text"]
         assert machine.cli_sqlite("app.db", "INSERT INTO t VALUES (1)").returncode != 0
         machine.ask_cli("export", "--stale", "app.db", tmp_path / f"{engine}.db")
