@@ -133,8 +133,9 @@ fn unset_environment_variables_are_refused() {
     let made = read("# $NOWHERE\nlease: {type: consul, hostname: a$HOSTNAME} # $NOWHERE");
     assert_eq!(made.config.node.name, "ahost-1");
     let plain = ImportOptions { expand_env: false, ..options() };
-    let made = import_config("lease: {type: static, hostname: $X}", &plain, &|_| None).unwrap();
-    assert_eq!(made.config.node.name, "x");
+    let text = "fuse: {dir: /mnt/$X}\nlease: {type: consul}";
+    let made = import_config(text, &plain, &|_| None).unwrap();
+    assert_eq!(made.config.mount.path.to_str(), Some("/mnt/$X"));
 }
 
 #[test]
