@@ -53,7 +53,8 @@ impl<'a> Entries<'a> {
 
     pub(super) fn select(&self, condition: &str, values: impl Params) -> Result<Vec<Entry>> {
         let columns = "id, parent, name, mode, uid, gid, size, mtime_ns, ctime_ns, version, stamp";
-        let links = "(SELECT count(*) FROM entries AS link WHERE link.mode = 0 AND link.version = entries.id)";
+        // The plus takes the affinity from the id. With that, SQLite would scan the whole index of links (`datatype3.html`, 4.2).
+        let links = "(SELECT count(*) FROM entries AS link WHERE link.mode = 0 AND link.version = +entries.id)";
         self.transaction.rows(
             &format!("SELECT {columns}, {links} FROM entries WHERE {condition}"),
             values,
