@@ -91,16 +91,12 @@ def copy_with_patch(source: Path, copy: Path) -> None:
     _, *parts = re.split(r"(?m)^--- .*\n\+\+\+ b/(.*)\n", PATCH.read_text("utf-8"))
     for name, hunks in zip(parts[::2], parts[1::2], strict=True):
         target = copy / name
-        text = target.read_text("utf-8") if target.exists() else ""
-        for hunk in re.split(r"(?m)^@@.*\n", hunks)[1:]:
-            lines = hunk.splitlines(keepends=True)
-            old, new = (
-                "".join(line[1:] for line in lines if line[0] != other) for other in ("+", "-")
-            )
-            if text.count(old) != 1:
-                raise BuildError(f"{PATCH} does not fit {name}")
-            text = text.replace(old, new)
-        target.write_text(text, "utf-8")
+        lines = target.read_text("utf-8").splitlines(keepends=True) if target.exists() else []
+        # Each hunk only adds lines, and says which number the first of them gets.
+        for first, added in re.findall(r"(?m)^@@ -\d+,0 \+(\d+).*\n((?:\+.*\n)+)", hunks):
+            at = int(first) - 1
+            lines[at:at] = [line[1:] for line in added.splitlines(keepends=True)]
+        target.write_text("".join(lines), "utf-8")
 
 
 def licenses_of(machine: str, source: Path) -> str:

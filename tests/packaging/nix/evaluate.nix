@@ -47,6 +47,7 @@ let
     litefs-py = package;
     litefs = package // {
       name = "litefs";
+      version = "0.5.14";
       outPath = "/nix/store/unpatched-litefs";
       overrideAttrs = change: package // change { } // { outPath = "/nix/store/litefs"; };
     };
