@@ -18,7 +18,6 @@ mod layout;
 mod restore;
 mod scratch;
 mod storage;
-mod stretching;
 #[cfg(test)]
 mod tests;
 mod upload;
@@ -32,5 +31,4 @@ pub use litefs_py_logic::cluster::{Claim, Claims};
 pub use restore::{JointPlan, Plan, TOLERANCE_MS, Wanted, download};
 pub use scratch::check_room;
 pub use storage::Target;
-pub use stretching::stretched_key;
 pub use upload::{Progress, Uploader, check_target};

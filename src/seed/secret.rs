@@ -1,14 +1,19 @@
 //! The secret that containers share, and the key that they derive from it.
 
 use std::collections::BTreeSet;
+use std::num::NonZeroU32;
+
+use ring::pbkdf2;
 
 use crate::error::SeedError;
-use litefs_py_backup::stretched_key;
 use litefs_py_base::text;
 
 const CHARACTERS_MIN: usize = 32;
 /// Of 32 random hexadecimal digits, fewer differ in about one case of thirty million.
 const DIFFERENT_CHARACTERS_MIN: usize = 8;
+/// Whoever reaches a machine's port sees a signature by the key, and can test guesses against it offline. This makes each
+/// guess slow.
+const ITERATIONS: NonZeroU32 = NonZeroU32::new(600_000).unwrap();
 
 /// It does not implement `Debug`, so that no message shows it.
 pub struct Secret(String);
@@ -31,8 +36,10 @@ impl Secret {
         Ok(Self(text))
     }
 
-    /// Whoever reaches a machine's port sees a signature by this key, and can test guesses against it offline.
     pub(crate) fn key(&self, salt: &str) -> [u8; 32] {
-        stretched_key(&self.0, salt)
+        let mut key = [0; 32];
+        let algorithm = pbkdf2::PBKDF2_HMAC_SHA256;
+        pbkdf2::derive(algorithm, ITERATIONS, salt.as_bytes(), self.0.as_bytes(), &mut key);
+        key
     }
 }
