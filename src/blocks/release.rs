@@ -1,19 +1,15 @@
 //! Which replaced content the nodes no longer need. Only the tree knows what the numbers mean.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures::future::join_all;
 
 use super::shared::Blocks;
-use super::wire::{Answer, Request};
+use super::wire::{Answer, Released, Request};
 use litefs_py_base::NodeId;
 
 /// So many rows fit into one frame. A node tells of the others when these are gone.
 const ROWS_MAX: usize = 32_768;
-
-/// Rows of the tree, each by its id and its stamp.
-pub type Released = BTreeSet<(i64, i64)>;
 
 impl Blocks {
     /// Sets what this node answers when it is asked what it has released.

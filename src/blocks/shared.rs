@@ -11,8 +11,8 @@ use tokio::runtime::Handle;
 use super::block::{Block, BlockId, Content};
 use super::error::BlockError;
 use super::peer::Peer;
-use super::release::Released;
 use super::store::BlockStore;
+use super::wire::Released;
 use litefs_py_base::NodeId;
 use litefs_py_raft::links::Links;
 

@@ -3,17 +3,20 @@
 //! One node asks, and the other one answers, one request at a time. A message is one frame in postcard's encoding. The
 //! content of a block follows its message, in one frame for each chunk.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::block::{BLOCK_BYTES, Block, CHUNK_BYTES, Content};
-use super::release::Released;
 use litefs_py_raft::links::{LinkError, Stream};
 
 /// How long the sender of a block may be silent.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
+
+/// Rows of the tree, each by its id and its stamp.
+pub type Released = BTreeSet<(i64, i64)>;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Request {

@@ -224,7 +224,7 @@ impl FileContent {
         thread: u32,
     ) -> Result<()> {
         let tree = &*self.tree;
-        tree.pace.admit(tree, bytes.len()).await;
+        tree.keep_pace(bytes.len()).await;
         match how {
             Writing::AtOffset => {
                 self.edit(instance, thread, |_, draft| draft.write(tree, offset, bytes)).await

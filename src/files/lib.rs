@@ -48,6 +48,7 @@ mod old_formats;
 mod open;
 mod open_files;
 mod pace;
+mod pacing;
 mod packing;
 mod pool;
 mod process;

@@ -1,18 +1,11 @@
-//! Slows writers down while replaced content fills a disk faster than it expires.
+//! The rate to which writers are limited while replaced content fills a disk faster than it expires.
 
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::error::Result;
-use super::space::room_for_content;
-use super::tree::Tree;
-
 /// Less than this is not worth waiting for, and writers are never slower than they would be with this much room.
 const BYTES_MIN: u64 = 16 << 20;
-
-/// How often a waiting writer looks whether the room has come back.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 struct Limit {
     bytes_a_second: u64,
@@ -36,24 +29,16 @@ fn bytes_a_second(waiting_bytes: u64, room_bytes: u64, expiry: Duration) -> Opti
 }
 
 impl Pace {
-    pub fn measure(&self, tree: &Tree) -> Result<()> {
-        if !tree.exists() {
-            return Ok(());
-        }
-        let measured = tree.read_folded(|tables| {
-            let waiting = tables.unused_rows().replaced_bytes()? + tables.pages().spare_bytes()?;
-            Ok((waiting, tables.pages().bytes()?))
-        });
-        let rate = measured.and_then(|(waiting_bytes, tree_bytes)| {
-            let limit = tree.size_limit.lock().clone();
-            let room_bytes = room_for_content(&tree.directory, limit, tree_bytes)?;
-            let mut peak = self.peak.lock();
-            peak.take_if(|(bytes, at)| *bytes <= waiting_bytes || at.elapsed() > tree.expiry / 12);
-            let (peak_bytes, _) = *peak.get_or_insert((waiting_bytes, Instant::now()));
-            Ok(bytes_a_second(peak_bytes, room_bytes, tree.expiry))
-        });
-        self.set(rate.as_ref().ok().copied().flatten());
-        rate.map(drop)
+    /// Sets the limit by how much waits for its expiry, and how much room there is.
+    pub fn adjust(&self, waiting_bytes: u64, room_bytes: u64, expiry: Duration) {
+        let mut peak = self.peak.lock();
+        peak.take_if(|(bytes, at)| *bytes <= waiting_bytes || at.elapsed() > expiry / 12);
+        let (peak_bytes, _) = *peak.get_or_insert((waiting_bytes, Instant::now()));
+        self.set(bytes_a_second(peak_bytes, room_bytes, expiry));
+    }
+
+    pub fn lift(&self) {
+        self.set(None);
     }
 
     fn set(&self, rate: Option<u64>) {
@@ -72,20 +57,14 @@ impl Pace {
         self.limit.lock().is_some()
     }
 
-    /// Returns when a write of this size has its turn.
-    pub async fn admit(&self, tree: &Tree, bytes: usize) {
-        let turn = self.limit.lock().as_mut().map(|limit| {
+    /// When a write of this size has its turn, if there is a limit.
+    pub fn take_turn(&self, bytes: usize) -> Option<Instant> {
+        self.limit.lock().as_mut().map(|limit| {
             let time = Duration::from_micros(bytes as u64 * 1_000_000 / limit.bytes_a_second);
             let turn = limit.busy_until.max(Instant::now());
             limit.busy_until = turn + time;
             turn
-        });
-        while let Some(left) = turn.and_then(|turn| turn.checked_duration_since(Instant::now()))
-            && self.is_limited()
-            && !tree.is_stopped()
-        {
-            tree.sleep(left.min(POLL_INTERVAL)).await;
-        }
+        })
     }
 }
 

@@ -62,7 +62,7 @@ impl Files {
         self.repeat(often(), "files-expire", move |files| {
             expirer.expire(&files.tree, &files.queue, &files.open_files)
         })?;
-        self.repeat(often(), "files-pace", |files| files.tree.pace.measure(&files.tree))?;
+        self.repeat(often(), "files-pace", |files| files.tree.adjust_pace())?;
         let mut rounds = Rounds::default();
         self.every(FETCH_PERIOD, "files-fetch", move |files| {
             files.fetcher.fetch_blocks(&mut rounds)

@@ -16,7 +16,7 @@ use tokio_util::task::TaskTracker;
 use super::client::Client;
 use super::data::{litefs_cluster_id, litefs_positions};
 use super::positions::{LitefsStatus, Positions, is_existing};
-use super::process::application::Start;
+use super::process::start::Start;
 use super::sessions::confirmation::Confirmation;
 use super::sessions::renewals::Renewals;
 use super::settings::Settings;

@@ -18,7 +18,7 @@ use super::error::HandoverError;
 use super::messages::{HandOverCall, Handover, RemoteError, StatusCall};
 use super::node::Litefs;
 use super::positions::{LitefsStatus, Positions, holds_all_of};
-use super::process::application::Start;
+use super::process::start::Start;
 use litefs_py_base::engine::SwitchoverError;
 use litefs_py_base::{NodeId, Position};
 use litefs_py_logic::cluster::LeaseChange;

@@ -11,6 +11,7 @@ use tokio::time::timeout;
 
 use super::endpoints::EngineCall;
 use super::membership::{ANSWER_TIMEOUT, Membership};
+use super::other_engine::OtherEngine;
 use litefs_py_base::config::EngineKind;
 use litefs_py_base::engine::{ProblemKind, SafetyProblem};
 use litefs_py_base::members::MemberRefusal;
@@ -20,17 +21,6 @@ use litefs_py_mesh::Call;
 
 /// How often the log is looked at until the engine is recorded. A transaction can change what it says, and wakes nobody.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// This node's engine is not that of its cluster.
-#[derive(Debug, Clone, thiserror::Error)]
-#[error(
-    "this node belongs to a cluster with the engine {cluster}, and its configuration says engine: {own}; its data are \
-     kept. Set engine: {cluster}, and start it again. litefs-py convert changes the engine of a whole cluster"
-)]
-pub struct OtherEngine {
-    cluster: EngineKind,
-    own: EngineKind,
-}
 
 impl Membership {
     /// Compares this node's engine with what it has applied of the log. During a dispute, its mount is read-only.

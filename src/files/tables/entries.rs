@@ -26,6 +26,12 @@ const ENTRIES_MAX: i64 = 10_000_000;
 const NAME_BYTES_MAX: usize = 255;
 pub(super) const PATH_BYTES_MAX: usize = 4095;
 
+/// The plus takes the affinity from the id. With that, SQLite would scan the whole index of links (`datatype3.html`, 4.2).
+const SELECT: &str =
+    "SELECT id, parent, name, mode, uid, gid, size, mtime_ns, ctime_ns, version, stamp,
+    (SELECT count(*) FROM entries AS link WHERE link.mode = 0 AND link.version = +entries.id)
+    FROM entries WHERE";
+
 /// It counts no links, so each row costs the same.
 const LIST: &str = "SELECT own.name, coalesce(file.id, own.id), coalesce(file.mode, own.mode)
     FROM entries AS own LEFT JOIN entries AS file ON own.mode = 0 AND file.id = own.version
@@ -52,32 +58,21 @@ impl<'a> Entries<'a> {
     }
 
     pub(super) fn select(&self, condition: &str, values: impl Params) -> Result<Vec<Entry>> {
-        let columns = "id, parent, name, mode, uid, gid, size, mtime_ns, ctime_ns, version, stamp";
-        // The plus takes the affinity from the id. With that, SQLite would scan the whole index of links (`datatype3.html`, 4.2).
-        let links = "(SELECT count(*) FROM entries AS link WHERE link.mode = 0 AND link.version = +entries.id)";
-        self.transaction.rows(
-            &format!("SELECT {columns}, {links} FROM entries WHERE {condition}"),
-            values,
-            |row| {
-                Ok(Entry {
-                    id: row.get(0)?,
-                    parent: row.get(1)?,
-                    name: row.get(2)?,
-                    permissions: Permissions {
-                        mode: row.get(3)?,
-                        uid: row.get(4)?,
-                        gid: row.get(5)?,
-                    },
-                    size: row.get::<_, i64>(6)?.cast_unsigned(),
-                    mtime_ns: row.get(7)?,
-                    ctime_ns: row.get(8)?,
-                    version: row.get(9)?,
-                    stamp: row.get(10)?,
-                    hard_links: row.get(11)?,
-                    link_row: None,
-                })
-            },
-        )
+        self.transaction.rows(&format!("{SELECT} {condition}"), values, |row| {
+            Ok(Entry {
+                id: row.get(0)?,
+                parent: row.get(1)?,
+                name: row.get(2)?,
+                permissions: Permissions { mode: row.get(3)?, uid: row.get(4)?, gid: row.get(5)? },
+                size: row.get::<_, i64>(6)?.cast_unsigned(),
+                mtime_ns: row.get(7)?,
+                ctime_ns: row.get(8)?,
+                version: row.get(9)?,
+                stamp: row.get(10)?,
+                hard_links: row.get(11)?,
+                link_row: None,
+            })
+        })
     }
 
     /// Gives the file in place of a row that is a further name of it.
@@ -533,7 +528,7 @@ mod tests {
     }
 
     #[test]
-    fn listing_a_name_costs_the_same_however_many_names_its_file_and_its_directory_have() {
+    fn reading_a_name_costs_the_same_however_many_links_and_names_there_are() {
         let steps = [20, 200].map(|count| {
             let sql = tree();
             let tables = on(&sql, 1, 0);
@@ -545,9 +540,12 @@ mod tests {
             }
             let listed = entries.list(ROOT, (b"004", b"file"), 2).unwrap();
             assert_eq!(listed, [b"005", b"006"].map(|name| (name.to_vec(), file.id, FILE.mode)));
-            sql.prepare_cached(LIST).unwrap().get_status(rusqlite::StatementStatus::VmStep)
+            entries.select("id = +?", [ROOT]).unwrap();
+            [LIST, &format!("{SELECT} id = +?")].map(|query| {
+                sql.prepare_cached(query).unwrap().get_status(rusqlite::StatementStatus::VmStep)
+            })
         });
-        assert!(steps[0] > 0 && steps[0] == steps[1], "{steps:?}");
+        assert!(!steps[0].contains(&0) && steps[0] == steps[1], "{steps:?}");
     }
 
     #[test]

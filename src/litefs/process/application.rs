@@ -12,6 +12,7 @@ use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
 use super::exit::code_of;
+use super::start::Start;
 use crate::node::Litefs;
 use crate::positions::holds_all_of;
 use crate::settings::Settings;
@@ -23,23 +24,6 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long the primary may take to report its positions.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// What the start of the application means for the rest of the node.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Start {
-    /// Rule 186: commands that write are yet to end. Once this node is the primary, it stays that until then.
-    NeedsPrimary,
-    NeedsNothing,
-    /// A command has failed, and the node goes on without the application.
-    Failed(String),
-}
-
-impl Start {
-    pub fn of(settings: &Settings) -> Self {
-        let writes = settings.promote && !settings.before_exec.is_empty();
-        if writes { Self::NeedsPrimary } else { Self::NeedsNothing }
-    }
-}
 
 /// The application's process, or that of a command before it.
 pub struct Application {

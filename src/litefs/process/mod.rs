@@ -6,4 +6,5 @@ mod exit;
 pub mod guard;
 mod output;
 mod program;
+pub mod start;
 pub mod supervisor;
