@@ -10,6 +10,7 @@ import pytest
 from harness import LONG, PROGRAM, wait_for
 from harness.exit_codes import CONFIG
 from harness.machine import Machine, taken_down, token
+from harness.notifications import Inbox
 from harness.processes import free_port
 
 EARLIER = os.environ.get("LITEFS_PY_EARLIER")
@@ -119,9 +120,12 @@ def test_the_safety_says_that_the_backup_was_not_checked(machines):
     told = problems(n1)
     assert "no_backup" not in told and told["backup_not_checked"]["level"] == "unknown"
     assert "witness" not in told["few_voters"]["next_step"]
-    assert n1.stop() == 0
-    n1.config.write_text(n1.config.read_text().replace("{port:", "{external_backup: true, port:"))
-    assert not [it for it in problems(n1.start()).values() if it["area"] == "backup"]
+    with Inbox(n1) as inbox, inbox.incident("backup_not_checked") as message:
+        assert "litefs.external_backup" in message()["text"]
+        assert n1.stop() == 0
+        settings = n1.config.read_text()
+        n1.config.write_text(settings.replace("{port:", "{external_backup: true, port:"))
+        assert not [it for it in problems(n1.start()).values() if it["area"] == "backup"]
 
 
 @pytest.mark.slow
