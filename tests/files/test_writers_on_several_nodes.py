@@ -100,8 +100,9 @@ def test_a_merge_does_not_make_an_old_read_pass_for_a_new_one(programs, settle):
     a(f"os.pwrite(f, b'a', 1); os.fsync(f); {count}")
     b("os.pwrite(f, b'b', 2); os.fsync(f)")
     assert b.errno(count) == "EIO"
-    wait_for(lambda: b("count = int(os.pread(f, 1, 0)); count") == 1, LONG, "the merged version")
-    b(count)
+    # Until the kernel has dropped its page, that may have the refused 1, but it lacks the other slot.
+    wait_for(lambda: b("os.pread(f, 3, 0).decode()") == "1ab", LONG, "the merged version")
+    b(f"count = int(os.pread(f, 1, 0)); {count}")
     settle()
     assert c("read('table')") == "2ab"
 
