@@ -20,7 +20,7 @@ use super::request::{PathParams, QueryParams, TimeoutQuery, read_body};
 use super::viewer::Viewer;
 use litefs_py_base::applications::{
     ApplicationAction, ApplicationError, ApplicationLog, ApplicationStatus, CHUNKED_TUNNEL,
-    GuardAnswer, GuardReport, LogRequest, TUNNEL_CLIENT, check_name,
+    GuardAnswer, GuardReport, LogRequest, SettleRequest, Settled, TUNNEL_CLIENT, check_name,
 };
 use litefs_py_base::approvals::Approvals;
 use litefs_py_base::engine::{BoxedFuture, Engine};
@@ -101,6 +101,8 @@ pub trait Applications: Send + Sync {
     ) -> Outcome<'a, Vec<ApplicationStatus>>;
 
     fn report<'a>(&'a self, name: &'a str, report: GuardReport) -> Outcome<'a, GuardAnswer>;
+
+    fn settle(&self, request: SettleRequest) -> Outcome<'_, Settled>;
 
     /// The application's log on the machine of a member. By default, that is this machine.
     fn log<'a>(
@@ -308,6 +310,12 @@ pub(super) async fn report(
         read_body::<Option<GuardReport>>(body).await?.ok_or_else(|| bad("the body is missing"))?;
     report.check(&name).map_err(bad)?;
     Ok(Json(supported(service)?.report(&name, report).await?))
+}
+
+pub(super) async fn settle(service: Service, body: Body) -> Answer<Settled> {
+    let missing = || Rejection(StatusCode::BAD_REQUEST, "the body is missing".to_owned());
+    let request = read_body::<Option<SettleRequest>>(body).await?.ok_or_else(missing)?;
+    Ok(Json(supported(service)?.settle(request).await?))
 }
 
 #[derive(Deserialize)]

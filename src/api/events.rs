@@ -148,7 +148,8 @@ impl Frames {
             let batch = batch?;
             let Events(events) = self.viewer.shown(&self.engine, Events(batch.events)).await?;
             if !events.is_empty() {
-                return Some(events.iter().map(frame).collect());
+                let next_ids = events.iter().skip(1).map(|next| next.id).chain([None]);
+                return Some(events.iter().zip(next_ids).map(frame).collect());
             }
             cursor = batch.cursor.or(cursor);
         }
@@ -157,9 +158,10 @@ impl Frames {
     }
 }
 
-fn frame(event: &Event) -> sse::Event {
+/// Of the events of one entry, only the last frame has the id. So a client that resumes between them misses none.
+fn frame((event, next_id): (&Event, Option<u64>)) -> sse::Event {
     let mut frame = sse::Event::default().event(event.data.event_type().word());
-    if let Some(id) = event.id {
+    if let Some(id) = event.id.filter(|id| Some(*id) != next_id) {
         frame = frame.id(id.to_string());
     }
     frame.data(serde_json::to_string(event).unwrap_or_default())

@@ -90,6 +90,7 @@ impl<'a> Closing<'a> {
     /// The error of the first database that failed. The others are made durable nevertheless.
     pub fn keep_what_is_applied(self, limit: Duration) -> Result<(), StoreError> {
         let shared = self.catalog.shared();
+        shared.pending.keep();
         let up_to = *shared.applied.borrow();
         let deadline = Instant::now() + limit;
         let goes_on = |database: &Arc<Database>| !shared.work.was_ended(&database.name);
@@ -119,6 +120,7 @@ impl<'a> Closing<'a> {
 
     fn somebody_writes(self) -> bool {
         self.catalog.shared().proposer.in_flight() > 0
+            || self.catalog.shared().pending.age().is_some()
             || self.catalog.all().iter().any(|database| database.state().lock().gate.is_written())
     }
 }

@@ -3,10 +3,12 @@
 use std::io;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use tokio::runtime::Handle as Runtime;
 
 use super::database::{LostLocks, Shared};
+use super::pending::AllPending;
 use super::record_source::RecordSource;
 use super::settings::Settings;
 use litefs_py_base::transfer::TransferError;
@@ -116,7 +118,30 @@ impl<'a> ClusterView<'a> {
 
     /// Rule 134: says where a COMMIT finds the records that it must not overtake. Only the first call counts.
     pub fn find_records_in(self, source: Weak<dyn RecordSource>) {
-        let _ = self.shared.record_source.set(source);
+        let _ = self.shared.pending.node.record_source.set(source);
+    }
+
+    pub fn pending(self) -> &'a AllPending {
+        &self.shared.pending
+    }
+
+    /// Rule 201: waits until the pending commits that a change at this path must not overtake are decided. Returns whether
+    /// they were committed. Works with any executor.
+    pub async fn commit_pending(
+        self,
+        path: &[u8],
+        timeout: Duration,
+    ) -> Result<bool, TransferError> {
+        self.shared.commit_pending(path, timeout).await
+    }
+
+    /// Runs `add`, which makes a record of this epoch, as one step of the application's history. It is told whether the
+    /// record follows a pending commit.
+    pub fn add_record<T>(self, epoch: u64, add: impl FnOnce(bool) -> T) -> T {
+        match self.shared.pending.of(epoch) {
+            Some(changes) => changes.add_record(add),
+            None => add(false),
+        }
     }
 
     /// Rule 142: says how to find out that a process must not commit. Only the first call counts.

@@ -1,5 +1,6 @@
 //! All databases of this node: the front of the write path, for the mount and the node's services.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -23,6 +24,7 @@ use super::member_survey::MemberSurvey;
 use super::ordinary_files::OrdinaryFiles;
 use super::own_database::OwnDatabases;
 use super::own_proposals::OwnProposals;
+use super::settings::STALL_TIMEOUT;
 use super::transfer::check::check;
 use super::transfer::diverged::DivergedData;
 use super::transfer::export::export;
@@ -88,12 +90,34 @@ impl AllDatabases {
     /// # Errors
     /// The previous daemon's record of a database cannot be used.
     pub fn resume(&self) -> Result<(), StoreError> {
+        let mut tails = BTreeMap::<u64, Vec<_>>::new();
         for database in self.all() {
             if let Some(left) = database.store().restart_state().take_inherited() {
                 resume(&database, &left)?;
             }
+            if let Some((epoch, tail)) = database.inherited_tail()? {
+                tails.entry(epoch).or_default().push(tail);
+            }
         }
+        self.shared().pending.inherit(&tails);
         Ok(())
+    }
+
+    /// Like [`Self::resume`], when the previous daemon's mount has ended. Only databases with pending commits were resumed.
+    ///
+    /// # Errors
+    /// As for [`Self::resume`].
+    pub fn resume_without_mount(&self) -> Result<(), StoreError> {
+        let mut resumed = self.all();
+        resumed.retain(|database| database.store().history().tail().is_some());
+        self.resume()?;
+        resumed.iter().for_each(Database::everybody_left);
+        Ok(())
+    }
+
+    /// For how long programs have waited for the verdicts on their commits in a directory, since the node's start.
+    pub fn commit_wait_in(&self, directory: &str) -> Duration {
+        self.catalog.databases_in(directory).iter().map(|database| database.commit_wait()).sum()
     }
 
     /// Creates the leader's side of the write locks for these databases.
@@ -312,7 +336,10 @@ impl file_api::Databases for AllDatabases {
         let gone = name.clone();
         let make = move |id| Command::Delete { id, database: gone, incarnation };
         let mut reply = Some(reply);
+        // A pending commit behind the deletion would be refused, and take all others with it.
+        let no_tail = database.suspend_pending();
         let on_event = Box::new(move |_, event| {
+            let _until_the_verdict = &no_tail;
             let Some(reply) = reply.take() else { return };
             reply(match event {
                 Event::Verdict { verdict: Verdict::Accepted { .. }, .. } => Ok(()),
@@ -323,12 +350,14 @@ impl file_api::Databases for AllDatabases {
         });
         let timeout = self.shared().settings.now().directory_timeout();
         let confirmation = self.shared().confirmation().filter(|_| timeout.is_none());
+        let preparation =
+            self.shared().after_pending(name, timeout.or(Some(STALL_TIMEOUT)), confirmation);
         let is_killed = Arc::new(move || procfs::is_thread_ending(thread));
         let shared = Arc::clone(self.shared());
         let has_lost_lock = Arc::new(move || shared.has_lost_lock(thread));
         let limit =
             WaitLimit { timeout, is_killed: Some(is_killed), has_lost_lock: Some(has_lost_lock) };
-        self.shared().proposer.submit(confirmation, make, limit, on_event);
+        self.shared().proposer.submit(preparation, make, limit, on_event);
     }
 
     fn primary(&self) -> Option<String> {

@@ -15,6 +15,7 @@
 //! | [`visibility`] | Waits until readers see what is committed |
 //! | [`cluster_view`] | Tells the files what this node knows of the cluster |
 //! | [`own_database`], [`own_proposals`] | Commit the daemon's own transactions and records |
+//! | [`pending`] | Sends the commits that write-behind has answered early |
 //! | [`announcements`], [`announced_changes`] | Tell other nodes of changes of the tree, and hold their readers back |
 //! | [`ordinary_files`] | Turns a file into a database, and back |
 //! | [`long_work`] | Shows the progress of conversions and large transactions, and ends them for a stop |
@@ -52,6 +53,7 @@ mod ordinary_files;
 mod own_database;
 mod own_epochs;
 mod own_proposals;
+mod pending;
 mod record_source;
 mod replica;
 mod retry;
@@ -78,6 +80,7 @@ pub use ordinary_files::Except;
 pub use own_database::{OwnOutcome, WriteReservation};
 pub use own_epochs::{KERNEL_DELAY, SOLE_WRITER_CACHE_EXPIRY, SOLE_WRITER_CACHE_TIME};
 pub use own_proposals::Undecided;
+pub use pending::{AllPending, PendingChanges, Suspension, Unsettled};
 pub use record_source::{EarlierRecords, RecordSource};
 pub use service::{Fetching, Service};
 pub use settings::{NODE_SILENT, Settings};

@@ -40,15 +40,20 @@ impl<'a> LogEntries<'a> {
             let shown = self.catalog.position_of(&DatabaseName::of_tree());
             shared.batches.lock().drop_folded(shown.txid.0);
         }
-        if let (Some(commit), Verdict::Accepted { incarnation, .. }, true) =
-            (command.commit(), verdict, fresh)
+        if let (commits @ [_, ..], Verdict::Accepted { incarnation, .. }, true) =
+            (command.commits(), verdict, fresh)
         {
-            self.catalog.last_entries().note(&commit.database, entry.index);
-            if let Some(database) = self.catalog.find(&commit.database) {
-                database.storage().last_commit().note_commit(shared, entry.index, commit);
+            for commit in commits {
+                self.catalog.last_entries().note(&commit.database, entry.index);
+                if let Some(database) = self.catalog.find(&commit.database) {
+                    database.storage().last_commit().note_commit(shared, entry.index, commit);
+                }
             }
-            if !shared.proposer.decide(commit.id, verdict, entry) {
-                self.enqueue(entry, commit, incarnation);
+            // After a restart, only some databases of a bundle may still have had its frames. Those have the entry now.
+            if !shared.proposer.decide(command.id(), verdict, entry) || commits.len() > 1 {
+                for commit in commits {
+                    self.enqueue(entry, commit, commit.incarnation.unwrap_or(incarnation));
+                }
             }
         } else if let (
             Command::Delete { id, database, .. } | Command::DeleteAt { id, database, .. },

@@ -2,6 +2,8 @@
 
 use std::sync::{Arc, OnceLock};
 
+use futures::executor::block_on;
+
 use super::catalog::Catalog;
 use super::consensus::rpc::Usage;
 use super::file_api::DatabaseFiles;
@@ -106,8 +108,11 @@ impl OrdinaryFiles {
             .find(name)
             .filter(|database| database.is_open())
             .and_then(|database| database.store().files().ok());
-        let verdict =
-            OwnProposals::new(shared).verdict_on(make, shared.settings.now().unlink_timeout)?;
+        // Rule 36: the log has to know of every COMMIT that has returned.
+        let _no_tail = self.catalog.find(name).map(|database| database.suspend_pending());
+        let timeout = shared.settings.now().unlink_timeout;
+        block_on(shared.commit_pending(name.as_str().as_bytes(), timeout))?;
+        let verdict = OwnProposals::new(shared).verdict_on(make, timeout)?;
         let is_deleted = matches!(verdict, Verdict::Accepted { .. });
         // SQLite takes every refused lock for "busy", so the program that moves its database would try for minutes.
         if is_deleted && let Some(Err(error)) = used.map(|files| files.close_index()) {

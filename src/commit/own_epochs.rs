@@ -43,6 +43,7 @@ impl Shared {
         let old = self.applications.send_replace(Arc::clone(new));
         // A grant decides whether this node shows the records that only it has.
         self.batches.note_change();
+        self.pending.forget_ended();
         if !epochs(&old).is_subset(&epochs(new)) {
             self.outlast_kernel_cache();
         }

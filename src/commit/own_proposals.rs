@@ -7,15 +7,13 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 
+use super::consensus::contact::SILENCE_POLL_INTERVAL;
 use super::consensus::propose::Event;
 use super::database::Shared;
 use super::unavailable::unavailable;
 use litefs_py_base::TransactionId;
 use litefs_py_base::transfer::TransferError;
 use litefs_py_logic::cluster::{Batch, Command, Verdict};
-
-/// How often a proposal that waits for its verdict checks that a quorum still answers.
-const SILENCE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A proposal that had no verdict when the wait for it ended. It is being abandoned, and may be committed nevertheless.
 #[derive(Debug, Clone, Default)]

@@ -19,4 +19,10 @@ pub enum EarlierRecords {
 pub trait RecordSource: Send + Sync {
     /// It is called with the database's mutex, so it must not wait for long.
     fn records_before(self: Arc<Self>, database: &DatabaseName) -> EarlierRecords;
+
+    /// All uncommitted records of this epoch. It is called with a lock that every COMMIT takes.
+    fn batch_of(&self, epoch: u64) -> Option<Batch>;
+
+    /// Says whether each record that this epoch has so far is committed or lost.
+    fn commit_epoch(self: Arc<Self>, epoch: u64) -> BoxFuture<'static, bool>;
 }

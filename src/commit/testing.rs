@@ -311,8 +311,9 @@ impl TestNode {
             Arc::new(TestGroup { me, log: Arc::clone(log), others: others.into(), ..alone });
         let staged = directory.path().join("staged");
         std::fs::create_dir(&staged).unwrap();
+        let socket = staged.with_file_name("api.sock");
         let shared =
-            Shared::new(group.clone(), runtime.handle().clone(), Boot(1), settings, staged);
+            Shared::new(group.clone(), runtime.handle().clone(), Boot(1), settings, staged, socket);
         let (store, recovered) = Store::open(directory.path(), SystemTime::now()).unwrap();
         let names = Box::new(|node: NodeId| Some(format!("n{}", node.0)));
         let databases = AllDatabases::new(&shared, store, recovered.databases, names);

@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use tokio::time::Instant;
 
 use super::catalog::Catalog;
@@ -24,6 +25,8 @@ pub enum BarrierError {
     /// No leader has said how far the log is committed.
     #[error(transparent)]
     NoReadIndex(Box<dyn std::error::Error + Send + Sync>),
+    #[error("no quorum has taken this node's pending commits in time")]
+    Pending,
     #[error("the node is stopping")]
     Stopping,
     #[error("this node has not applied entry {index} in time")]
@@ -83,6 +86,11 @@ impl<'a> Visibility<'a> {
     pub async fn until_applied(self, timeout: Duration) -> Result<u64, BarrierError> {
         let shared = self.catalog.shared();
         let deadline = Instant::now() + timeout;
+        // Rule 207: a commit that has returned on this node counts as committed before the call.
+        let pending = OptionFuture::from(shared.pending.commit_before(b""));
+        if tokio::time::timeout_at(deadline, pending).await.is_err() {
+            return Err(BarrierError::Pending);
+        }
         // The request is retried while there is no leader, or the leader keeps changing.
         let index = loop {
             let left = deadline.saturating_duration_since(Instant::now());
@@ -157,6 +165,8 @@ impl<'a> Visibility<'a> {
         // It fails only when the node stops.
         let _ =
             self.catalog.shared().applied.subscribe().wait_for(|entry| entry.index >= index).await;
+        // Those of an earlier instance are about to be refused.
+        OptionFuture::from(self.catalog.shared().pending.commit_before(directory.as_bytes())).await;
         for database in self.catalog.databases_in(directory) {
             database.state().until_shown(index).await;
         }

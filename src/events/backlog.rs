@@ -55,10 +55,14 @@ impl Backlog {
 
     /// Takes note of the next entry of the log. A leader's first entry has no command (Raft paper §8), so it can be the
     /// event of its term.
-    pub fn apply(&mut self, entry: EntryId, fact: Option<Fact>) {
+    pub fn apply(&mut self, entry: EntryId, facts: impl IntoIterator<Item = Fact>) {
         let leader = (entry.term > self.until.term).then_some(Fact::Leader { term: entry.term });
         self.until = entry;
-        if let Some(fact) = fact.or(leader).filter(|_| entry.index > self.after) {
+        if entry.index <= self.after {
+            return;
+        }
+        let mut facts = facts.into_iter();
+        for fact in facts.next().or(leader).into_iter().chain(facts) {
             self.push(Record { index: entry.index, fact });
         }
     }
@@ -85,15 +89,17 @@ impl Backlog {
         self.until.index
     }
 
-    /// Returns at most `count` events after an index, or `None` if the backlog does not reach back that far.
+    /// Returns up to `count` events after an index, and the further events of the last one's entry. Returns `None` if the
+    /// backlog does not reach back that far.
     pub fn records_after(&self, after: u64, count: usize) -> Option<Records> {
         if after < self.after {
             return None;
         }
         let first = self.records.partition_point(|record| record.index <= after);
-        let records: Vec<Record> = self.records.range(first..).take(count).cloned().collect();
-        let last = records.last().filter(|_| records.len() == count);
+        let last = self.records.range(first..).nth(count.saturating_sub(1));
         let until = last.map_or(self.until.index.max(after), |last| last.index);
+        let wanted = self.records.range(first..).take_while(|record| record.index <= until);
+        let records = wanted.cloned().collect();
         Some(Records { after, until, records })
     }
 
@@ -115,6 +121,16 @@ impl Backlog {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_events_of_one_entry_are_returned_together() {
+        let mut backlog = Backlog::begin(EntryId { term: 1, index: 0 }, None);
+        for index in 1..=2 {
+            backlog.apply(EntryId { term: 1, index }, vec![Fact::Members(Vec::new()); 3]);
+        }
+        let first = backlog.records_after(0, 2).unwrap();
+        assert_eq!((first.until, first.records.len()), (1, 3));
+    }
     use litefs_py_base::{Checksum, Incarnation, Txid};
 
     fn entry(term: u64, index: u64) -> EntryId {

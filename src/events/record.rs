@@ -8,7 +8,7 @@ use litefs_py_base::applications::ApplicationState;
 use litefs_py_base::console::{EventMember, EventType};
 use litefs_py_base::{DatabaseName, Incarnation, NodeId, Position};
 use litefs_py_logic::cluster::applications::{Application, Applications};
-use litefs_py_logic::cluster::{Command, Effect};
+use litefs_py_logic::cluster::{Command, Commit, Effect};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
@@ -53,19 +53,18 @@ impl Placement {
 }
 
 impl Fact {
-    /// Returns `None` if the command changed no database.
-    pub fn of(command: &Command, effect: Effect) -> Option<Self> {
-        let Effect::Accepted { incarnation, .. } = effect else { return None };
-        match command {
-            Command::Commit(commit) | Command::RecordsAndCommit { commit, .. } => {
-                let database = Arc::new(commit.database.clone());
-                Some(Self::Position { database, incarnation, position: commit.new })
-            }
-            Command::Delete { database, .. } | Command::DeleteAt { database, .. } => {
-                Some(Self::Deleted { database: Arc::new(database.clone()), incarnation })
-            }
-            Command::Abandon { .. } | Command::Records { .. } | Command::Folded { .. } => None,
+    /// One for each database that the command has changed.
+    pub fn of(command: &Command, effect: Effect) -> Vec<Self> {
+        let Effect::Accepted { incarnation, .. } = effect else { return Vec::new() };
+        if let Command::Delete { database, .. } | Command::DeleteAt { database, .. } = command {
+            return vec![Self::Deleted { database: Arc::new(database.clone()), incarnation }];
         }
+        let position = |commit: &Commit| Self::Position {
+            database: Arc::new(commit.database.clone()),
+            incarnation: commit.incarnation.unwrap_or(incarnation),
+            position: commit.new,
+        };
+        command.commits().iter().map(position).collect()
     }
 
     pub fn database(&self) -> Option<&DatabaseName> {

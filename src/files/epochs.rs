@@ -14,7 +14,7 @@ use super::publish::{Cause, Publisher};
 use super::queue::{CommitQueue, Kind};
 use super::records::Committer;
 use super::tables::{Entry, FileId, Tables};
-use super::tree::Tree;
+use super::tree::{Tree, VERDICT_TIMEOUT};
 use litefs_py_base::applications::is_within;
 
 fn lies_in(tables: &Tables<'_>, file: FileId, directory: &str) -> Result<bool> {
@@ -86,6 +86,7 @@ impl Epochs {
     pub async fn publish_directory(&self, directory: &str) -> Result<()> {
         let drafts = self.drafts_in(directory)?;
         join_all(drafts.iter().map(|open| self.publisher.publish(open, Cause::Call(0)))).await;
+        self.tree.databases.cluster().commit_pending(directory.as_bytes(), VERDICT_TIMEOUT).await?;
         self.committer.commit_all().await
     }
 

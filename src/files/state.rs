@@ -136,6 +136,8 @@ impl Files {
         let open_files = Arc::new(OpenFiles::load(&directory, start)?);
         old_formats::remove_leftovers(&directory);
         let own_records = OwnRecords::load(&directory)?;
+        let pending = databases.cluster().pending();
+        own_records.strand(|epoch| start == Start::NewMount && !pending.has_inherited(epoch));
         let tree = Arc::new(Tree::new(databases, blocks, directory, expiry, defaults, own_records));
         empty_scratch(&tree)?;
         let queue = Arc::new(CommitQueue::start(Arc::clone(&tree))?);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use futures::executor::block_on;
 use parking_lot::Mutex;
 
 use super::error::{FileError, Result};
@@ -242,7 +243,9 @@ impl Tree {
                 let own = OwnRecord::new(writer.clone(), &record, promise, keys)?;
                 let mut overlay = self.overlay.lock();
                 // Rule 131: the journal comes first, so that a killed daemon forgets no change that it has shown.
-                if self.own_records.add(own).is_err() {
+                let add =
+                    |follows_commit| self.own_records.add(OwnRecord { follows_commit, ..own });
+                if self.databases.cluster().add_record(writer.epoch, add).is_err() {
                     return Ok(None);
                 }
                 overlay.add(connection, stamp, (me, &writer.directory), record.number);
@@ -311,6 +314,10 @@ impl Tree {
             ))
         };
         let (shown, mut keys, marks, written) = self.with_connection(&build)?;
+        if written.is_some() {
+            // Rule 201: neither its records nor its own change may overtake a COMMIT that has returned.
+            block_on(self.databases.cluster().commit_pending(b"", VERDICT_TIMEOUT))?;
+        }
         // Rule 55: with later grants, `work` may have changed a directory whose last records it has not seen.
         if !Arc::ptr_eq(&shown.applications, &self.databases.cluster().applications()) {
             return Ok(false);

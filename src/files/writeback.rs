@@ -186,6 +186,7 @@ impl Writeback {
             self.committer.uncommitted().into_iter().filter(|it| it.age() >= Some(WRITEBACK_DELAY));
         let mut paths: Vec<_> = self.open_files.all().iter().filter_map(one).collect();
         paths.extend(overdue.filter(Uncommitted::is_behind).map(|it| it.writer.directory));
+        paths.extend(self.tree.databases.cluster().pending().overdue(WRITEBACK_DELAY));
         paths
     }
 
@@ -200,6 +201,7 @@ impl Writeback {
             .map(|oldest_ns| Duration::from_nanos((now_ns() - oldest_ns).max(0).cast_unsigned()));
         of_drafts
             .max(self.committer.age())
+            .max(self.tree.databases.cluster().pending().age())
             .map_or(Duration::ZERO, |age| age.max(Duration::from_millis(1)))
     }
 }

@@ -18,6 +18,7 @@ use tokio::time::{sleep, timeout};
 use super::error::GuardError;
 use super::health::proxy_header;
 use super::node::Node;
+use super::output_gate::GuardGate;
 use super::settings::Settings;
 use litefs_py_base::applications::ClientSources;
 use litefs_py_mesh::client_source::connect_for;
@@ -65,6 +66,8 @@ pub struct Forwarder {
     ports: watch::Sender<Ports>,
     pub route: watch::Sender<Route>,
     pub sources: watch::Sender<Option<ClientSources>>,
+    /// The output gate of the last instance on this machine that had one.
+    pub(super) gate: watch::Sender<Option<Arc<GuardGate>>>,
     /// How many connections are open.
     pub open: watch::Sender<usize>,
     opening: Semaphore,
@@ -94,6 +97,7 @@ impl Forwarder {
             ports: watch::Sender::default(),
             route,
             sources: watch::Sender::default(),
+            gate: watch::Sender::default(),
             open,
             opening: Semaphore::new(OPENING_MAX),
             places: Arc::new(Semaphore::new(places.clamp(1, Semaphore::MAX_PERMITS))),
@@ -203,8 +207,9 @@ impl Forwarder {
                 if remote.is_none_or(|(epoch, _)| epoch < own) =>
             {
                 let sources = self.sources.borrow().clone();
+                let gate = self.gate.borrow().clone().filter(|gate| gate.epoch == own);
                 let instance = connect_for(Some(client), to, sources.as_ref()).await.ok()?;
-                Some((Side::Tcp(instance), None))
+                Some((Side::instance(instance, gate.map(|gate| gate as _)), None))
             }
             Route { remote: Some((epoch, true)), .. } => {
                 let _place = self.opening.acquire().await;

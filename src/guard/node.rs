@@ -1,9 +1,13 @@
 //! What a guard asks of the node on its machine.
 
+use std::io;
 use std::net::IpAddr;
 
-use litefs_py_base::applications::{ApplicationError, ApplicationStatus, GuardAnswer, GuardReport};
+use litefs_py_base::applications::{
+    ApplicationError, ApplicationStatus, GuardAnswer, GuardReport, SettleRequest, Settled,
+};
 use litefs_py_base::engine::BoxedFuture;
+use litefs_py_mesh::output_gate::Counters;
 use litefs_py_mesh::relay::Side;
 
 /// The node's API for one application. Each method returns within a few seconds.
@@ -12,6 +16,12 @@ pub trait Node: Send + Sync {
         &'a self,
         report: &'a GuardReport,
     ) -> BoxedFuture<'a, Result<GuardAnswer, ApplicationError>>;
+
+    /// Opens the counters of this epoch's output gate.
+    fn counters(&self, epoch: u64) -> io::Result<Counters>;
+
+    /// Waits until a quorum has the changes before an answer. It is refused if they are lost.
+    fn settle(&self, request: SettleRequest) -> BoxedFuture<'_, Result<Settled, ApplicationError>>;
 
     /// The status, as soon as its index is above `after`, or after some seconds without a change.
     fn watch(&self, after: u64) -> BoxedFuture<'_, Result<ApplicationStatus, ApplicationError>>;

@@ -23,7 +23,7 @@ use super::node::Node;
 use super::payload::Payload;
 use super::preflight::{check_unused, floating_address, resolve};
 use super::proof;
-use super::settings::Settings;
+use super::settings::{Settings, WriteBehind};
 use super::signals::{Meaning, Signals};
 use super::station::Station;
 use super::supervisor::Supervisor;
@@ -116,7 +116,9 @@ pub async fn run(
         is_cut_off: false,
         obstacle: None,
         gaps: Vec::new(),
-        write_behind: settings.write_behind,
+        write_behind: settings.write_behind.is_some(),
+        commits_behind: settings.write_behind == Some(WriteBehind::All),
+        output_gate: None,
         findings: Some(GuardFindings {
             is_proven: proof::exists(&settings),
             with: settings.ties(),

@@ -32,6 +32,13 @@ pub enum Workload {
     },
 }
 
+/// What returns before a quorum has it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum WriteBehind {
+    Files,
+    All,
+}
+
 /// Where the machine has a definition.
 #[derive(Debug, Clone)]
 pub struct Installed {
@@ -52,7 +59,7 @@ pub struct Settings {
     pub node: String,
     pub mount: PathBuf,
     pub options: ApplicationOptions,
-    pub write_behind: bool,
+    pub write_behind: Option<WriteBehind>,
     pub version: Option<String>,
     pub workload: Workload,
     pub choices: Choices,

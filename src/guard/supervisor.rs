@@ -22,11 +22,13 @@ use super::holding::holds_clients;
 use super::inspector::check_start;
 use super::instance::{self, Instance};
 use super::monitor::{Monitor, Readiness};
+use super::output_gate::GuardGate;
 use super::payload::Payload;
 use super::restarts::Restarts;
 use super::settings::Settings;
 use litefs_py_base::applications::{ApplicationState, GuardReport, InstanceReport};
 use litefs_py_base::clock::unix_ms;
+use litefs_py_mesh::output_gate::Counters;
 
 /// How long the node may take to prepare the directory.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -100,6 +102,7 @@ impl Supervisor<'_> {
     pub async fn run(&self) -> Option<String> {
         let end = self.run_instances().await;
         self.remove_address();
+        self.forwarder.gate.borrow().iter().for_each(|gate| gate.end());
         self.heartbeat.note(|findings| findings.trouble = None);
         match end {
             End::Requested => {
@@ -162,6 +165,7 @@ impl Supervisor<'_> {
             let obstacle = self.heartbeat.until(|_| true).await.answer.obstacle;
             return Err(End::Failed(obstacle.unwrap_or_default()));
         }
+        self.open_output_gate();
         self.set_readiness(Readiness::NotReady);
         self.while_granted(None, self.until_partners_run()).await?;
         // Otherwise the clients would be sent to whatever listens there.
@@ -169,6 +173,20 @@ impl Supervisor<'_> {
             Some(to) => Err(End::Failed(GuardError::TargetInUse(to).to_string())),
             None => Ok(()),
         }
+    }
+
+    /// Rule 208: the node writes nothing behind until it hears that the gate is open.
+    fn open_output_gate(&self) {
+        let offered = self.heartbeat.renewal.borrow().as_ref().and_then(|it| it.answer.output_gate);
+        let node = &self.heartbeat.node;
+        let counters = offered.and_then(|_| {
+            let failed = |error: &_| tracing::warn!(%error, "write-behind stays off, because its output gate cannot be opened");
+            node.counters(self.epoch).inspect_err(failed).ok()
+        });
+        let id = counters.as_ref().map(Counters::id);
+        let gate = counters.map(|counters| GuardGate::new(Arc::clone(node), self.epoch, counters));
+        self.forwarder.gate.send_replace(gate);
+        self.heartbeat.report.send_modify(|report| report.output_gate = id);
     }
 
     /// Runs the instance until it exits. Returns how, and for how long it had been ready, or `None` for a requested restart.

@@ -11,4 +11,5 @@ pub mod gate;
 pub mod life_cycle;
 pub mod locks;
 pub mod ltx;
+pub mod pending;
 pub mod sqlite;

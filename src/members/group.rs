@@ -240,9 +240,9 @@ impl Group for NodeGroup {
             if let Some(commit) = command.commit() {
                 self.resize_for(raft, commit).await?;
             }
-            let is_own_tree = command.id().node == self.me
-                && command.database().is_some_and(DatabaseName::is_tree);
-            if command.commit().is_some() || command.batch().is_some() {
+            let is_own_tree =
+                command.id().node == self.me && command.databases().any(DatabaseName::is_tree);
+            if !command.commits().is_empty() || command.batch().is_some() {
                 self.pause.pass(is_own_tree).await;
             }
             // Only the applied log shows what became of it. An earlier verdict could turn out false (Rule 6).

@@ -42,6 +42,7 @@ mod listener_socket;
 mod members;
 mod node;
 mod outgoing;
+pub mod output_gate;
 mod pinned;
 mod purpose;
 pub mod relay;

@@ -7,6 +7,7 @@
 
 use std::io;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -16,6 +17,8 @@ use tokio::io::{
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
+
+use super::output_gate::{Gated, OutputGate};
 
 const HEADER_BYTES: usize = 2;
 /// A chunk with its header fills one TLS record (RFC 8446, 5.1).
@@ -37,6 +40,8 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 /// The connection to the client, or to the instance.
 pub enum Side {
     Tcp(TcpStream),
+    /// The connection to an instance with write-behind.
+    Gated(Gated<TcpStream>),
     Tunnel(Box<dyn Stream>),
     /// A tunnel to or from version 0.2, which has no chunks.
     PlainTunnel(Box<dyn Stream>),
@@ -63,6 +68,13 @@ type Reader<'a> = Half<'a, ReadHalf<&'a mut dyn Stream>>;
 type Writer<'a> = Half<'a, WriteHalf<&'a mut dyn Stream>>;
 
 impl Side {
+    pub fn instance(stream: TcpStream, gate: Option<Arc<dyn OutputGate>>) -> Self {
+        match gate {
+            Some(gate) => Self::Gated(Gated::new(stream, gate)),
+            None => Self::Tcp(stream),
+        }
+    }
+
     pub fn tunnel(stream: impl Stream + 'static, has_chunks: bool) -> Self {
         if has_chunks {
             Self::Tunnel(Box::new(BufReader::new(stream)))
@@ -81,6 +93,7 @@ impl Side {
     fn split<'a>(&'a mut self, marks: &'a Marks) -> (Reader<'a>, Writer<'a>) {
         let (stream, has_chunks): (&mut dyn Stream, _) = match self {
             Self::Tcp(stream) => (stream, false),
+            Self::Gated(stream) => (stream, false),
             Self::Tunnel(stream) => (stream, true),
             Self::PlainTunnel(stream) => (stream, false),
         };
@@ -91,7 +104,7 @@ impl Side {
     /// Errors need no report here, because they mean that the connection has already ended.
     async fn close(self, resets: bool) {
         match self {
-            Self::Tcp(stream) if resets => {
+            Self::Tcp(stream) | Self::Gated(Gated { stream, .. }) if resets => {
                 let _ = rustix::net::sockopt::set_socket_linger(&stream, Some(Duration::ZERO));
                 sleep(RESET_DELAY).await;
             }
@@ -100,7 +113,7 @@ impl Side {
                 let mut sink = tokio::io::sink();
                 let _ = tokio::join!(writer.shutdown(), tokio::io::copy(&mut reader, &mut sink));
             }
-            Self::Tcp(_) | Self::PlainTunnel(_) => {}
+            Self::Tcp(_) | Self::Gated(_) | Self::PlainTunnel(_) => {}
         }
     }
 }

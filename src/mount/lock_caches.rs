@@ -18,7 +18,8 @@ use litefs_py_fuse::{
     BackingId, Errno, FileAttr, FileHandle, FopenFlags, INodeNo, Opened, Operation, Reply, Request,
 };
 
-pub(super) const ASK_BYTE: u64 = 1 << 40;
+/// The library of version 0.4 asks with the byte before, and must get no cache: it would skip the sync of a pending commit.
+pub(super) const ASK_BYTE: u64 = (1 << 40) + 1;
 
 const PREFIX: &str = ".litefs-locks-";
 

@@ -7,6 +7,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::waiting;
+use litefs_py_base::procfs;
 use litefs_py_fuse::Connection;
 
 /// The version of the whole restart state, which is this record and the saved state of each database. The records of
@@ -54,10 +55,6 @@ pub enum NotResumable {
     Unreadable(#[from] io::Error),
 }
 
-fn boot() -> io::Result<String> {
-    Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
-}
-
 /// Reads the previous daemon's record.
 ///
 /// # Errors
@@ -78,7 +75,7 @@ pub fn read(data: &Path) -> Result<Record, NotResumable> {
         return Err(NotResumable::Format(found.format));
     }
     let record: Record = serde_json::from_slice(&bytes).map_err(io::Error::from)?;
-    if record.boot != boot()? {
+    if record.boot != procfs::boot_id()? {
         return Err(NotResumable::NothingLeft);
     }
     if record.has_files { Ok(record) } else { Err(NotResumable::Flat) }
@@ -91,7 +88,8 @@ pub fn read(data: &Path) -> Result<Record, NotResumable> {
 pub fn write(data: &Path, device: u32, connection: &Connection) -> io::Result<()> {
     waiting::reset(data);
     let max_write = connection.max_write();
-    let record = Record { format: FORMAT, boot: boot()?, device, max_write, has_files: true };
+    let record =
+        Record { format: FORMAT, boot: procfs::boot_id()?, device, max_write, has_files: true };
     let beside = data.join("mount.new");
     fs::write(&beside, serde_json::to_vec(&record)?)?;
     fs::rename(beside, data.join(NAME))
@@ -112,7 +110,7 @@ mod tests {
     fn the_records_of_all_formats_are_resumed_unless_their_mount_was_flat() {
         let data = tempfile::tempdir().unwrap();
         let read_with = |fields: &str| {
-            let boot = boot().unwrap();
+            let boot = procfs::boot_id().unwrap();
             let text = format!(r#"{{"boot":"{boot}","device":7,"max_write":4096,{fields}}}"#);
             fs::write(data.path().join(NAME), text).unwrap();
             read(data.path()).map(|record| record.device)

@@ -39,14 +39,14 @@ void begin_hold(int index_fd) {
     if (batch) batch->newest_hold = index_fd + 1;
 }
 
-void end_hold(int index_fd) {
-    if (!batch) return;
+bool end_hold(int index_fd) {
+    if (!batch) return false;
     atomic_compare_exchange_strong(&batch->newest_hold, &(int){index_fd + 1}, 0);
-    if (batch->index == index_fd + 1) {
-        batch->wal = 0;
-        batch->committed_wal = 0;
-        batch->index = 0;
-    }
+    if (batch->index != index_fd + 1) return false;
+    batch->wal = 0;
+    bool has_committed = atomic_exchange(&batch->committed_wal, 0) != 0;
+    batch->index = 0;
+    return has_committed;
 }
 
 static bool is_wal_of(int fd, int index_fd) {
@@ -96,7 +96,7 @@ bool send_before_read(int fd, off_t end) {
 }
 
 bool is_committed_wal(int fd) {
-    return batch && fd >= 0 && batch->committed_wal == fd + 1;
+    return batch && fd >= 0 && batch->committed_wal == fd + 1 && !needs_syncs(batch->index - 1);
 }
 
 /* The size of the database is 0 in all frames but the commit frame (file format, 4.1). */

@@ -65,9 +65,10 @@ static int own_fcntl(int fd, int command, ...) {
 
     int before = errno;
     bool is_write_lock = lock->l_start == WRITE && lock->l_len == 1;
-    if (is_write_lock) end_hold(fd);
+    bool has_committed = is_write_lock && end_hold(fd);
+    if (is_write_lock && lock->l_type == F_UNLCK && keep_write_lock(fd, has_committed)) return 0;
     bool begins_hold = is_write_lock && lock->l_type == F_WRLCK && ask_for_cache(fd);
-    if (set_lock(fd, command, lock) != 0) return -1;
+    if (!(begins_hold && take_write_lock(fd)) && set_lock(fd, command, lock) != 0) return -1;
     if (begins_hold) begin_hold(fd);
     errno = before;
     return 0;

@@ -38,12 +38,18 @@ size_t path_of(int fd, char path[PATH_BYTES]);
 bool begin_read_locks(void);
 /* Returns whether the wal-index has a lock cache, which only one on a mount can have. */
 bool ask_for_cache(int fd);
+/* These two return whether the daemon needs no request. */
+bool take_write_lock(int fd);
+bool keep_write_lock(int fd, bool has_committed);
+/* Whether the daemon may answer a commit before a quorum has it. */
+bool needs_syncs(int fd);
 int set_lock(int fd, int command, struct flock *lock);
 
 /* frames.c */
 void begin_frames(void);
 void begin_hold(int index_fd);
-void end_hold(int index_fd);
+/* Returns whether its transaction has committed. */
+bool end_hold(int index_fd);
 bool send_before_read(int fd, off_t end);
 /* Whether a quorum has just synced the transaction in this WAL, so that syncing the file would add nothing. */
 bool is_committed_wal(int fd);

@@ -1,21 +1,26 @@
 /* A read lock that the daemon has granted stays with the program when SQLite releases it, and a word of shared memory
  * says that it is idle. The daemon takes an idle lock back when it is in somebody's way. src/logic/locks/cached.rs is the other
- * side of that word.
+ * side of that word. The write lock stays in the same way, but only after a commit (Rule 209).
  */
 
 #include "library.h"
 
 /* F_GETLK of this byte asks for a lock cache. Another protocol would ask with another byte. */
-#define ASK_BYTE ((off_t)1 << 40)
+#define ASK_BYTE (((off_t)1 << 40) + 1)
 
 /* A connection that reads less often gains nothing. */
 enum { LOCKS_BEFORE_ASKING = 16 };
 
-enum { HELD = 1, IDLE = 2 };
+enum { ABSENT = 0, HELD = 1, IDLE = 2 };
 
 struct lock_cache {
     _Atomic uint32_t locks[READERS];
     _Atomic uint32_t has_ended;
+    _Atomic uint32_t write_lock;
+    /* The write lock was taken from here, so the next write belongs to a new transaction. */
+    _Atomic uint32_t writes_again;
+    /* A commit may return before a quorum has it. */
+    _Atomic uint32_t needs_syncs;
 };
 
 enum { COUNTING, CHANGING, CACHING, WITHOUT };
@@ -111,6 +116,26 @@ static int take_read_lock(int fd, int command, struct flock *lock) {
     int result = next_fcntl(fd, command, lock);
     if (result == 0) descriptor->granted_second = now.tv_sec;
     return result;
+}
+
+static bool turn_write_lock(int fd, uint32_t from, uint32_t to) {
+    struct descriptor *descriptor = &descriptors->of[fd];
+    return descriptor->stage == CACHING && atomic_compare_exchange_strong(&descriptor->cache->write_lock, &from, to);
+}
+
+bool take_write_lock(int fd) {
+    if (!turn_write_lock(fd, IDLE, HELD)) return false;
+    descriptors->of[fd].cache->writes_again = 1;
+    return true;
+}
+
+bool keep_write_lock(int fd, bool has_committed) {
+    return turn_write_lock(fd, HELD, has_committed ? IDLE : ABSENT) && has_committed;
+}
+
+bool needs_syncs(int fd) {
+    struct descriptor *descriptor = &descriptors->of[fd];
+    return descriptor->stage != CACHING || descriptor->cache->has_ended || descriptor->cache->needs_syncs;
 }
 
 int set_lock(int fd, int command, struct flock *lock) {

@@ -156,10 +156,11 @@ async fn start(
     let tasks = Tasks::default();
 
     let mut can_resume = inherited.is_some();
-    let (store, recovered) = wiring::open_store(directory.path(), can_resume, |why| {
-        fd_store::end_inherited_mount(&config.mount.path, why);
-        can_resume = false;
-    })?;
+    let (store, recovered) =
+        wiring::open_store(directory.path(), &config.api.socket, can_resume, |why| {
+            fd_store::end_inherited_mount(&config.mount.path, why);
+            can_resume = false;
+        })?;
     let inherited = inherited.filter(|_| can_resume);
     for (aside, why) in &recovered.set_aside {
         tracing::error!(kept = %aside.directory.display(), %why, "a database was set aside");
@@ -177,6 +178,7 @@ async fn start(
     let group = NodeGroup::new(me, roster.clone(), mesh.clone(), staged.clone(), config);
     let wiring = Wiring {
         data_dir: directory.path(),
+        socket: &config.api.socket,
         boot: directory.boot(),
         settings: settings::write_settings(config),
         group: Arc::clone(&group) as _,
@@ -294,7 +296,10 @@ fn resume(
     blocks: &Arc<Blocks>,
     inherited: Option<InheritedMount>,
 ) -> Result<Option<PausedMount>, NodeError> {
-    let Some(inherited) = inherited else { return Ok(None) };
+    let Some(inherited) = inherited else {
+        databases.resume_without_mount()?;
+        return Ok(None);
+    };
     let mount_config = embedded::mount_config(
         config,
         directory,

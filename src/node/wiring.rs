@@ -16,6 +16,7 @@ use litefs_py_base::{Boot, NodeId, SystemClock};
 use litefs_py_blocks::Blocks;
 use litefs_py_commit::peers::SharedGroup;
 use litefs_py_commit::{AllDatabases, Fetching, Service, Settings, Shared};
+use litefs_py_mesh::output_gate::find_counters;
 use litefs_py_raft::links::Links;
 use litefs_py_raft::{StagedDirectory, StagedFiles};
 use litefs_py_store::{self as store, Recovered, Store, StoreError};
@@ -31,8 +32,10 @@ const VERDICTS_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Opens the store. If `has_inherited_mount`, applications still have databases open, and these are opened as the
 /// previous daemon left them. If that fails, `end_mount` is called, and the store is opened as after a reboot.
+/// `socket` is that of the API.
 pub fn open_store(
     data_dir: &Path,
+    socket: &Path,
     has_inherited_mount: bool,
     end_mount: impl FnOnce(&StoreError),
 ) -> Result<(Store, Recovered), StoreError> {
@@ -43,7 +46,10 @@ pub fn open_store(
             Err(why) => end_mount(&why),
         }
     }
-    Store::open(data_dir, now)
+    // The counters of an output gate do not outlive a reboot.
+    let has_kept_running = !find_counters(socket).is_empty();
+    let start = if has_kept_running { store::Start::Remount } else { store::Start::Afresh };
+    Store::start(data_dir, now, start)
 }
 
 pub fn open_staged(data_dir: &Path) -> io::Result<Arc<dyn StagedFiles>> {
@@ -53,6 +59,8 @@ pub fn open_staged(data_dir: &Path) -> io::Result<Arc<dyn StagedFiles>> {
 /// What the write path is built from.
 pub struct Wiring<'a> {
     pub data_dir: &'a Path,
+    /// The API's socket.
+    pub socket: &'a Path,
     pub boot: Boot,
     pub settings: Settings,
     pub group: SharedGroup,
@@ -68,9 +76,16 @@ impl Wiring<'_> {
         found: Vec<Arc<store::Database>>,
         name_of: impl Fn(NodeId) -> Option<String> + Send + Sync + 'static,
     ) -> (Arc<AllDatabases>, Arc<Blocks>) {
-        let Self { data_dir, boot, settings, group, links } = self;
+        let Self { data_dir, socket, boot, settings, group, links } = self;
         let me = group.me();
-        let shared = Shared::new(group, Handle::current(), boot, settings, data_dir.join(STAGED));
+        let shared = Shared::new(
+            group,
+            Handle::current(),
+            boot,
+            settings,
+            data_dir.join(STAGED),
+            socket.into(),
+        );
         let databases = AllDatabases::new(&shared, store, found, Box::new(name_of));
         (databases, Blocks::new(me, data_dir.join(BLOCKS), links, Handle::current()))
     }

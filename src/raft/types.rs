@@ -83,6 +83,7 @@ impl fmt::Display for Proposal {
             Proposal::Command(
                 command @ (Command::Commit(_) | Command::RecordsAndCommit { .. }),
             ) => ("commit", command),
+            Proposal::Command(command @ Command::Bundle { .. }) => ("bundle", command),
             Proposal::Command(command @ Command::Records { .. }) => ("records", command),
             Proposal::Command(command @ Command::Folded { .. }) => ("folded", command),
             Proposal::Command(command @ (Command::Delete { .. } | Command::DeleteAt { .. })) => {

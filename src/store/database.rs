@@ -24,6 +24,7 @@ use super::journal_choice::JournalChoice;
 use super::live_wal::LiveWal;
 use super::location::Location;
 use super::lock_cache::LockCacheFiles;
+use super::pending_frames::PendingFrames;
 use super::ports::Ports;
 use super::progress::AppliedState;
 use super::read::reader::Readers;
@@ -67,7 +68,8 @@ pub struct Sizes {
 ///
 /// # Invariants
 ///
-/// - The database file holds only committed pages. Uncommitted ones are in the overlay, or in the WAL beyond its end.
+/// - The database file holds only committed pages. Uncommitted ones are in the overlay, in the WAL beyond its end,
+///   or in the WAL's tail.
 /// - The visible position is the committed one, or one local transaction behind it. No other transaction is accepted
 ///   until that one is visible.
 /// - The checksums of the pages add up to that of the committed position, except while the log has yet to complete what
@@ -143,6 +145,7 @@ impl Database {
             incarnation,
             head,
             visible: head,
+            tail: None,
             recovering: incarnation.is_some(),
             watches: PageWatches::default(),
             record,
@@ -233,6 +236,11 @@ impl Database {
     /// Supports an application that has exclusive use of the WAL.
     pub fn exclusive_use(&self) -> ExclusiveUse<'_> {
         ExclusiveUse::new(&self.handles, &self.ports, &self.history)
+    }
+
+    /// Its pending commits.
+    pub fn tail(&self) -> PendingFrames<'_> {
+        PendingFrames::new(&self.handles, &self.history)
     }
 
     /// Reads the whole database while it is in use.

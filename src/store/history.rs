@@ -17,11 +17,14 @@ use super::location::Location;
 use super::old_pages::OldPages;
 use super::progress::{AppliedState, save_applied};
 use super::record::Record;
-use super::state::{HistoryPoint, State};
+use super::state::{HistoryPoint, State, TailStage, WalTail};
 use super::waiting::DiskMutex;
 use litefs_py_base::{Checksum, EntryId, Incarnation, Position, Txid};
 use litefs_py_logic::ltx::{Header, page_checksum};
 use litefs_py_logic::sqlite::{IndexHeader, WalTip, wal_index};
+
+/// Room for the encoded progress.
+const PROGRESS_BYTES: usize = 256;
 
 /// What an LTX header announces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -237,6 +240,67 @@ impl History {
         Ok(())
     }
 
+    /// The pending commits.
+    pub fn tail(&self) -> Option<WalTail> {
+        self.state.lock().tail
+    }
+
+    /// Rule 206: records a pending commit before it is answered, so that the next daemon finds it.
+    pub fn add_pending(&self, epoch: u64, first_frame: u32, tip: WalTip) {
+        let mut state = self.state.lock();
+        let (base_frame, stage) = match state.tail {
+            Some(tail) => (tail.base_frame, tail.stage),
+            None => (first_frame - 1, TailStage::Unsent),
+        };
+        let newest_first_frame = first_frame;
+        state.tail = Some(WalTail {
+            epoch,
+            base_frame,
+            newest_first_frame,
+            tip,
+            is_published: false,
+            stage,
+        });
+        self.write_progress(&state, MainFile::Unchanged);
+    }
+
+    pub fn set_tail_stage(&self, stage: TailStage) {
+        let mut state = self.state.lock();
+        state.tail = state.tail.map(|tail| WalTail { stage, ..tail });
+        self.write_progress(&state, MainFile::Unchanged);
+    }
+
+    /// Records that this entry has committed the pending commits up to `tip`.
+    pub fn adopt_pending(
+        &self,
+        preview: &Preview,
+        entry: EntryId,
+        tip: WalTip,
+    ) -> Result<(), StoreError> {
+        let mut state = self.state.lock();
+        let tail = state.tail.ok_or_else(|| self.location.invalid("it has no pending commit"))?;
+        self.check_base(&state, preview.base)?;
+        state.adopt_sums(&|| self.location.directory(), preview);
+        let Preview { position, pages, .. } = *preview;
+        state.head = HistoryPoint { entry, position, pages, tip: Some(tip) };
+        let rest = WalTail { base_frame: tip.frame, stage: TailStage::Unsent, ..tail };
+        state.tail = (tip.frame < tail.tip.frame).then_some(rest);
+        if state.tail.is_some() || tail.is_published {
+            state.visible = state.head;
+        }
+        self.write_progress(&state, MainFile::Unchanged);
+        Ok(())
+    }
+
+    /// Drops the tail, after frames that end at `tip` have brought back the committed state.
+    pub(crate) fn adopt_undone(&self, tip: Option<WalTip>) {
+        let mut state = self.state.lock();
+        state.tail = None;
+        state.head.tip = tip.or(state.head.tip);
+        state.visible = state.head;
+        self.write_progress(&state, MainFile::Unchanged);
+    }
+
     /// Advances the position, after the pages were written to the file. A record that is written in
     /// between still names the old position.
     pub(crate) fn adopt_in_place(
@@ -347,6 +411,7 @@ impl History {
         }
         let mut state = self.state.lock();
         state.visible = state.head;
+        state.tail = state.tail.map(|tail| WalTail { is_published: true, ..tail });
         self.write_progress(&state, MainFile::Unchanged);
         Ok(())
     }
@@ -362,9 +427,12 @@ impl History {
         }
     }
 
-    /// The last frame of a committed transaction that is not visible yet.
+    /// The last frame of a committed or pending transaction that is not visible yet.
     fn unpublished(&self) -> Result<Option<WalTip>, StoreError> {
         let state = self.state.lock();
+        if let Some(tail) = state.tail {
+            return Ok((!tail.is_published && tail.stage != TailStage::Refused).then_some(tail.tip));
+        }
         if state.is_published() {
             return Ok(None);
         }
@@ -413,7 +481,7 @@ impl History {
     /// Closes the files if nobody uses them and the WAL is empty, and saves the progress for the next daemon.
     pub(crate) fn close_files(&self) -> Result<Option<OpenFiles>, StoreError> {
         let mut state = self.state.lock();
-        if !state.is_published() {
+        if !state.is_published() || state.tail.is_some() {
             return Ok(None);
         }
         self.handles.close_if_unused(|| {
@@ -451,7 +519,8 @@ impl History {
     }
 
     fn write_progress(&self, state: &State, file: MainFile) {
-        match postcard::to_allocvec(&(AppliedState::of(state), file == MainFile::Changing)) {
+        let progress = (AppliedState::of(state), file == MainFile::Changing, state.tail);
+        match postcard::to_extend(&progress, Vec::with_capacity(PROGRESS_BYTES)) {
             Ok(progress) => self.handles.save_for_restart(RestartValue::Progress, &progress),
             Err(error) => {
                 tracing::error!(database = %self.location.name(), %error, "could not save the database's progress for the next daemon");

@@ -70,6 +70,7 @@ mod location;
 mod lock_cache;
 mod old_pages;
 mod own;
+mod pending_frames;
 mod ports;
 mod progress;
 mod read;
@@ -116,6 +117,7 @@ pub use journal_choice::JournalChoice;
 pub use live_wal::LiveWal;
 pub use lock_cache::{LockCache, LockCacheFiles};
 pub use own::{OwnConnection, OwnPages, OwnTransaction};
+pub use pending_frames::PendingFrames;
 pub use ports::Ports;
 pub use read::reader::Readers;
 pub use read::scrub::Scrubber;
@@ -123,6 +125,7 @@ pub use read::{Image, Reading, Scrubbed, Snapshot};
 pub use record::Record;
 pub use restart::RestartState;
 pub use rollback_journal::RollbackJournal;
+pub use state::{TailStage, WalTail};
 
 /// It is told the bytes that are done, and all bytes. Its error ends the work.
 pub type Progress<'a> = &'a dyn Fn(u64, u64) -> std::io::Result<()>;

@@ -188,14 +188,20 @@ impl<'a> LiveWal<'a> {
     /// first set one, under the lock of that mark. That costs two more requests to the daemon for the first read
     /// transaction after every commit. The daemon knows these locks, so it sets the mark in advance.
     ///
+    /// `next_end` is the last frame of a commit that its writer is about to make visible. Readers ignore the mark until then.
     /// `is_free` says whether nobody holds the lock of a mark. The caller makes sure that nobody is
     /// granted such a lock meanwhile, and holds byte 120 or is just releasing it.
     ///
     /// # Errors
     /// The wal-index cannot be read. Readers then set a mark themselves.
-    pub fn offer_read_mark(&self, is_free: impl Fn(usize) -> bool) -> Result<(), StoreError> {
+    pub fn offer_read_mark(
+        &self,
+        next_end: Option<u32>,
+        is_free: impl Fn(usize) -> bool,
+    ) -> Result<(), StoreError> {
         let view = self.header_view()?;
-        let end = self.live_header(&view)?.max_frame;
+        let end =
+            next_end.map_or_else(|| self.live_header(&view).map(|live| live.max_frame), Ok)?;
         let info = wal_index::checkpoint_info(&view).map_err(|e| self.location.index_error(e))?;
         // Mark 0 means the database file alone. That is enough if the file has all frames.
         let named = info.read_marks.iter().skip(1).any(|mark| *mark == end);

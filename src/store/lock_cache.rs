@@ -13,7 +13,13 @@ use super::location::Location;
 use litefs_py_logic::sqlite::IndexMemory;
 use litefs_py_logic::sqlite::locks::READERS;
 
-/// The library's `struct lock_cache`. It has a word for each read lock, and one that marks the cache as closed.
+/// The words of `struct lock_cache` that follow those of the read locks.
+const HAS_ENDED: usize = READERS;
+const WRITE_LOCK: usize = READERS + 1;
+const WRITES_AGAIN: usize = READERS + 2;
+const NEEDS_SYNCS: usize = READERS + 3;
+
+/// The library's `struct lock_cache`.
 #[derive(Clone)]
 pub struct LockCache {
     /// The handle of the program's open wal-index. `owner` is its lock owner.
@@ -25,6 +31,24 @@ pub struct LockCache {
 impl LockCache {
     pub fn word(&self, mark: usize) -> Option<&AtomicU32> {
         self.view.word(0, mark).filter(|_| mark < READERS)
+    }
+
+    pub fn write_lock(&self) -> Option<&AtomicU32> {
+        self.view.word(0, WRITE_LOCK)
+    }
+
+    /// Whether the program has taken the write lock from the cache since [`Self::note_new_hold`].
+    pub fn writes_again(&self) -> bool {
+        self.view.load(0, WRITES_AGAIN) != 0
+    }
+
+    pub fn note_new_hold(&self) {
+        self.view.store(0, WRITES_AGAIN, 0);
+    }
+
+    /// From now on the library passes the program's syncs on, because its commits may be pending.
+    pub fn demand_syncs(&self) {
+        self.view.store(0, NEEDS_SYNCS, 1);
     }
 }
 
@@ -74,7 +98,7 @@ impl<'a> LockCacheFiles<'a> {
     }
 
     pub fn remove(&self, cache: &LockCache) -> Result<(), StoreError> {
-        cache.view.store(0, READERS, 1);
+        cache.view.store(0, HAS_ENDED, 1);
         let path = self.path(cache.handle, cache.owner);
         remove_if_there(&path).map_err(io_at("removing", &path))
     }

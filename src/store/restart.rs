@@ -67,13 +67,16 @@ impl RestartState {
         self.inherited.lock().take()
     }
 
-    /// Returns the header of the wal-index. If the last commit is in the WAL, also returns its end and its first frame.
+    /// Returns the header of the wal-index. If the last commit, which may be pending, is in the WAL, also returns its end and its first frame.
     ///
     /// # Errors
     /// The wal-index cannot be read.
     pub fn wal_ends(&self) -> Result<(IndexHeader, Option<(WalTip, u32)>), StoreError> {
         let live = self.wal().live_header(&self.wal().view()?)?;
         let state = self.history.state();
+        if let Some(tail) = state.tail {
+            return Ok((live, Some((tail.tip, tail.newest_first_frame))));
+        }
         let committed = state.head.tip.map(|tip| {
             let before = state.visible.tip.filter(|before| before.salts == tip.salts);
             (tip, before.map_or(0, |before| before.frame.min(tip.frame - 1)) + 1)

@@ -8,7 +8,7 @@ use super::changed_pages::PageWatches;
 use super::checksum_file::ChecksumFile;
 use super::checksums::{ChecksumTable, Preview};
 use super::record::Record;
-use litefs_py_base::{EntryId, Incarnation, Position};
+use litefs_py_base::{EntryId, Incarnation, Position, TransactionId};
 use litefs_py_logic::sqlite::WalTip;
 
 /// A point in a database's history: the state after one transaction.
@@ -21,6 +21,32 @@ pub struct HistoryPoint {
     pub pages: u32,
     /// The transaction's last frame in the WAL. `None`: the transaction is in the database file.
     pub tip: Option<WalTip>,
+}
+
+/// The pending commits, whose frames follow the committed ones in the WAL.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WalTail {
+    /// The epoch of the application that has made them.
+    pub epoch: u64,
+    /// The last frame before them, or 0 if they begin the WAL.
+    pub base_frame: u32,
+    /// The first frame of the newest commit.
+    pub newest_first_frame: u32,
+    pub tip: WalTip,
+    /// Whether the writer of the newest commit is done, so that the wal-index has it.
+    pub is_published: bool,
+    pub stage: TailStage,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TailStage {
+    Unsent,
+    /// The commits up to `tip` are proposed with this id.
+    Sent {
+        id: TransactionId,
+        tip: WalTip,
+    },
+    Refused,
 }
 
 /// The state of one database.
@@ -37,6 +63,7 @@ pub struct State {
     /// The last transaction that new readers see. Only this one counts as applied, so that no read after a barrier is
     /// stale (Rule 18).
     pub visible: HistoryPoint,
+    pub tail: Option<WalTail>,
     /// The record on disk.
     pub record: Record,
     /// The log is being replayed, and nobody else uses the files.

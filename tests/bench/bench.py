@@ -24,6 +24,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from adding import adding
 from applications import applications
 from backup import backup
+from commits import commits
 from common import Bench, Skipped
 from counts import counts
 from deploys import deploys
@@ -58,7 +59,7 @@ PARTS = {
     part.__name__: part
     for part in (
         resources, writes, reads, native, bulk, parallel, spread, fifty, lag, events, counts,
-        switchover, failover, restarts, real, guarded, scattered, pgbench, adding, deploys, wear, applications, half_faults,
+        switchover, failover, restarts, real, guarded, commits, scattered, pgbench, adding, deploys, wear, applications, half_faults,
         elections, peers, distance, amplification, backup, files, starts, five, witness, large, joining, twenty, litefs,
         growth, soak,
     )

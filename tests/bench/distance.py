@@ -4,10 +4,11 @@ what they forward, because not every kernel has netem."""
 import contextlib
 import queue
 import re
+import shutil
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from statistics import median
 
 from common import DB, Bench, with_table, work
@@ -82,7 +83,8 @@ def in_background(function: Callable[..., None], *arguments: object) -> None:
     threading.Thread(target=until_closed, daemon=True).start()
 
 
-def distance(bench: Bench) -> None:
+@contextlib.contextmanager
+def relayed(bench: Bench) -> Iterator[tuple[DevCluster, Relays]]:
     bench.remove_cluster()
     cluster = DevCluster(bench.directory / "distance", program=bench.options.program)
     with contextlib.ExitStack() as stack:
@@ -93,7 +95,12 @@ def distance(bench: Bench) -> None:
         config = (cluster.directory / "n1" / "config.yml").read_text()
         members = re.findall(r"(address: \"?127\.0\.0\.1:)(\d+)", config)
         cluster.configure({key + port: f"{key}{relays.add(int(port))}" for key, port in members})
-        cluster.start()
+        yield cluster.start(), relays
+    shutil.rmtree(cluster.directory)
+
+
+def distance(bench: Bench) -> None:
+    with relayed(bench) as (cluster, relays):
         with_table(cluster.leader().db(DB))
         cluster.settle(DB)
         places = ("the leader", cluster.leader(), 1), ("a follower", cluster.followers()[0], 2)

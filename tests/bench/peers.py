@@ -7,8 +7,8 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from common import Bench, work
@@ -84,24 +84,40 @@ def etcd(directory: Path, seconds: float) -> float:
         return work("puts", wait_for(leader, 30, "a leader of etcd"), seconds)
 
 
-def postgres(directory: Path, seconds: float) -> float:
-    """INSERTs by pgbench. Each waits for one of two standbys."""
-    shutil.chown(directory, "postgres")
-
-    def tool(name: str, *arguments: object) -> str:
-        user = ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups"]
-        place = ["env", f"PGHOST={directory}", "PGPORT=1"]
-        return run(*user, *place, f"{POSTGRES}/{name}", *arguments, deadline=120).stdout
-
+@contextmanager
+def postgres_on(directories: Sequence[Path]) -> Iterator[Callable[[float, int], float]]:
+    """A server and two standbys, of which each commit waits for one. Yields the INSERTs a second of so many clients."""
     with ExitStack() as running:
-        for port in (1, 2, 3):
-            data = ["-D", directory / str(port)]
+        sockets = Path(running.enter_context(tempfile.TemporaryDirectory()))
+        for directory in (sockets, *directories):
+            directory.mkdir(exist_ok=True)
+            directory.chmod(0o700)
+            shutil.chown(directory, "postgres")
+
+        def tool(name: str, *arguments: object) -> str:
+            user = ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups"]
+            place = ["env", "-C", "/", f"PGHOST={sockets}", "PGPORT=1"]
+            return run(*user, *place, f"{POSTGRES}/{name}", *arguments, deadline=120).stdout
+
+        for port, directory in enumerate(directories, 1):
+            data = ["-D", directory]
             tool(*(["initdb"] if port == 1 else ["pg_basebackup", "-R", "-c", "fast"]), "-N", *data)
-            options = f"-k {directory} -p {port} -h '' -c synchronous_standby_names='ANY 1 (*)'"
-            tool("pg_ctl", *data, "-o", options, "-l", directory / "log", "start")
+            options = f"-k {sockets} -p {port} -h '' -c synchronous_standby_names='ANY 1 (*)'"
+            tool("pg_ctl", *data, "-o", options, "-l", sockets / "log", "start")
             running.callback(tool, "pg_ctl", *data, "-m", "immediate", "stop")
         tool("psql", "-c", "CREATE TABLE t(id serial PRIMARY KEY, x text)")
-        (directory / "insert").write_text(f"INSERT INTO t(x) VALUES ('{'x' * 100}')")
-        run("sync", "-f", directory, deadline=120)
-        said = tool("pgbench", "-n", "-f", directory / "insert", "-T", max(1, round(seconds)))
-        return float(re.findall(r"tps = ([\d.]+)", said)[0])
+        (sockets / "insert").write_text(f"INSERT INTO t(x) VALUES ('{'x' * 100}')")
+        run("sync", "-f", *directories, deadline=120)
+
+        def rate(seconds: float, clients: int) -> float:
+            options = ["-T", max(1, round(seconds)), "-c", clients]
+            said = tool("pgbench", "-n", "-f", sockets / "insert", *options)
+            return float(re.findall(r"tps = ([\d.]+)", said)[0])
+
+        yield rate
+
+
+def postgres(directory: Path, seconds: float) -> float:
+    directory.chmod(0o755)
+    with postgres_on([directory.resolve() / name for name in "123"]) as rate:
+        return rate(seconds, 1)

@@ -7,6 +7,7 @@ from harness import LONG, wait_for
 TREE = ".litefs-files"
 SHORT_LEASE = ["--lease", "3s"]
 BEHIND = ["--write-behind"]
+ALL_BEHIND = ["--write-behind=all"]
 
 
 def commits(node):
@@ -23,3 +24,17 @@ def tree_bytes(node):
         return status == 200 and len(tree)
 
     return wait_for(exported, LONG, "an export of the tree")
+
+
+def stop(*programs):
+    """A statement that pauses their nodes. What follows it runs before the first node has noticed that."""
+    return "; ".join(f"pause_process({it.node.pid})" for it in programs)
+
+
+def write_without_the_leader(cluster, programs, statement):
+    """Leaves the first node paused, and no other one with its change. The leader may have that in a socket, so it ends."""
+    a, _, leader = programs
+    a(f"{stop(leader)}; {statement}; {stop(a)}")
+    cluster.pause(a.node)
+    cluster.kill(leader.node)
+    cluster.restart(leader.node)

@@ -1,27 +1,13 @@
 """In the directory of a running application, changes are records in the log, and may be written behind (Rules 131 to 137)."""
 
 import pytest
-from guarded import BEHIND, SHORT_LEASE, tree_bytes
+from guarded import BEHIND, SHORT_LEASE, stop, tree_bytes, write_without_the_leader
 
 from harness import LONG, wait_for
 from harness.guards import LONG_LEASE
 from harness.tiers import slow
 
 MODES = pytest.mark.parametrize("mode", [[], BEHIND], ids=["default", "behind"])
-
-
-def stop(*programs):
-    """A statement that pauses their nodes. What follows it runs before the first node has noticed that."""
-    return "; ".join(f"pause_process({it.node.pid})" for it in programs)
-
-
-def write_without_the_leader(cluster, programs, statement):
-    """Leaves the first node paused, and no other one with its change. The leader may have that in a socket, so it ends."""
-    a, _, leader = programs
-    a(f"{stop(leader)}; {statement}; {stop(a)}")
-    cluster.pause(a.node)
-    cluster.kill(leader.node)
-    cluster.restart(leader.node)
 
 
 @MODES

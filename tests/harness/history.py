@@ -1,23 +1,28 @@
 """An application that changes its directory in one known order, and checks at each start that it finds a prefix of that.
 
-    history.py run LOGS              under `litefs-py run`, until it is killed or a call fails
+    history.py run LOGS LISTEN TO    under `litefs-py run` with these ports, until it is killed or a call fails
     history.py check LOGS DIRECTORY  judges the logs and the directory, and prints how many steps were promised to last
 
-Step n writes the file `new`, renames it to n, writes n into its slot of the file `slots`, and removes n - 2. Some steps
-end with an fsync or a COMMIT. Whatever happens to the machine, no later instance may lack these.
+Step n writes the file `new`, renames it to n, writes n into its slot of the file `slots`, removes n - 2, and
+inserts n into one of two databases with synchronous=NORMAL. Some steps end with an fsync, a synced COMMIT or an answer that
+has passed the guard. Whatever happens to the machine, no later instance may lack these.
 """
 
 import itertools
 import os
 import random
+import socket
 import sqlite3
 import sys
+import threading
 import time
+from contextlib import suppress
 from pathlib import Path
 
 SLOTS, SLOT_BYTES = 100, 2048
 # A node may still be applying the last changes when the check begins.
 CHECK_SECONDS = 60
+UNSYNCED = ("even.db", "odd.db")
 
 
 def content(step):
@@ -29,8 +34,9 @@ def newest(count, last):
     return set(range(max(1, last - count + 1), last + 1))
 
 
-def examine(database):
-    """Returns the last complete step and the last one that has begun. Fails if the history has no such moment."""
+def examine(database, unsynced):
+    """Returns the last step whose files are complete, the last one that has begun, and the last one with its row.
+    Fails if the history has no such moment."""
     names = set(os.listdir())
     numbers = {int(name) for name in names if name.isdigit()}
     stored = Path("slots").read_bytes() if "slots" in names else b""
@@ -45,9 +51,14 @@ def examine(database):
     assert is_complete or is_begun, f"no prefix: {found}"
     assert slots == newest(SLOTS, in_slot), f"a slot is missing: {found}"
     assert last_row <= step, f"a row is ahead of its files: {found}"
+    rows = sorted(row for one in unsynced for (row,) in one.execute("SELECT step FROM steps"))
+    has_next = "new" in names or not is_complete
+    assert rows == list(range(1, len(rows) + 1)), f"a row is missing: {rows}"
+    assert len(rows) in (step, step - (not has_next)), f"{len(rows)} rows do not fit: {found}"
+    assert last_row <= len(rows), f"one database is ahead of {len(rows)} rows: {found}"
     for number in numbers:
         assert Path(str(number)).read_bytes() == content(number), f"{number} is not whole"
-    return step, last
+    return step, last, len(rows)
 
 
 def finish_step(step):
@@ -58,32 +69,58 @@ def finish_step(step):
         os.remove(str(step - 2))
 
 
-def run(logs):
+def tell_epoch(listener, epoch):
+    while True:
+        with listener.accept()[0] as client, suppress(OSError):
+            client.sendall(b"%d" % epoch)
+
+
+def has_answer(port, epoch):
+    """Whether this instance's answer has passed the guard."""
+    with suppress(OSError), socket.create_connection(("127.0.0.1", port), 5) as client:
+        return client.recv(20) == b"%d" % epoch
+    return False
+
+
+def connect(name, synchronous):
+    database = sqlite3.connect(name, 20, isolation_level=None)
+    database.executescript(f"""
+        PRAGMA journal_mode = wal; PRAGMA synchronous = {synchronous};
+        CREATE TABLE IF NOT EXISTS steps(step)""")
+    return database
+
+
+def run(logs, listen, to):
     epoch = int(os.environ["LITEFS_PY_APP_EPOCH"])
-    log = open(logs / f"history-{epoch}.log", "a", buffering=1)  # noqa: SIM115
+    log = open(Path(logs) / f"history-{epoch}.log", "a", buffering=1)  # noqa: SIM115
     os.chdir(os.environ["LITEFS_PY_APP_DATA"])
-    database = sqlite3.connect("steps.db", 20, isolation_level=None)
-    database.execute("CREATE TABLE IF NOT EXISTS steps(step)")
+    database = connect("steps.db", "FULL")
+    unsynced = [connect(name, "NORMAL") for name in UNSYNCED]
     try:
-        complete, begun = examine(database)
+        complete, begun, rows = examine(database, unsynced)
     except AssertionError as error:
         log.write(f"wrong {epoch} {error}\n")
         raise
-    log.write(f"found {epoch} {complete}\n")
+    log.write(f"found {epoch} {rows}\n")
+    listener = socket.create_server(("127.0.0.1", int(to)))
+    threading.Thread(target=tell_epoch, args=(listener, epoch), daemon=True).start()
     if complete < begun:
         finish_step(begun)
+    if rows < begun:
+        unsynced[begun % 2].execute("INSERT INTO steps VALUES (?)", [begun])
     Path("new").unlink(missing_ok=True)
     directory = os.open(".", os.O_RDONLY)
     for step in itertools.count(begun + 1):
         Path("new").write_bytes(content(step))
         os.rename("new", str(step))
         finish_step(step)
-        barrier = random.randrange(8)
+        unsynced[step % 2].execute("INSERT INTO steps VALUES (?)", [step])
+        barrier = random.randrange(12)
         if barrier == 0:
             os.fsync(directory)
         elif barrier == 1:
             database.execute("INSERT INTO steps VALUES (?)", [step])
-        if barrier < 2:
+        if barrier < 2 or (barrier == 2 and has_answer(int(listen), epoch)):
             log.write(f"durable {epoch} {step}\n")
         time.sleep(0.005)
 
@@ -98,17 +135,20 @@ def logged(logs, kind):
 
 
 def check(logs, directory):
+    logs = Path(logs)
     assert not logged(logs, "wrong"), logged(logs, "wrong")
     durable = [(epoch, int(step)) for epoch, step in logged(logs, "durable")]
     for epoch, found in logged(logs, "found"):
         promised = max((step for earlier, step in durable if earlier < epoch), default=0)
         assert promised <= int(found), f"epoch {epoch} has found step {found} of {promised}"
     os.chdir(directory)
-    database = sqlite3.connect("file:steps.db?mode=ro", 20, uri=True)
+    database, *unsynced = [
+        sqlite3.connect(f"file:{name}?mode=ro", 20, uri=True) for name in ("steps.db", *UNSYNCED)
+    ]
     deadline = time.monotonic() + CHECK_SECONDS
     while True:
         try:
-            promised, (found, _) = max(step for _, step in durable), examine(database)
+            promised, (*_, found) = max(step for _, step in durable), examine(database, unsynced)
             assert promised <= found, f"{directory} has step {found} of {promised}"
             break
         except (AssertionError, FileNotFoundError):
@@ -119,4 +159,4 @@ def check(logs, directory):
 
 
 if __name__ == "__main__":
-    {"run": run, "check": check}[sys.argv[1]](*map(Path, sys.argv[2:]))
+    {"run": run, "check": check}[sys.argv[1]](*sys.argv[2:])

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use litefs_py_base::config::{Config, Member, Passthrough, show};
 use litefs_py_mesh::Ca;
+use litefs_py_mesh::output_gate::find_counters;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -188,6 +189,10 @@ impl Cluster {
         let node = &mut self.nodes[number];
         node.disk.cut();
         self.logs.extend(node.end());
+        // The kernel keeps its boot id here, but a machine would come back with an empty /run.
+        for (_, counters) in find_counters(&node.directory.join("api.sock")) {
+            counters.remove();
+        }
         let left = node.disk.after_power_loss(tear);
         node.disk = self.rack.insert(left);
     }
@@ -441,14 +446,18 @@ impl Node {
         }
         let log =
             File::options().create(true).append(true).open(self.directory.join("log")).unwrap();
+        let listeners = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+        let [listen, to] = listeners.map(|it| it.local_addr().unwrap().port().to_string());
         let mut command = dies_with_us(&program());
-        command.args(["run", "history", "--write-behind", "--lease", "2s", "--config"]);
+        command.args(["run", "history", "--listen", &listen, "--to", &to]);
+        command.args(["--write-behind=all", "--lease", "2s", "--config"]);
         command
             .arg(self.directory.join("config.yml"))
             .arg("--local")
             .arg(logs)
             .args(["--", "python3", HISTORY, "run"])
-            .arg(logs);
+            .arg(logs)
+            .args([listen, to]);
         command.stdout(log.try_clone().unwrap()).stderr(log);
         self.guard = Some(Running(command.spawn().unwrap()));
     }

@@ -44,7 +44,8 @@ fn nodes_recover_from_hundreds_of_power_losses() {
     }
 }
 
-/// Rules 131 to 136: with write-behind, a directory is as it was at one moment, with all that was synced.
+/// Rules 131 to 136 and 201 to 211: with write-behind, a directory and its databases are as they were at one moment, with all
+/// that was synced or answered.
 #[test]
 fn an_application_with_write_behind_recovers_a_prefix_of_its_changes() {
     let mut rng = StdRng::seed_from_u64(number("POWER_LOSS_SEED").unwrap_or(1));
@@ -58,6 +59,9 @@ fn an_application_with_write_behind_recovers_a_prefix_of_its_changes() {
         }
         cluster.all_serve();
     }
+    let holder = cluster.run_application();
+    cluster.kill(holder);
+    cluster.all_serve();
     cluster.run_application();
     println!("steps that were promised, and starts: {}", cluster.check_application());
 }

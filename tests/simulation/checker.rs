@@ -261,10 +261,9 @@ impl Ledger {
         }
         let mut commits =
             self.entries.last_key_value().map(|(_, last)| last.commits.clone()).unwrap_or_default();
-        if let (Some(commit), Some(effect)) = (command.and_then(Command::commit), effect)
-            && let Verdict::Accepted { incarnation, .. } = effect.verdict()
-            && !matches!(effect, Effect::Duplicate(_))
-        {
+        for commit in command.map_or(&[][..], Command::commits) {
+            let Some(Effect::Accepted { incarnation, .. }) = effect else { break };
+            let incarnation = commit.incarnation.unwrap_or(incarnation);
             let name = commit.database.to_string();
             *commits.entry(name.clone()).or_default() += 1;
             let position = (name, incarnation.0, commit.new.txid.0);

@@ -1,16 +1,20 @@
 //! The instances of the application change their directory in one known order, most of them with write-behind. Each new
-//! instance checks that it finds a prefix of that history, with all that was synced or came before a COMMIT (Rules 131 to 137).
+//! instance checks that it finds a prefix of that history, with all that was synced or came before a COMMIT (Rules 131 to 137, and
+//! 201 to 211).
 //!
-//! Step `n` writes the file `new`, renames it to `n`, writes `n` into its slot of the file `slots`, and removes `n - 2`.
+//! Step `n` writes the file `new`, renames it to `n`, writes `n` into its slot of the file `slots`, removes `n - 2`,
+//! and inserts `n` into one of two databases without a sync.
 
 use std::collections::BTreeSet;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use futures::executor::block_on;
+use litefs_py_commit::PendingChanges;
 use litefs_py_commit::file_api::Access;
 use litefs_py_files::{
     Entry, Expected, FileError, FileId, Files, NewEntry, Opener, Renaming, RequestId, Writing,
 };
+use litefs_py_mesh::output_gate::OutputGate;
 use rusqlite::Connection;
 
 use crate::app;
@@ -39,6 +43,7 @@ pub struct Found {
     has_new: bool,
     slots: BTreeSet<u64>,
     last_row: u64,
+    unsynced_rows: Vec<u64>,
 }
 
 impl Found {
@@ -56,7 +61,12 @@ impl Found {
         let step = if is_complete { last } else { last.saturating_sub(1) };
         let is_sound =
             self.are_files_whole && self.slots == newest(SLOTS, in_slot) && self.last_row <= step;
-        (is_sound && (is_complete || is_begun)).then_some(step)
+        let rows = self.unsynced_rows.len() as u64;
+        let may_lack_row = is_complete && !self.has_new;
+        let has_rows = self.unsynced_rows.iter().copied().eq(1..=rows)
+            && (rows == step || (may_lack_row && rows + 1 == step))
+            && self.last_row <= rows;
+        (is_sound && has_rows && (is_complete || is_begun)).then_some(step)
     }
 }
 
@@ -66,6 +76,10 @@ pub struct History {
     pub last_step: u64,
     /// Changes return before a quorum has them.
     pub is_behind: bool,
+    /// They have `synchronous=NORMAL`.
+    pub unsynced: [Connection; 2],
+    pub gate: Arc<PendingChanges>,
+    pub runtime: tokio::runtime::Handle,
 }
 
 impl History {
@@ -79,6 +93,7 @@ impl History {
             has_new: false,
             slots: BTreeSet::new(),
             last_row: 0,
+            unsynced_rows: Vec::new(),
         };
         for entry in entries {
             let entry = entry?;
@@ -107,6 +122,13 @@ impl History {
                 row.get::<_, i64>(0)
             });
         found.last_row = last_row.ok()?.cast_unsigned();
+        for connection in &self.unsynced {
+            let mut select = connection.prepare("select step from steps").ok()?;
+            for row in select.query_map([], |row| row.get::<_, i64>(0)).ok()? {
+                found.unsynced_rows.push(row.ok()?.cast_unsigned());
+            }
+        }
+        found.unsynced_rows.sort_unstable();
         Some(found)
     }
 
@@ -119,11 +141,14 @@ impl History {
                 .contradicts(&format!("the directory is no prefix of its history: {found:?}"));
             return None;
         };
-        FOUND.lock().unwrap().push((self.epoch, step));
+        FOUND.lock().unwrap().push((self.epoch, found.unsynced_rows.len() as u64));
         check_durable(sim);
         self.last_step = found.numbers.last().copied().unwrap_or(0);
         if step < self.last_step {
             self.finish_step(files).ok()?;
+        }
+        if (found.unsynced_rows.len() as u64) < self.last_step {
+            self.insert_row()?;
         }
         if found.has_new {
             block_on(files.names.remove(self.directory, b"new", Expected::File)).ok()?;
@@ -141,12 +166,18 @@ impl History {
         let to = (self.directory, name.as_bytes());
         block_on(files.names.rename(from, to, Renaming::Replace, (0, 0))).ok()?;
         self.finish_step(files).ok()?;
-        match app::chance().below(6) {
+        self.insert_row()?;
+        match app::chance().below(8) {
             0 => block_on(files.names.sync_directory(self.directory)).ok()?,
             1 => {
                 _ = connection
                     .execute("insert into steps values (?)", [step.cast_signed()])
                     .ok()?;
+            }
+            2 => {
+                let gate = Arc::clone(&self.gate);
+                let answer = async move { gate.settle(gate.made()).await };
+                block_on(self.runtime.spawn(answer)).ok()?.ok()?;
             }
             _ if self.is_behind => return Some(()),
             _ => {}
@@ -155,6 +186,11 @@ impl History {
         DURABLE.lock().unwrap().push((self.epoch, step));
         check_durable(sim);
         Some(())
+    }
+
+    fn insert_row(&self) -> Option<()> {
+        let connection = &self.unsynced[self.last_step as usize % 2];
+        connection.execute("insert into steps values (?)", [self.last_step.cast_signed()]).ok().map(drop)
     }
 
     fn finish_step(&self, files: &Files) -> Result<()> {

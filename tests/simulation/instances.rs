@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures::executor::block_on;
 use litefs_py_base::applications::ApplicationOptions;
-use litefs_py_base::{DatabaseName, NodeId};
+use litefs_py_base::{ClusterVersion, DatabaseName, NodeId};
 use litefs_py_commit::file_api::Access;
 use litefs_py_files::{
     self as files, Entry, FileError, FileId, NewEntry, Opener, Permissions, ROOT, RequestId,
@@ -47,6 +47,11 @@ pub fn runs(node: usize) -> bool {
 }
 
 pub async fn answer(raft: &RaftNode, request: &[u8]) -> Result<bytes::Bytes, HandlerError> {
+    // The log takes bundles only from this version on.
+    if raft.cluster_version() < ClusterVersion::V5 {
+        let raise = Change::Raise { version: ClusterVersion::V5, imported: Box::default() };
+        let _ = raft.change_registry(raise).await.map_err(HandlerError::failed)?;
+    }
     let change = Change::Application(postcard::from_bytes(request).unwrap());
     let changed = raft.change_registry(change).await.map_err(HandlerError::failed)?;
     changed.map(|()| bytes::Bytes::new()).map_err(HandlerError::failed)
@@ -176,7 +181,7 @@ impl Guard {
         let numbers: Vec<u64> =
             bytes.as_chunks().0.iter().map(|one| u64::from_be_bytes(*one)).collect();
         let in_file: Vec<_> = numbers.chunks(2).map(|pair| (pair[0], pair[1])).collect();
-        let connection = self.connect()?;
+        let connection = self.connect("web/counts.db")?;
         let in_database = read_counts(&connection).ok()?;
         let next = [("database", in_database), ("file", in_file)].map(|(place, counts)| {
             let is_in_order = counts.iter().map(|(count, _)| *count).eq(0..counts.len() as u64)
@@ -200,11 +205,26 @@ impl Guard {
         let files = &self.up.files;
         let is_granted =
             |application: &Application| application.grant.is_some_and(|it| it.epoch == epoch);
-        let mut history =
-            History { epoch, directory, last_step: 0, is_behind: !app::chance().one_in(3) };
+        let unsynced = |path| {
+            let connection = self.connect(path)?;
+            connection.execute_batch("pragma journal_mode=wal; pragma synchronous=normal").ok()?;
+            Some(connection)
+        };
+        let mut history = History {
+            epoch,
+            directory,
+            last_step: 0,
+            is_behind: !app::chance().one_in(3),
+            unsynced: [unsynced("web/even.db")?, unsynced("web/odd.db")?],
+            gate: self.up.databases.shared().pending.open(epoch).ok()?,
+            runtime: self.up.runtime.clone(),
+        };
         let found = history.read(files, &instance.connection)?;
         let application = self.application().filter(is_granted)?;
         files.set_write_behind(NAME, history.is_behind);
+        if history.is_behind && !app::chance().one_in(4) {
+            history.gate.allow_commits();
+        }
         if !app::chance().one_in(4) {
             self.take(application.index, Step::Ready(true))?;
         }
@@ -223,8 +243,8 @@ impl Guard {
         Some(history)
     }
 
-    fn connect(&self) -> Option<Connection> {
-        let name = DatabaseName::of_path("web/counts.db").unwrap();
+    fn connect(&self, path: &str) -> Option<Connection> {
+        let name = DatabaseName::of_path(path).unwrap();
         let number = app::number();
         let file = format!("p{number}");
         vfs::admit(&file, &Process::new(&self.up.kernel, &name, number).ok()?);

@@ -385,6 +385,10 @@ impl Process {
         done
     }
 
+    pub fn syncs_wal(&self, handle: Handle) -> Result<(), Errno> {
+        self.asks(move |files, reply| files.sync(FileKind::Wal, handle, reply))
+    }
+
     pub fn unlinks(&self, kind: FileKind) -> Result<(), Errno> {
         self.step();
         let pid = self.pid;

@@ -368,7 +368,8 @@ async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), Box<dyn Error>> {
     let me = sim.net.id_of(life.node);
     let directory = plan.base.join(format!("n{}", life.node));
     let has_inherited_mount = sim.kernels.lock().unwrap().contains_key(&life.node);
-    let (store, recovered) = wiring::open_store(&directory, has_inherited_mount, |why| {
+    let socket = directory.join("api.sock");
+    let (store, recovered) = wiring::open_store(&directory, &socket, has_inherited_mount, |why| {
         sim.give_up_mount(life.node, why);
     })?;
     for (aside, why) in &recovered.set_aside {
@@ -387,6 +388,7 @@ async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), Box<dyn Error>> {
     });
     let wiring = Wiring {
         data_dir: &directory,
+        socket: &socket,
         boot: Boot(life.life),
         settings: plan.settings,
         group: group.clone(),
@@ -400,6 +402,8 @@ async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), Box<dyn Error>> {
     if let Some(kernel) = &inherited {
         databases.resume()?;
         kernel.resume(&daemon);
+    } else {
+        databases.resume_without_mount()?;
     }
     let writes = wiring::write_service(&databases);
     let arbiter = Arc::clone(&writes.arbiter);

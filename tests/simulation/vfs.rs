@@ -275,8 +275,15 @@ unsafe extern "C" fn truncate(file: *mut ffi::sqlite3_file, size: ffi::sqlite3_i
     }
 }
 
-unsafe extern "C" fn sync(_: *mut ffi::sqlite3_file, _: c_int) -> c_int {
-    ffi::SQLITE_OK
+unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, _: c_int) -> c_int {
+    // SAFETY: opened by `open`.
+    let inner = unsafe { opened(file) };
+    // Only the sync of a WAL can decide a COMMIT.
+    if inner.kind != FileKind::Wal || inner.process.syncs_wal(inner.handle).is_ok() {
+        ffi::SQLITE_OK
+    } else {
+        ffi::SQLITE_IOERR_FSYNC
+    }
 }
 
 unsafe extern "C" fn file_size(

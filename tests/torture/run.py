@@ -175,7 +175,8 @@ class Run:
         times = [began + (time.time() - began) * quarter / 4 for quarter in (1, 2, 3, 4)]
         databases = self.heal(behind)
         if behind:
-            databases.pop(behind.database, None)
+            for name in behind.databases:
+                databases.pop(name, None)
             summary, problems = behind.judge()
             self.say(f"with write-behind: {summary}")
             for text in problems:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from harness import ROOT, run, spawn
 from harness.guards import Guard
-from harness.processes import wait_until
+from harness.processes import free_port, wait_until
 
 HISTORY = [sys.executable, ROOT / "tests/harness/history.py"]
 RESTART_PAUSE = 0.2
@@ -18,19 +18,20 @@ class WriteBehind:
     def __init__(self, nodes: list, logs: Path) -> None:
         self.nodes, self.logs = nodes, logs
         self.name = f"history-{logs.name}"
-        self.database = f"{self.name}/steps.db"
-        options = {"ports": (None, None), "command": [*HISTORY, "run", logs]}
+        self.databases = [f"{self.name}/{name}.db" for name in ("steps", "even", "odd")]
+        ports = {node: (free_port(), free_port()) for node in nodes}
         self.guards = [
             Guard(
                 node,
                 self.name,
-                "--write-behind",
+                "--write-behind=all",
                 "--lease",
                 "2s",
                 "--local",
                 logs,
                 inside=node.inside,
-                **options,
+                ports=ports[node],
+                command=[*HISTORY, "run", logs, *ports[node]],
             )
             for node in nodes
         ]

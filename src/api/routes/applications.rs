@@ -6,7 +6,9 @@ use super::parameter::Parameter;
 use super::route::{Content, Route};
 use crate::access::Access;
 use crate::applications::{self, MoveBody, StartBody};
-use litefs_py_base::applications::{ApplicationLog, ApplicationStatus, GuardAnswer, GuardReport};
+use litefs_py_base::applications::{
+    ApplicationLog, ApplicationStatus, GuardAnswer, GuardReport, SettleRequest, Settled,
+};
 use litefs_py_base::approvals::Approvals;
 use litefs_py_base::releases::{OperationRequest, OperationStatus, ReleaseHistory};
 
@@ -112,6 +114,10 @@ fn for_guards() -> Vec<Route> {
             .named("report_application", "For litefs-py run: report on this machine's instance, and renew its lease")
             .body::<GuardReport>()
             .answer::<GuardAnswer>(200, "The leader's answer."),
+        Route::post("/applications/{name}/syncs", applications::settle)
+            .named("settle_application", "For litefs-py run: wait until a quorum has the changes before an answer")
+            .body::<SettleRequest>()
+            .answer::<Settled>(200, "A quorum has them."),
         Route::post("/applications/{name}/connections", applications::connect)
             .named("connect_to_application", "For litefs-py run: with Upgrade: tcp, turn this connection into one to the instance")
             .parameter(Parameter::number("epoch", "The epoch of the instance.").required())

@@ -24,6 +24,14 @@ pub use status::{
     status_of,
 };
 
+/// The kernel draws this text anew at each boot (`random(4)`).
+///
+/// # Errors
+/// `/proc` is not mounted.
+pub fn boot_id() -> io::Result<String> {
+    Ok(std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
+}
+
 /// The ids of all processes.
 pub fn pids() -> impl Iterator<Item = u32> {
     let listed = fs::read_dir("/proc").into_iter().flatten().flatten();

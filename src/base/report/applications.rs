@@ -312,6 +312,12 @@ pub struct GuardReport {
     /// Changes of files in the application's directory return before a quorum has them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub write_behind: bool,
+    /// So do the commits that it does not sync.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub commits_behind: bool,
+    /// The output gate that the guard has opened for its instance. Nothing is written behind without it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub output_gate: Option<u32>,
     /// A guard of version 0.3 or earlier has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub findings: Option<GuardFindings>,
@@ -380,6 +386,24 @@ pub struct GuardAnswer {
     /// The revision of the application's approval.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
+    /// The output gate that the guard has to open for write-behind. The guard's own node adds it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub output_gate: Option<u32>,
+}
+
+/// Asks a node to bring an application's changes to a quorum, because its guard holds an answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct SettleRequest {
+    pub epoch: u64,
+    pub output_gate: u32,
+    /// The number of the last change that came before the answer.
+    pub mark: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Settled {
+    /// A quorum has all changes up to this number.
+    pub number: u64,
 }
 
 /// A part of an application's log on one machine.

@@ -11,7 +11,7 @@ use super::neighbours::Ties;
 use crate::output::{print, show_progress, size};
 use crate::{Exit, Failure};
 use litefs_py_guard::definition::{Adoption, Capture, Content, Definition, SERVICE};
-use litefs_py_guard::{Extent, Need, Workload};
+use litefs_py_guard::{Extent, Need, Workload, WriteBehind};
 
 const BAR_COLUMNS: u64 = 24;
 const BAR_INTERVAL: Duration = Duration::from_millis(50);
@@ -121,12 +121,21 @@ pub fn of_adoption(cluster: &Cluster<'_>, adoption: &Adoption, ties: &Ties) -> S
     .concat()
 }
 
-fn write_behind(is_on: bool) -> &'static str {
-    if is_on {
-        "With write-behind, losing the machine loses the last 100 ms of changes to files, unless a COMMIT or an fsync followed them.\n"
-    } else {
-        "--write-behind would make changes to files faster, but losing the machine would then lose their last 100 ms, unless a COMMIT \
-         or an fsync followed them.\n"
+/// What the loss of the machine can still lose.
+fn write_behind(mode: Option<WriteBehind>) -> &'static str {
+    match mode {
+        None => {
+            "Losing the machine loses no COMMIT and no closed file; --write-behind or --write-behind=all would be faster, but \
+             could lose their last 100 ms.\n"
+        }
+        Some(WriteBehind::Files) => {
+            "With write-behind, losing the machine loses the last 100 ms of changes to files, unless a COMMIT, an fsync or an \
+             answer to a client of --listen followed them.\n"
+        }
+        Some(WriteBehind::All) => {
+            "With write-behind, losing the machine loses the last 100 ms of commits and changes to files, unless an fsync, a \
+             COMMIT with synchronous=FULL or an answer to a client of --listen followed them.\n"
+        }
     }
 }
 

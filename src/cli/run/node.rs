@@ -1,17 +1,20 @@
 //! The node's API, as a guard uses it.
 
+use std::io;
 use std::net::IpAddr;
 
 use hyper::{Method, StatusCode};
 use serde::de::DeserializeOwned;
 
-use crate::client::{Answer, Client, READ_TIMEOUT};
+use crate::client::{Address, Answer, Client, READ_TIMEOUT};
 use crate::{Exit, Failure};
 use litefs_py_base::applications::{
-    ApplicationError, ApplicationStatus, CHUNKED_TUNNEL, GuardAnswer, GuardReport,
+    ApplicationError, ApplicationStatus, CHUNKED_TUNNEL, GuardAnswer, GuardReport, SettleRequest,
+    Settled,
 };
 use litefs_py_base::engine::BoxedFuture;
 use litefs_py_guard::Node;
+use litefs_py_mesh::output_gate::{Counters, counters_path};
 use litefs_py_mesh::relay::Side;
 
 /// The node's API, for one application.
@@ -44,6 +47,23 @@ impl Node for ApiNode {
         Box::pin(async move {
             let body = serde_json::to_string(report).ok();
             let path = format!("{}/reports", self.path);
+            self.read(self.client.ask(Method::POST, &path, body, READ_TIMEOUT).await)
+        })
+    }
+
+    fn counters(&self, epoch: u64) -> io::Result<Counters> {
+        match &self.client.address {
+            Address::Socket(socket) => Counters::open(&counters_path(socket, epoch)),
+            Address::Tcp(_) => {
+                Err(io::Error::other("the guard does not use the node's Unix socket"))
+            }
+        }
+    }
+
+    fn settle(&self, request: SettleRequest) -> BoxedFuture<'_, Result<Settled, ApplicationError>> {
+        Box::pin(async move {
+            let body = serde_json::to_string(&request).ok();
+            let path = format!("{}/syncs", self.path);
             self.read(self.client.ask(Method::POST, &path, body, READ_TIMEOUT).await)
         })
     }

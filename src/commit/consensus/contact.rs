@@ -16,6 +16,9 @@ use crate::settings::STALL_TIMEOUT;
 /// directory for each new connection. So no change is tried when no quorum has answered for this long.
 pub const SILENCE_MAX: Duration = Duration::from_millis(2500);
 
+/// How often the daemon's own waits for a verdict check that a quorum still answers.
+pub const SILENCE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 /// An answer counts for this long, so a program that makes one change after another pays nothing.
 const FRESH_TIME: Duration = Duration::from_millis(2);
 

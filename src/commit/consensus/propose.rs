@@ -188,7 +188,7 @@ impl Proposer {
     pub(crate) fn settle(
         self: &Arc<Self>,
         id: TransactionId,
-        database: DatabaseName,
+        database: Option<DatabaseName>,
         limit: WaitLimit,
         on_event: OnEvent,
     ) {
@@ -197,7 +197,7 @@ impl Proposer {
             on_event: Arc::new(Mutex::new(on_event)),
             decided: Arc::clone(&decided),
             timed_out: false,
-            database: Some(database),
+            database,
             begins: false,
             from_outside: true,
         };
@@ -224,7 +224,7 @@ impl Proposer {
             decided: Arc::clone(&decided),
             timed_out: false,
             begins: command.commit().is_some_and(|commit| commit.incarnation.is_none()),
-            database: command.database().cloned(),
+            database: command.databases().next().cloned(),
             from_outside: origin == Origin::Outside,
         };
         self.waiting.lock().insert(id, waiting);

@@ -25,6 +25,9 @@ pub struct WaitLimit {
 }
 
 impl WaitLimit {
+    /// Only the verdict ends the wait.
+    pub const NONE: Self = Self { timeout: None, is_killed: None, has_lost_lock: None };
+
     /// The limit for the daemon's own work.
     pub fn after(timeout: Duration) -> Self {
         Self { timeout: Some(timeout), is_killed: None, has_lost_lock: None }

@@ -45,7 +45,7 @@ impl Database {
             }
             count(&self.shared.counters.applied);
             self.with_state(|state, deferred| {
-                state.lock_caches.offer_read_mark(&self.storage, state.gate.locks());
+                state.lock_caches.offer_read_mark(&self.storage, state.gate.locks(), None);
                 let incarnation = queued.incarnation;
                 let index = queued.entry.index;
                 self.step_in(state, Event::Applied { incarnation, index }, deferred);

@@ -54,6 +54,16 @@ impl Checkpointer {
             })
     }
 
+    /// Whether the WAL is long, although a checkpoint has just run. Readers or other writers keep it from being restarted
+    /// then, and SQLite asks for another checkpoint after each commit (`sqlite3WalDefaultHook`, main.c).
+    pub fn is_futile(&self, storage: &Storage) -> bool {
+        let due_frames = storage.shared().settings.now().checkpoint_frames;
+        let tried = self.tried_frames.load(Ordering::Acquire);
+        storage.store().wal().backfill().is_ok_and(|(frames, _)| {
+            frames >= due_frames && (tried..tried + due_frames / 4).contains(&frames)
+        })
+    }
+
     pub fn lock(&self) -> CheckpointLock<'_> {
         CheckpointLock { checkpointer: self, _running: self.running.lock() }
     }

@@ -1,7 +1,7 @@
 //! The stages of a COMMIT, from the application's writes to its answer.
 //!
 //! ```text
-//! Writing -> (Building) -> Proposed -> Answered
+//! Writing -> (BehindTail) -> (Building) -> Proposed -> Answered
 //!
 //! Inherited -> Resent or Decided -> Answered, or Proposed if the previous daemon's proposal was abandoned
 //! ```
@@ -16,6 +16,8 @@ pub enum CommitStage {
     /// The commit point has not come yet.
     #[default]
     Writing,
+    /// It waits for the verdict on the pending commits before it.
+    BehindTail(Withheld),
     /// A task makes the file of a large transaction, and has the withheld operation meanwhile.
     Building,
     /// The log decides. `change` is what the transaction does to the database.
@@ -38,8 +40,20 @@ impl CommitStage {
     /// The operation for whose answer the application waits.
     pub fn withheld(&mut self) -> Option<&mut Withheld> {
         match self {
-            Self::Proposed { withheld, .. } | Self::Resent(withheld) => Some(withheld),
+            Self::Proposed { withheld, .. }
+            | Self::Resent(withheld)
+            | Self::BehindTail(withheld) => Some(withheld),
             _ => None,
+        }
+    }
+
+    pub fn take_behind_tail(&mut self) -> Option<Withheld> {
+        match std::mem::replace(self, Self::Answered) {
+            Self::BehindTail(withheld) => Some(withheld),
+            other => {
+                *self = other;
+                None
+            }
         }
     }
 

@@ -18,7 +18,7 @@ use super::deferred::Deferred;
 use super::exclusive_use::{self, Ending};
 use super::journal_choice::JournalChoice;
 use super::lifecycle::Database;
-use super::ltx_builder::{Built, LtxBuilder, is_large};
+use super::ltx_builder::{Built, LtxBuilder, Source, is_large};
 use super::shared::Shared;
 use super::staging::{open_payload, payload_bytes};
 use super::state::State;
@@ -31,9 +31,9 @@ use crate::counters::count;
 use crate::file_api::{Errno, FileKind};
 use crate::record_source::EarlierRecords;
 use crate::settings::STALL_TIMEOUT;
-use litefs_py_base::{DatabaseName, EntryId, Incarnation, Position, TransactionId, procfs};
+use litefs_py_base::{DatabaseName, EntryId, Incarnation, Position, TransactionId, panics, procfs};
 use litefs_py_logic::cluster::{Batch, Command, Commit, Payload, Refusal, Verdict};
-use litefs_py_logic::gate::{self, Phase, Queued};
+use litefs_py_logic::gate::{self, Phase, Queued, Tail};
 use litefs_py_store::off_worker;
 
 impl Database {
@@ -47,7 +47,6 @@ impl Database {
         let Some(transaction) = &mut state.transaction else {
             return deferred.fail(withheld, Errno(libc::EIO));
         };
-        let base = transaction.base;
         if let Withheld::Journal { commit, .. } = &mut withheld
             && let Err(error) = transaction.prepare_first_page(&self.store, commit)
         {
@@ -57,6 +56,23 @@ impl Database {
         if state.stage().is_some_and(|stage| stage.is_inherited()) {
             return self.take_resent(state, withheld, deferred);
         }
+        self.build_and_propose(state, withheld, deferred);
+    }
+
+    fn build_and_propose(
+        self: &Arc<Self>,
+        state: &mut State,
+        withheld: Withheld,
+        deferred: &mut Deferred,
+    ) {
+        let Some(transaction) = &mut state.transaction else {
+            return deferred.fail(withheld, Errno(libc::EIO));
+        };
+        if state.gate.tail != Tail::Empty {
+            transaction.stage = CommitStage::BehindTail(withheld);
+            return self.propose_after_tail(state.gate.hold.map_or(0, |hold| hold.pid));
+        }
+        let base = transaction.base;
         let settings = self.shared.settings.now();
         if !is_large(&withheld, &settings, self.store.page_size()) {
             let built = self.build(base, &withheld);
@@ -74,9 +90,36 @@ impl Database {
         });
     }
 
+    /// The position on which a transaction builds is known only when the pending commits before it are committed.
+    fn propose_after_tail(self: &Arc<Self>, pid: u32) {
+        let decided = self.shared.pending.commit_before(self.name.as_str().as_bytes());
+        let limit = self.wait_limit(pid, self.shared.settings.now().commit_timeout);
+        let me = Arc::clone(self);
+        let go_on = move || {
+            me.with_state(|state, deferred| {
+                let withheld = state.stage().and_then(CommitStage::take_behind_tail);
+                let Some(withheld) = withheld else { return };
+                if state.gate.tail == Tail::Empty {
+                    return me.build_and_propose(state, withheld, deferred);
+                }
+                deferred.fail(withheld, Errno(libc::EIO));
+                me.end_failed(state, gate::Event::Refused, deferred);
+            });
+        };
+        self.shared.runtime.spawn(async move {
+            tokio::select! {
+                biased;
+                _ = OptionFuture::from(decided) => {}
+                () = limit.until_reached() => {}
+            }
+            tokio::task::spawn_blocking(panics::watch(go_on));
+        });
+    }
+
     fn build(&self, base: Position, withheld: &Withheld) -> Result<Option<Built>, Errno> {
         let keeps_time = self.wal_switch.is_running();
-        LtxBuilder { storage: &self.storage, withheld, base, keeps_time }.build()
+        LtxBuilder { storage: &self.storage, source: Source::of(withheld), base, keeps_time }
+            .build()
     }
 
     fn propose(
@@ -124,6 +167,8 @@ impl Database {
         let bytes = payload_bytes(&built.payload);
         let (preparation, batch) =
             prepare_proposal(&self.shared, &self.name, &built.payload, timeout, locks_directory);
+        let pending_timeout = timeout.or(locks_directory.then_some(STALL_TIMEOUT));
+        let preparation = self.shared.after_pending(&self.name, pending_timeout, preparation);
         let database = self.name.clone();
         let incarnation = state.gate.incarnation;
         let me = Arc::clone(self);
@@ -153,7 +198,7 @@ impl Database {
         let database = Arc::clone(self);
         let since = Instant::now();
         let on_event = Box::new(move |id, event| {
-            database.shared.counters.latency.add(since.elapsed());
+            database.note_commit_wait(since.elapsed());
             if matches!(event, Event::Verdict { verdict: Verdict::Accepted { .. }, .. }) {
                 database.shared.counters.committed_bytes.fetch_add(bytes, Ordering::Relaxed);
             }
@@ -258,6 +303,7 @@ impl Database {
                 if let Err(error) = adopted {
                     self.storage.log().stop_after_quorum("recording a commit", &error);
                 }
+                self.offer_next_read_mark(state, transaction.tip);
                 deferred.answer(reply, Ok(data.len() as u32));
             }
             Withheld::Journal { end, answer, .. } => off_worker(|| {
@@ -401,7 +447,6 @@ impl Database {
     ) {
         let Some(transaction) = &mut state.transaction else { return };
         transaction.stage = CommitStage::Answered;
-        let base = transaction.base;
         match verdict {
             // A deletion empties the queue, so the transaction can no longer be finished.
             Verdict::Accepted { index, .. } if state.gate.life != gate::Life::Deleted => {
@@ -410,8 +455,7 @@ impl Database {
             Verdict::Refused(Refusal::Abandoned)
                 if matches!(withheld, Withheld::WalWrite { .. }) =>
             {
-                let built = self.build(base, &withheld);
-                self.propose(state, withheld, built, deferred);
+                self.build_and_propose(state, withheld, deferred);
             }
             Verdict::Accepted { .. } | Verdict::Refused(_) => {
                 deferred.fail(withheld, Errno(libc::EIO));

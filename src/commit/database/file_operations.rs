@@ -277,9 +277,7 @@ impl DatabaseFiles for Database {
     fn sync(&self, kind: FileKind, handle: Handle, reply: Reply<()>) {
         let Some(me) = self.me.upgrade() else { return reply(Err(Errno(libc::EIO))) };
         match kind {
-            FileKind::Wal => me.with_state(|state, deferred| {
-                deferred.answer(reply, syncs::wal_sync(&self.storage, state, handle));
-            }),
+            FileKind::Wal => syncs::wal_sync(&me, handle, reply),
             FileKind::Database => syncs::database_sync(&me, handle, reply),
             FileKind::Journal | FileKind::Shm => reply(Ok(())),
         }
@@ -333,6 +331,7 @@ impl DatabaseFiles for Database {
     fn get_lock(&self, request: LockRequest) -> Option<Conflict> {
         let me = self.me.upgrade()?;
         me.with_state(|state, deferred| {
+            me.update_hold_for(state, request, deferred);
             me.recall(state, lock_caches::affected_by(request), deferred);
             state.gate.locks().conflict(request)
         })
@@ -410,7 +409,8 @@ impl DatabaseFiles for Database {
     }
 
     fn complete_size(&self) -> Option<u64> {
-        self.has_frames().then(|| u64::from(self.store.pages()) * u64::from(self.store.page_size()))
+        let pages = self.store.history().tail().map_or(self.store.pages(), |tail| tail.tip.pages);
+        self.has_frames().then(|| u64::from(pages) * u64::from(self.store.page_size()))
     }
 
     fn is_main_file_complete(&self) -> bool {

@@ -1,15 +1,24 @@
 //! Keeps the files of a database small, durable and closed.
 
+use std::time::Duration;
+
+use futures::executor::block_on;
+
 use super::checkpoint::{CheckpointLock, Checkpointer};
 use super::monitor::StateMonitor;
 use super::storage::Storage;
 use crate::counters::count;
+use crate::pending::Suspension;
 use litefs_py_base::EntryId;
+use litefs_py_logic::gate::Tail;
 use litefs_py_store::{CheckpointMode, JournalMode, OpenFiles, StoreError};
 
 /// If a long reader keeps frames out of the database file, up to this many bytes of them are made durable beside the
 /// file, so that the log can be purged. With more, the purge waits for the reader.
 const PINNED_BYTES_MAX: u64 = 1 << 30;
+
+/// How long a checkpoint waits for the verdict on the pending commits.
+const TAIL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An idle tree keeps a WAL of up to this size, and reuses it.
 const IDLE_TREE_WAL_BYTES_MAX: u64 = 1 << 20;
@@ -32,7 +41,21 @@ impl<'a> FileUpkeep<'a> {
         Self { storage, state, checkpointer }
     }
 
+    /// Rule 203: nothing is copied while the WAL has a tail. This waits a while for its end, and lets no new one begin until
+    /// the result is dropped.
+    pub fn without_tail(self) -> Suspension {
+        let shared = self.storage.shared();
+        let name = self.storage.name();
+        let suspension = shared.pending.suspend(Some(name));
+        if self.state.lock().gate.tail != Tail::Empty {
+            // If the tail stays, the caller finds the database busy.
+            let _ = block_on(shared.commit_pending(name.as_str().as_bytes(), TAIL_TIMEOUT));
+        }
+        suspension
+    }
+
     pub fn run_checkpoint(self, lock: &CheckpointLock<'_>) -> Result<(), StoreError> {
+        let _no_tail = self.without_tail();
         lock.run(self.storage, || self.state.lock().gate.locks().reader_pids())
     }
 

@@ -3,7 +3,7 @@
 //! invisible-until-committed: the operation that would make a transaction visible is withheld until its verdict is in
 //! this node's applied log. In WAL mode, that is the write of the commit frame. With a rollback journal, it is the
 //! unlink, the truncation or the zeroing of the journal. A journal that ends without a changed page, as after a
-//! ROLLBACK, is not a transaction (Rule 8).
+//! ROLLBACK, is not a transaction (Rule 8). Only `--write-behind=all` makes an exception ([`super::tail`]).
 
 use std::sync::Arc;
 
@@ -35,6 +35,7 @@ pub fn wal_write(
             *interrupted = reply;
             return;
         }
+        database.notice_next_transaction(state, deferred);
         let event = write_checks::follow_wal(&database.storage, state, writer, offset, &data);
         if let Some(transaction) = state.transaction.as_mut().filter(|_| event.is_ok()) {
             transaction.wal_handle = Some(handle);
@@ -47,6 +48,11 @@ pub fn wal_write(
                 deferred.answer(reply, result);
             }
             Ok(WalEvent::CommitPoint(transaction)) => {
+                if let Some(changes) = database.admitting(state, &transaction, (offset, &data)) {
+                    let written =
+                        database.pend(state, &changes, &transaction, (offset, &data), deferred);
+                    return deferred.answer(reply, written);
+                }
                 let withheld = Withheld::WalWrite { offset, data, transaction, reply };
                 database.commit(state, withheld, deferred);
             }

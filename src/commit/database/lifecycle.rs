@@ -1,6 +1,6 @@
 //! The [`Database`] type, from its creation to its deletion.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -47,8 +47,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(1);
 ///    value.
 ///
 /// # Invariants
-/// - The operation that completes a transaction is performed only after this node's applied log has accepted it. A
-///   failure after that stops the process.
+/// - The operation that completes a transaction is performed only after this node's applied log has accepted it, unless
+///   the transaction is pending. A failure after that stops the process.
 /// - Other nodes' transactions are applied in the order of the log, by one thread at a time.
 /// - One mutex guards the gate and all that changes with it. Nobody holds it while waiting for another node. A function
 ///   that needs it held takes the [`State`], and leaves its answers in a [`Deferred`].
@@ -65,6 +65,9 @@ pub struct Database {
     pub(super) wal_switch: WalSwitch,
     /// Rule 54: the write lock was taken through a handle that is fenced now, so its transaction must not be proposed.
     pub(super) is_writer_fenced: AtomicBool,
+    /// The tail may have been synced to the disk, with the file that says so.
+    pub(super) is_tail_kept: AtomicBool,
+    commit_wait_us: AtomicU64,
     /// A thread is about to apply the queue, so the further entries of a batch need not wake another one.
     pub(super) is_apply_scheduled: AtomicBool,
     pub(super) unshown: Arc<Unshown<Database>>,
@@ -91,6 +94,8 @@ impl Database {
             wal_switch: WalSwitch::default(),
             is_apply_scheduled: AtomicBool::new(false),
             is_writer_fenced: AtomicBool::new(false),
+            is_tail_kept: AtomicBool::new(false),
+            commit_wait_us: AtomicU64::new(0),
             unshown: Arc::clone(unshown),
             me: Weak::clone(me),
         });
@@ -206,6 +211,16 @@ impl Database {
     pub fn delay(&self) -> Duration {
         let since = self.state.lock().gate.behind_since();
         since.map(|since| self.shared.now().saturating_sub(since)).unwrap_or_default()
+    }
+
+    /// For how long programs have waited for the verdicts on their commits, since the node's start.
+    pub(crate) fn commit_wait(&self) -> Duration {
+        Duration::from_micros(self.commit_wait_us.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn note_commit_wait(&self, wait: Duration) {
+        self.shared.counters.latency.add(wait);
+        self.commit_wait_us.fetch_add(wait.as_micros() as u64, Ordering::Relaxed);
     }
 
     /// The program that holds the write lock. One on another node is known only while a program here waits for the

@@ -10,7 +10,7 @@ use std::fs::File;
 use super::storage::Storage;
 use crate::file_api::{LockRequest, Owner};
 use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
-use litefs_py_logic::gate::{FileLocks, LockOwner};
+use litefs_py_logic::gate::{FileLocks, Gate, LockOwner};
 use litefs_py_logic::locks::{CachedLock, common};
 use litefs_py_logic::sqlite::locks::{READ0, READERS};
 use litefs_py_store::{self as store, JournalMode, LockCache, StoreError};
@@ -43,12 +43,16 @@ pub fn affected_by(request: LockRequest) -> impl Fn(Owner) -> Option<ByteRange> 
 
 /// The lock caches of one database, one for each handle and owner.
 #[derive(Default)]
-pub struct LockCaches(Vec<LockCache>);
+pub struct LockCaches {
+    all: Vec<LockCache>,
+    /// A timer is going to recall the write lock, which is the only time in which that can be cached.
+    pub is_recall_scheduled: bool,
+}
 
 impl LockCaches {
     /// Opens the caches that the previous daemon left.
     pub fn inherit(store: &store::Database) -> Result<Self, StoreError> {
-        store.lock_cache_files().inherited().map(Self)
+        store.lock_cache_files().inherited().map(|all| Self { all, is_recall_scheduled: false })
     }
 
     /// Returns the file that the program maps, or `None` if the program gets no cache.
@@ -58,18 +62,25 @@ impl LockCaches {
         locks: &FileLocks,
         request: LockRequest,
     ) -> Option<File> {
-        if self.0.len() >= CACHES_MAX || !locks.has_index_open(request.owner) {
+        if self.all.len() >= CACHES_MAX || !locks.has_index_open(request.owner) {
             return None;
         }
         let created = storage.store().lock_cache_files().create(request.handle.0, request.owner.0);
         let failed = |error: &_| tracing::debug!(database = %storage.name(), %error, "a program reads without a lock cache");
         let (cache, file) = created.inspect_err(failed).ok()?;
-        self.0.push(cache);
+        self.all.push(cache);
         Some(file)
     }
 
+    /// The cache of the application that holds the write lock of the WAL.
+    pub fn of_writer(&self, gate: &Gate) -> Option<&LockCache> {
+        let hold = gate.hold.filter(|hold| !hold.has_journal())?;
+        let owner = hold.application()?;
+        self.all.iter().find(|cache| (cache.handle, cache.owner) == (hold.handle.0, owner.0))
+    }
+
     pub fn take_matching(&mut self, matches: impl Fn(&LockCache) -> bool) -> Vec<LockCache> {
-        self.0.extract_if(.., |cache| matches(cache)).collect()
+        self.all.extract_if(.., |cache| matches(cache)).collect()
     }
 
     /// Lets the program keep a read lock that was just granted.
@@ -78,7 +89,7 @@ impl LockCaches {
             && request.kind == LockKind::Shared
             && request.range.start == request.range.end;
         if is_read_lock
-            && let Some(cache) = self.0.iter().find(|cache| is_of(cache, request))
+            && let Some(cache) = self.all.iter().find(|cache| is_of(cache, request))
             && !locks.is_exclusive_user(request.owner)
             && let Some(lock) = lock_of(cache, request.range.start)
         {
@@ -94,13 +105,13 @@ impl LockCaches {
         let wanted = |cache: &LockCache| {
             Some((common(bytes(Owner(cache.owner))?, READ_LOCKS)?, cache.clone()))
         };
-        self.0.iter().filter_map(wanted).collect()
+        self.all.iter().filter_map(wanted).collect()
     }
 
     /// Sets a read mark, which saves the next reader two lock requests. The caller holds the database's mutex, so no
     /// lock is granted meanwhile, and idle cached locks are suspended. Otherwise a mark could move beneath a reader
     /// (Rule 38).
-    pub fn offer_read_mark(&self, storage: &Storage, locks: &FileLocks) {
+    pub fn offer_read_mark(&self, storage: &Storage, locks: &FileLocks, next_end: Option<u32>) {
         if storage.mode() != JournalMode::Wal {
             return;
         }
@@ -108,7 +119,7 @@ impl LockCaches {
         let is_free = |mark| {
             locks.holders_of_read_mark(mark).all(|holder| {
                 let own =
-                    self.0.iter().filter(|cache| holder == LockOwner::App(Owner(cache.owner)));
+                    self.all.iter().filter(|cache| holder == LockOwner::App(Owner(cache.owner)));
                 let idle = own
                     .filter_map(|cache| cache.word(mark).map(CachedLock))
                     .find(|lock| lock.suspend());
@@ -116,7 +127,7 @@ impl LockCaches {
                 idle.is_some()
             })
         };
-        if let Err(error) = storage.store().wal().offer_read_mark(is_free) {
+        if let Err(error) = storage.store().wal().offer_read_mark(next_end, is_free) {
             tracing::debug!(database = %storage.name(), %error, "no read mark was set");
         }
         suspended.take().into_iter().for_each(CachedLock::resume);

@@ -25,6 +25,7 @@ pub fn lock_request(database: &Arc<Database>, request: LockRequest, reply: Reply
         return database.shared.admission.leave(reply);
     }
     database.with_state(|state, deferred| {
+        database.update_hold_for(state, request, deferred);
         database.recall(state, lock_caches::affected_by(request), deferred);
         if request.kind == LockKind::Unlock {
             database.step_in(state, Event::Unlock(request), deferred);

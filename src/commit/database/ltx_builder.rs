@@ -1,4 +1,4 @@
-//! Builds the LTX file of the transaction that a withheld operation completes.
+//! Builds the LTX file of the transaction that a withheld operation completes, or of some pending commits.
 //!
 //! A small one is built in memory and travels in the log entry. A large one is written page by page to a staged file,
 //! so that a transaction of 500 MB does not need 500 MB of memory.
@@ -10,11 +10,12 @@ use crate::file_api::Errno;
 use crate::settings::Settings;
 use litefs_py_base::Position;
 use litefs_py_base::clock::signed_unix_ms;
-use litefs_py_logic::capture::{ReadAt, WalTransaction};
+use litefs_py_logic::capture::{JournalCommit, ReadAt, WalTransaction};
 use litefs_py_logic::cluster::Payload;
 use litefs_py_logic::ltx::{self, Encoder, Header};
-use litefs_py_logic::sqlite::DatabaseHeader;
+use litefs_py_logic::pending::Frames;
 use litefs_py_logic::sqlite::wal::{FRAME_HEADER_SIZE, frame_offset};
+use litefs_py_logic::sqlite::{DatabaseHeader, WalTip};
 use litefs_py_store::{self as store, Preview, StoreError};
 
 /// A transaction that is ready to be proposed.
@@ -36,9 +37,46 @@ pub fn is_large(withheld: &Withheld, settings: &Settings, page_size: u32) -> boo
     pages * u64::from(page_size.max(512)) > settings.staged_above
 }
 
+/// Where the pages of a transaction are.
+#[derive(Clone, Copy)]
+pub enum Source<'a> {
+    /// In the WAL, and in the write that completes the transaction.
+    Write { transaction: &'a WalTransaction, offset: u64, data: &'a [u8] },
+    /// In the tail of the WAL.
+    Frames(&'a Frames),
+    /// In the overlay.
+    Journal(&'a JournalCommit),
+}
+
+impl<'a> Source<'a> {
+    pub fn of(withheld: &'a Withheld) -> Self {
+        match withheld {
+            Withheld::WalWrite { offset, data, transaction, .. } => {
+                Self::Write { transaction, offset: *offset, data }
+            }
+            Withheld::Journal { commit, .. } => Self::Journal(commit),
+        }
+    }
+
+    /// Whether the first page is still that of a SQLite database after a write.
+    pub fn leaves_a_database(self, store: &store::Database) -> bool {
+        let Self::Write { transaction, .. } = self else { return true };
+        let Some(&(1, frame)) = transaction.latest.first() else { return true };
+        let mut page = Vec::new();
+        let pages = Pages { store, source: self, page_size: transaction.page_size };
+        pages.read(1, Some(frame), &mut page).is_ok() && check_first_page(&page).is_ok()
+    }
+}
+
+/// A file that is not a SQLite database, such as an encrypted one, is not replicated.
+fn check_first_page(page: &[u8]) -> Result<(), BuildError> {
+    DatabaseHeader::parse(page.get(..litefs_py_logic::sqlite::header::SIZE).unwrap_or(page))?;
+    Ok(())
+}
+
 pub struct LtxBuilder<'a> {
     pub storage: &'a Storage,
-    pub withheld: &'a Withheld,
+    pub source: Source<'a>,
     /// The position that the transaction is based on.
     pub base: Position,
     /// The transaction gets the time of the last commit, so that the file's modification time stays the same.
@@ -63,9 +101,9 @@ impl LtxBuilder<'_> {
     }
 
     fn try_build(&self) -> Result<Option<Built>, BuildError> {
-        let Self { storage, withheld, base, keeps_time } = *self;
+        let Self { storage, base, keeps_time, .. } = *self;
         let Plan { page_size, pages, numbers } = self.plan()?;
-        let source = Pages { store: storage.store(), withheld, page_size };
+        let source = Pages { store: storage.store(), source: self.source, page_size };
         let lock_page = ltx::lock_page(page_size);
         let resized = storage.store().page_size() != page_size;
         // The first pass finds the pages that really change, and the resulting checksum.
@@ -77,11 +115,8 @@ impl LtxBuilder<'_> {
                 continue;
             }
             source.read(number, frame, &mut page)?;
-            // A file that is not a SQLite database, such as an encrypted one, is not replicated.
             if number == 1 {
-                DatabaseHeader::parse(
-                    page.get(..litefs_py_logic::sqlite::header::SIZE).unwrap_or(&page),
-                )?;
+                check_first_page(&page)?;
             }
             // With a rollback journal, pages that a ROLLBACK has restored are not part of the transaction.
             if frame.is_some() || resized || !source.is_committed(number, &page)? {
@@ -94,18 +129,7 @@ impl LtxBuilder<'_> {
         }
         let preview = storage.store().history().preview(&changes);
         let new = preview.position;
-        let bytes = changed.len() as u64 * u64::from(page_size);
-        // A page may have several frames, and the withheld write may bring many.
-        let frames = match withheld {
-            Withheld::WalWrite { transaction, .. } => {
-                transaction.last_frame - transaction.first_frame + 1
-            }
-            Withheld::Journal { .. } => changed.len() as u32,
-        };
-        storage.store().reserve(page_size, pages, frames)?;
-        // The name is unique, because the write lock allows one transaction per database.
-        let target =
-            Target::new(storage.shared(), bytes, &format!("making-{}", storage.store().slot()))?;
+        let target = self.target(page_size, pages, changed.len() as u32)?;
         let unchanged_time =
             keeps_time.then(|| storage.last_commit().get(storage.store())).flatten();
         let header = Header {
@@ -128,10 +152,33 @@ impl LtxBuilder<'_> {
         Ok(Some(Built { base, new, page_size, pages, payload, change: preview }))
     }
 
+    /// Reserves the space that the transaction needs, and returns where its file goes.
+    fn target(&self, page_size: u32, pages: u32, changed_pages: u32) -> Result<Target, BuildError> {
+        let frames = match self.source {
+            // A page may have several frames, and the withheld write may bring many.
+            Source::Write { transaction, .. } => {
+                transaction.last_frame - transaction.first_frame + 1
+            }
+            // They are in the WAL already, and a bundle is never staged.
+            Source::Frames(_) => return Ok(Target::Memory(Vec::new())),
+            Source::Journal(_) => changed_pages,
+        };
+        let store = self.storage.store();
+        store.reserve(page_size, pages, frames)?;
+        let bytes = u64::from(changed_pages) * u64::from(page_size);
+        // The name is unique, because the write lock allows one transaction per database.
+        Ok(Target::new(self.storage.shared(), bytes, &format!("making-{}", store.slot()))?)
+    }
+
     fn plan(&self) -> Result<Plan, BuildError> {
-        match self.withheld {
-            Withheld::WalWrite { transaction, .. } => Ok(Plan::of_wal(transaction)),
-            Withheld::Journal { commit, .. } => {
+        match self.source {
+            Source::Write { transaction, .. } => {
+                Ok(Plan::of_wal(transaction.tip, transaction.latest.iter().copied()))
+            }
+            Source::Frames(Frames { latest, tip }) => {
+                Ok(Plan::of_wal(*tip, latest.iter().map(|(page, frame)| (*page, *frame))))
+            }
+            Source::Journal(commit) => {
                 let mut head = vec![0; litefs_py_logic::sqlite::header::SIZE];
                 self.storage.store().overlay().read(0, &mut head)?;
                 let header = DatabaseHeader::parse(&head)?;
@@ -153,23 +200,16 @@ struct Plan {
 }
 
 impl Plan {
-    fn of_wal(transaction: &WalTransaction) -> Self {
-        Self {
-            page_size: transaction.page_size,
-            pages: transaction.pages,
-            numbers: transaction
-                .latest
-                .iter()
-                .map(|(number, frame)| (*number, Some(*frame)))
-                .collect(),
-        }
+    fn of_wal(tip: WalTip, latest: impl Iterator<Item = (u32, u32)>) -> Self {
+        let numbers = latest.map(|(number, frame)| (number, Some(frame))).collect();
+        Self { page_size: tip.page_size, pages: tip.pages, numbers }
     }
 }
 
 /// Reads the transaction's pages from the WAL, the withheld write or the overlay.
 struct Pages<'a> {
     store: &'a store::Database,
-    withheld: &'a Withheld,
+    source: Source<'a>,
     page_size: u32,
 }
 
@@ -177,18 +217,19 @@ impl Pages<'_> {
     fn read(&self, number: u32, frame: Option<u32>, page: &mut Vec<u8>) -> Result<(), BuildError> {
         page.clear();
         page.resize(self.page_size as usize, 0);
-        match (self.withheld, frame) {
-            (Withheld::WalWrite { offset, data, .. }, Some(frame)) => {
-                let at = frame_offset(self.page_size, frame) + FRAME_HEADER_SIZE as u64;
-                if at < *offset || at + page.len() as u64 > offset + data.len() as u64 {
-                    Wal(self.store.files()?.wal()).read_at(at, page)?;
-                }
-                overlay(page, at, data, *offset);
-            }
-            _ => {
-                self.store.overlay().read(self.offset(number), page)?;
-            }
+        let Some(frame) = frame else {
+            self.store.overlay().read(self.offset(number), page)?;
+            return Ok(());
+        };
+        let (offset, data) = match self.source {
+            Source::Write { offset, data, .. } => (offset, data),
+            Source::Frames(_) | Source::Journal(_) => (0, &[][..]),
+        };
+        let at = frame_offset(self.page_size, frame) + FRAME_HEADER_SIZE as u64;
+        if at < offset || at + page.len() as u64 > offset + data.len() as u64 {
+            Wal(self.store.files()?.wal()).read_at(at, page)?;
         }
+        overlay(page, at, data, offset);
         Ok(())
     }
 

@@ -10,7 +10,8 @@
 //! **[`Database`]** has the loop of the gate, in which an event has effects that lead to further events:
 //!
 //! - [`lifecycle`] defines the type, and [`steps`] carries out what the gate decides.
-//! - [`committing`] proposes a transaction and acts on the verdict. [`background`] schedules the daemon's own work.
+//! - [`committing`] proposes a transaction and acts on the verdict, and [`tail`] does so for pending commits.
+//! - [`write_lock_cache`] lets the native library keep the write lock. [`background`] schedules the daemon's own work.
 //!
 //! **Its parts** do not know `Database`, and never step the gate:
 //!
@@ -60,11 +61,13 @@ mod state;
 mod steps;
 mod storage;
 mod syncs;
+mod tail;
 mod unshown;
 mod wal_switch;
 mod withheld;
 mod write_checks;
 mod write_end;
+mod write_lock_cache;
 
 pub(super) use leader_calls::tell_release;
 pub use lifecycle::Database;

@@ -9,7 +9,7 @@ use crate::file_api::{Errno, FileKind, Handle, Owner};
 use litefs_py_base::Position;
 use litefs_py_base::ports::LockFile;
 use litefs_py_logic::capture::{JournalCapture, JournalCommit, WalCapture};
-use litefs_py_logic::gate::{Hold, Phase};
+use litefs_py_logic::gate::Hold;
 use litefs_py_store::{self as store, StoreError};
 
 pub struct OpenTransaction {
@@ -76,8 +76,8 @@ impl Follow {
         let files = storage.store().files()?;
         let wal = Wal(files.wal());
         let (live, committed) = storage.store().restart_state().wal_ends()?;
-        let capture = if let (Phase::Committed { .. }, Some((tip, first))) = (hold.phase, committed)
-        {
+        let is_past_commit = hold.has_committed() || hold.has_pending_commit();
+        let capture = if let Some((tip, first)) = committed.filter(|_| is_past_commit) {
             WalCapture::resume_committed(&wal, tip, first)?
         } else {
             let committed = committed.map(|(tip, _)| tip);

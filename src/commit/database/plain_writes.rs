@@ -8,7 +8,7 @@ use super::withheld::JournalEnd;
 use super::{exclusive_use, write_checks};
 use crate::file_api::{Errno, FileKind, Handle, Owner};
 use litefs_py_base::ports::LockFile;
-use litefs_py_logic::gate::Phase;
+use litefs_py_logic::gate::{Phase, Tail};
 use litefs_py_logic::sqlite::wal::frame_offset;
 use litefs_py_store::JournalMode;
 
@@ -44,8 +44,9 @@ impl<'a> PlainWrites<'a> {
         let phase = state.gate.hold.as_ref().map(|hold| hold.phase);
         let allowed =
             match (phase, state.transaction.as_ref().map(|transaction| &transaction.follow)) {
-                (Some(Phase::Writing), _) => true,
-                (Some(Phase::Committed { .. }), Some(Follow::Wal(capture))) => {
+                // The frames of pending commits exist nowhere else.
+                (Some(Phase::Writing), _) => state.gate.tail == Tail::Empty,
+                (Some(Phase::Committed { .. } | Phase::Pending), Some(Follow::Wal(capture))) => {
                     capture.tip().is_some_and(|tip| {
                         len >= frame_offset(tip.page_size, tip.frame.saturating_add(1))
                     })

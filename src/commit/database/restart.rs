@@ -24,7 +24,7 @@ use crate::file_api::{Errno, FileKind};
 use litefs_py_base::{Position, TransactionId};
 use litefs_py_logic::cluster::{Refusal, Verdict};
 use litefs_py_logic::gate::{Event, Hold, Phase};
-use litefs_py_store::{Inherited, StoreError};
+use litefs_py_store::{Inherited, StoreError, TailStage, WalTail};
 
 /// Resumes serving the applications that opened the database under the previous daemon.
 ///
@@ -50,6 +50,7 @@ pub fn resume(database: &Arc<Database>, left: &Inherited) -> Result<(), StoreErr
         }
         database.store.history().publish_if_needed()?;
     }
+    let tail = database.store.history().tail();
     let writer = writes.as_ref().and_then(Hold::application);
     let is_alone = writer.is_some_and(|owner| users.locks.has_database_alone(owner));
     let (hold, id) = match writes {
@@ -59,6 +60,7 @@ pub fn resume(database: &Arc<Database>, left: &Inherited) -> Result<(), StoreErr
             // With exclusive use it keeps its hold between transactions, and has nothing to lose then.
             let is_idle =
                 hold.phase == Phase::Writing && is_alone && !database.storage.journal_is_hot();
+            let hold = Hold { phase: phase_beside(tail, hold.phase, applied), ..hold };
             let (hold, id) = inherited_hold(hold, users.base, proposal, head, applied);
             let hold = if is_idle { Hold { phase: Phase::Writing, ..hold } } else { hold };
             (Some(hold), id)
@@ -90,6 +92,12 @@ pub fn resume(database: &Arc<Database>, left: &Inherited) -> Result<(), StoreErr
         Handles::inherit(users.open.into_owned(), users.fenced.into_owned(), users.backing_id);
     state.lock_caches = LockCaches::inherit(&database.store)?;
     state.gate.resume(users.locks.into_owned(), hold, users.cluster, database.storage.gate_mode());
+    if let Some(tail) = tail {
+        state.gate.keep_tail(tail.tip.frame);
+    }
+    if state.lock_caches.of_writer(&state.gate).is_some() {
+        database.recall_write_lock_soon(&mut state);
+    }
     if hold.is_some_and(|hold| hold.has_journal() && matches!(hold.phase, Phase::Committed { .. }))
     {
         state.read_on_without_wal(&database.storage)?;
@@ -125,7 +133,7 @@ fn settle_inherited(database: &Arc<Database>, id: TransactionId, pid: u32) {
         }
         propose::Event::TimedOut | propose::Event::NotProposed => inherited_timed_out(&me),
     });
-    database.shared.proposer.settle(id, name, limit, on_event);
+    database.shared.proposer.settle(id, Some(name), limit, on_event);
 }
 
 /// Delivers the verdict on another thread, once the log has applied the entry, which is then in the queue.
@@ -158,6 +166,16 @@ fn inherited_timed_out(database: &Arc<Database>) {
     });
 }
 
+/// The tail is recorded before the writer's phase, so the previous daemon may have ended between the two.
+fn phase_beside(tail: Option<WalTail>, phase: Phase, applied: u64) -> Phase {
+    match (tail, phase) {
+        (Some(tail), Phase::Writing) if tail.stage == TailStage::Refused => Phase::Doomed,
+        (Some(tail), Phase::Writing) if !tail.is_published => Phase::Pending,
+        (None, Phase::Pending | Phase::Syncing) => Phase::Committed { index: applied },
+        _ => phase,
+    }
+}
+
 /// Determines the phase of a writer of the previous daemon, and the transaction whose verdict it waits for.
 ///
 /// `base` is the base of its transaction, and `proposal` is that daemon's last proposal. `head` is the last committed
@@ -180,7 +198,9 @@ fn inherited_hold(
         Phase::Committing | Phase::OutcomeOpen if undecided.is_some() => return (hold, undecided),
         Phase::Writing | Phase::Committing => unfinished,
         Phase::OutcomeOpen => Phase::Doomed,
-        phase @ (Phase::Committed { .. } | Phase::Doomed) => phase,
+        phase @ (Phase::Committed { .. } | Phase::Doomed | Phase::Pending | Phase::Syncing) => {
+            phase
+        }
     };
     (hold, None)
 }

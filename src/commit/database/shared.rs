@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use parking_lot::RwLock;
 use tokio::runtime::Handle as Runtime;
 use tokio::sync::watch;
@@ -16,12 +16,13 @@ use super::corrupt_pages::CorruptPages;
 use crate::admission::Admission;
 use crate::batches::SharedBatches;
 use crate::consensus::arbiter::Arbiter;
-use crate::consensus::contact::{Contact, SILENCE_MAX};
+use crate::consensus::contact::{Contact, SILENCE_MAX, SILENCE_POLL_INTERVAL};
 use crate::consensus::group::{Leadership, SharedGroup};
 use crate::consensus::propose::Proposer;
 use crate::counters::Counters;
 use crate::long_work::LongWork;
-use crate::record_source::{EarlierRecords, RecordSource};
+use crate::pending::{AllPending, Surroundings};
+use crate::record_source::EarlierRecords;
 use crate::settings::{LiveSettings, Settings};
 use crate::stop::stop_to_recover;
 use crate::unavailable::unavailable;
@@ -72,26 +73,40 @@ pub struct Shared {
     pub applications: watch::Sender<Arc<Applications>>,
     /// The changes of files that the log has as records.
     pub(crate) batches: SharedBatches,
-    /// The records that this node has made, which a COMMIT must not overtake (Rule 134).
-    pub(crate) record_source: OnceLock<Weak<dyn RecordSource>>,
+    pub pending: AllPending,
     /// Rule 87: until then the kernel may have names that other nodes can change now.
     pub(crate) cached_until: parking_lot::Mutex<Option<std::time::Instant>>,
 }
 
 impl Shared {
-    /// `staged` is the directory for large transactions.
+    /// `staged` is the directory for large transactions, and `socket` is that of the API.
     pub fn new(
         group: SharedGroup,
         runtime: Runtime,
         boot: Boot,
         settings: Settings,
         staged: std::path::PathBuf,
+        socket: std::path::PathBuf,
     ) -> Arc<Self> {
+        let proposer = Arc::new(Proposer::new(Arc::clone(&group), runtime.clone(), boot));
+        let settings = LiveSettings::new(settings);
+        let started = Instant::now();
+        let applied = watch::Sender::new(EntryId::default());
+        let applications = watch::Sender::default();
+        let surroundings = Surroundings {
+            proposer: Arc::clone(&proposer),
+            runtime: runtime.clone(),
+            settings: settings.clone(),
+            started,
+            applied: applied.subscribe(),
+            applications: applications.subscribe(),
+            record_source: OnceLock::new(),
+        };
         Arc::new(Self {
-            proposer: Arc::new(Proposer::new(Arc::clone(&group), runtime.clone(), boot)),
+            proposer,
             group,
             runtime,
-            settings: LiveSettings::new(settings),
+            settings,
             arbiter: RwLock::new(Weak::new()),
             staged,
             counters: Counters::default(),
@@ -99,15 +114,15 @@ impl Shared {
             names: OnceLock::new(),
             lost_locks: OnceLock::new(),
             corrupt: CorruptPages::default(),
-            started: Instant::now(),
+            started,
             tickets: AtomicU64::new(1),
             other_nodes: AtomicUsize::new(0),
             admission: Admission::default(),
             stopped: AtomicBool::new(false),
-            applied: watch::Sender::new(EntryId::default()),
-            applications: watch::Sender::default(),
+            applied,
+            applications,
             batches: SharedBatches::default(),
-            record_source: OnceLock::new(),
+            pending: AllPending::new(surroundings, socket),
             cached_until: parking_lot::Mutex::default(),
         })
     }
@@ -192,8 +207,52 @@ impl Shared {
             .map_err(|_| unavailable("the node is stopping"))
     }
 
+    /// Waits for the verdict on the pending commits that a change at this path must not overtake, and returns whether they
+    /// were committed. Works with any executor.
+    ///
+    /// # Errors
+    /// No quorum answers, or it has not decided within `timeout`.
+    pub async fn commit_pending(
+        &self,
+        path: &[u8],
+        timeout: Duration,
+    ) -> Result<bool, TransferError> {
+        let Some(committed) = self.pending.commit_before(path) else { return Ok(true) };
+        let group = Arc::clone(&self.group);
+        let silence = async move {
+            while group.silence() < SILENCE_MAX {
+                tokio::time::sleep(SILENCE_POLL_INTERVAL).await;
+            }
+        };
+        let decided = self.runtime.spawn(async move {
+            tokio::select! {
+                biased;
+                is_committed = committed => Some(is_committed),
+                _ = tokio::time::timeout(timeout, silence) => None,
+            }
+        });
+        decided.await.ok().flatten().ok_or_else(|| unavailable("no quorum answers in time"))
+    }
+
+    /// Rule 201: extends the preparation of a proposal about this database, so that it does not overtake a pending commit. If
+    /// that is refused, the log refuses the proposal too.
+    pub(crate) fn after_pending(
+        &self,
+        database: &DatabaseName,
+        timeout: Option<Duration>,
+        preparation: Option<BoxFuture<'static, bool>>,
+    ) -> Option<BoxFuture<'static, bool>> {
+        let Some(decided) = self.pending.commit_before(database.as_str().as_bytes()) else {
+            return preparation;
+        };
+        Some(Box::pin(async move {
+            OptionFuture::from(preparation).await != Some(false)
+                && tokio::time::timeout(timeout.unwrap_or(Duration::MAX), decided).await.is_ok()
+        }))
+    }
+
     pub(crate) fn records_before(&self, database: &DatabaseName) -> EarlierRecords {
-        let source = self.record_source.get().and_then(Weak::upgrade);
+        let source = self.pending.node.records();
         source.map_or(EarlierRecords::None, |source| source.records_before(database))
     }
 

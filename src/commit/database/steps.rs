@@ -20,7 +20,7 @@ use crate::file_api::{Errno, Handle, LockRequest, Owner, Reply};
 use crate::settings::turn;
 use litefs_py_base::ports::{ByteRange, LockFile};
 use litefs_py_logic::cluster::Ticket;
-use litefs_py_logic::gate::{Answer, Conditions, Effect, Event, RequestId};
+use litefs_py_logic::gate::{Answer, Conditions, Effect, Event, RequestId, Tail};
 use litefs_py_logic::life_cycle::Evidence;
 use litefs_py_store::LockCache;
 
@@ -79,9 +79,19 @@ impl Database {
                      transaction will fail and can be repeated"
                 );
             }
+            // Each checkpoint waits for the pending commits, so they would no longer overlap.
+            Effect::Checkpoint { id }
+                if state.gate.tail != Tail::Empty && self.checkpointer.is_futile(&self.storage) =>
+            {
+                self.answer(state, id, Answer::Busy, deferred);
+            }
             Effect::Checkpoint { id } => {
                 deferred.task(self, move |database| database.checkpoint_for(id));
             }
+            Effect::SendTail => {
+                drop(self.shared.pending.commit_before(self.name.as_str().as_bytes()))
+            }
+            Effect::UndoTail => deferred.task(self, Self::undo_tail),
             Effect::Apply => deferred.apply = true,
             Effect::Convert => deferred.task(self, Self::switch_to_wal),
             Effect::CallLeader { ticket } => {
@@ -162,6 +172,7 @@ impl Database {
             Ok(transaction) => {
                 state.transaction = Some(transaction);
                 count(&self.shared.counters.locks_granted);
+                self.offer_write_lock(state);
                 deferred.answer(reply, Ok(()));
             }
             Err(errno) => {
@@ -216,6 +227,7 @@ impl Database {
         let request =
             LockRequest::unlock(handle, owner, file, ByteRange { start: 0, end: u64::MAX });
         self.with_state(|state, deferred| {
+            self.update_hold_for(state, request, deferred);
             self.recall(state, lock_caches::affected_by(request), deferred);
             self.step_in(state, Event::Unlock(request), deferred);
         });
@@ -223,6 +235,10 @@ impl Database {
 
     pub(super) fn end_lock_caches(self: &Arc<Self>, ends: impl Fn(&LockCache) -> bool) {
         self.with_state(|state, deferred| {
+            if state.lock_caches.of_writer(&state.gate).is_some_and(&ends) {
+                self.notice_next_transaction(state, deferred);
+                self.recall_write_lock(state, deferred);
+            }
             for cache in state.lock_caches.take_matching(ends) {
                 self.recall_from(state, &cache, READ_LOCKS, deferred);
                 if let Err(error) = self.store.lock_cache_files().remove(&cache) {

@@ -42,7 +42,7 @@ pub fn follow_wal(
         Some(Phase::Writing) => false,
         // The previous daemon had withheld this write, and the kernel sends it again.
         Some(Phase::Committing) if stage.is_inherited() => false,
-        Some(Phase::Committed { .. }) => true,
+        Some(Phase::Committed { .. } | Phase::Pending) => true,
         // The verdict is sticky for as long as the lock is held.
         _ => return Err(Errno(libc::EIO)),
     };

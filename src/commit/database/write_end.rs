@@ -37,7 +37,7 @@ pub fn publish(
         return false;
     }
     let is_checkpoint_due = checkpointer.is_due(storage);
-    state.lock_caches.offer_read_mark(storage, state.gate.locks());
+    state.lock_caches.offer_read_mark(storage, state.gate.locks(), None);
     is_checkpoint_due
 }
 

@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::errors::disk;
+use futures::executor::block_on;
+
 use crate::catalog::Catalog;
 use crate::retry::retry_while_busy;
 use crate::visibility::Visibility;
@@ -31,6 +33,8 @@ pub fn export(
             "the last changes of files are not in the tree yet, which needs a quorum; try again";
         return Err(TransferError::Unavailable(why.to_owned()));
     }
+    // Without a quorum, the export has what is committed.
+    let _ = block_on(catalog.shared().commit_pending(name.as_str().as_bytes(), timeout));
     let begun = retry_while_busy(timeout, || {
         let missing = || TransferError::Missing(format!("there is no database {name}"));
         let Some(database) = catalog.find(name) else { return Ok(Err(missing())) };

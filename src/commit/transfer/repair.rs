@@ -87,6 +87,7 @@ impl<'a> PageRepair<'a> {
         bytes: &[u8],
     ) -> Result<bool, StoreError> {
         let Some(database) = self.catalog.find(name) else { return Ok(false) };
+        let _no_tail = database.without_tail();
         let mended = retry_while_busy(BUSY_TIMEOUT, || {
             database.store().scrubber().repair_page(pgno, bytes)
         })?;

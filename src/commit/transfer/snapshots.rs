@@ -99,6 +99,15 @@ impl<'a> SnapshotInstall<'a> {
                 shared.proposer.decide_by_snapshot(id, verdict, EntryId { term, index });
             }
         }
+        // Their databases take nothing from the snapshot until they know that the log will refuse these.
+        let is_granted = |epoch| state.applications().in_epoch(epoch).is_some();
+        for id in shared.pending.sent_outside(is_granted) {
+            shared.proposer.decide_by_snapshot(
+                id,
+                Verdict::Refused(Refusal::Grant),
+                state.applied(),
+            );
+        }
         for database in self.catalog.all() {
             if let Some(at) = state.database(&database.name)
                 && !database.local_copy().has_reached(state)

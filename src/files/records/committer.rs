@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::executor::block_on;
-use futures::future::{join, join_all};
+use futures::future::{BoxFuture, join, join_all};
 use parking_lot::{Condvar, Mutex};
 
 use super::own::Uncommitted;
@@ -16,6 +16,7 @@ use crate::tree::{Tree, VERDICT_TIMEOUT};
 use litefs_py_base::applications::is_within;
 use litefs_py_base::{DatabaseName, panics};
 use litefs_py_commit::{EarlierRecords, RecordSource};
+use litefs_py_logic::cluster::Batch;
 
 /// Rule 136: a record that no call waits for is sent after this time. That leaves 80 of the promised 100 ms for the commit.
 const SEND_DELAY: Duration = Duration::from_millis(20);
@@ -77,7 +78,8 @@ impl Committer {
                 std::mem::take(&mut *is_set)
             };
             let Some(me) = me.upgrade().filter(|me| !me.tree.is_stopped()) else { return };
-            if !is_due {
+            let pending = me.tree.databases.cluster().pending();
+            if !me.tree.own_records.release_stranded(|epoch| pending.has_ended(epoch)) && !is_due {
                 continue;
             }
             let Some(age) = me.age() else { continue };
@@ -117,6 +119,18 @@ impl Committer {
         self.uncommitted().into_iter().find(|it| it.writer == *writer)
     }
 
+    fn uncommitted_in(&self, epoch: u64) -> Option<Uncommitted> {
+        self.uncommitted().into_iter().find(|it| it.writer.epoch == epoch)
+    }
+
+    /// The batch that a COMMIT takes along.
+    fn attach(&self, own: &Uncommitted) -> Batch {
+        let batch = own.batch();
+        // file-before-row does not depend on the announcement, so the COMMIT does not wait for it.
+        drop(self.tree.databases.announced_changes().announce_batch(&batch, own.keys()));
+        batch
+    }
+
     /// For how long the oldest change has waited whose call may have returned.
     pub fn age(&self) -> Option<Duration> {
         self.uncommitted().iter().filter_map(Uncommitted::age).max()
@@ -140,8 +154,14 @@ impl Committer {
     }
 
     async fn send(&self, uncommitted: &Uncommitted) -> Result<()> {
+        let databases = &self.tree.databases;
+        let directory = &uncommitted.writer.directory;
+        // Rule 201: the records must not overtake a COMMIT that has returned. Its bundle may take them along.
+        databases.cluster().commit_pending(directory.as_bytes(), VERDICT_TIMEOUT).await?;
+        if databases.cluster().logged_number(directory) >= uncommitted.last_number() {
+            return Ok(());
+        }
         if uncommitted.bytes() <= BATCH_BYTES_MAX {
-            let databases = &self.tree.databases;
             let batch = uncommitted.batch();
             let announced =
                 databases.announced_changes().announce_batch(&batch, uncommitted.keys());
@@ -182,7 +202,10 @@ impl Committer {
         for earlier in self.uncommitted_before(path) {
             self.settle(&earlier.writer, earlier.last_number()).await?;
         }
-        if self.tree.own_records.has_loss_at(path) && self.tree.check_grant(path).is_err() {
+        let is_committed =
+            self.tree.databases.cluster().commit_pending(path, VERDICT_TIMEOUT).await?;
+        let has_loss = !is_committed || self.tree.own_records.has_loss_at(path);
+        if has_loss && self.tree.check_grant(path).is_err() {
             return Err(lost_error());
         }
         Ok(())
@@ -200,10 +223,7 @@ impl RecordSource for Committer {
                 if is_within(path, own.writer.directory.as_bytes())
                     && own.bytes() <= BATCH_BYTES_MAX =>
             {
-                let batch = own.batch();
-                // file-before-row does not depend on the announcement, so the COMMIT does not wait for it.
-                drop(self.tree.databases.announced_changes().announce_batch(&batch, own.keys()));
-                EarlierRecords::Attached(batch)
+                EarlierRecords::Attached(self.attach(own))
             }
             _ => {
                 let path = path.to_vec();
@@ -212,5 +232,16 @@ impl RecordSource for Committer {
                 }))
             }
         }
+    }
+
+    fn batch_of(&self, epoch: u64) -> Option<Batch> {
+        self.uncommitted_in(epoch).map(|own| self.attach(&own))
+    }
+
+    fn commit_epoch(self: Arc<Self>, epoch: u64) -> BoxFuture<'static, bool> {
+        Box::pin(async move {
+            let Some(own) = self.uncommitted_in(epoch) else { return true };
+            self.settle(&own.writer, own.last_number()).await.is_ok()
+        })
     }
 }

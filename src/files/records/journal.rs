@@ -2,7 +2,7 @@
 //!
 //! Rule 131: a record is here before its call is answered, so the next daemon has it. The file is synced only while its
 //! records cannot be committed. Each frame is its length and a CRC-32C (4 bytes each, little-endian), and an
-//! [`OwnRecord`] as postcard. The CRC includes that of the frame before, so a power loss leaves a prefix.
+//! [`OwnRecord`] as postcard. One more byte follows if the record came after a pending commit. The CRC includes that of the frame before, so a power loss leaves a prefix.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -37,7 +37,8 @@ fn take_frame(bytes: &[u8], previous_crc: u32) -> Option<(OwnRecord, usize, u32)
     let (crc, rest) = rest.split_first_chunk()?;
     let body = rest.get(..u32::from_le_bytes(*len) as usize)?;
     let crc = Some(crc_of(previous_crc, body)).filter(|found| found.to_le_bytes() == *crc)?;
-    Some((postcard::from_bytes(body).ok()?, HEADER_BYTES + body.len(), crc))
+    let (record, more) = postcard::take_from_bytes(body).ok()?;
+    Some((OwnRecord { follows_commit: !more.is_empty(), ..record }, HEADER_BYTES + body.len(), crc))
 }
 
 impl Journal {
@@ -66,6 +67,7 @@ impl Journal {
     pub fn append(&mut self, record: &OwnRecord) -> io::Result<()> {
         let mut frame =
             postcard::to_extend(record, vec![0; HEADER_BYTES]).map_err(io::Error::other)?;
+        frame.extend(record.follows_commit.then_some(1));
         let (header, body) = frame.split_at_mut(HEADER_BYTES);
         let crc = crc_of(self.last_crc, body);
         header[..4].copy_from_slice(&(body.len() as u32).to_le_bytes());

@@ -76,6 +76,8 @@ struct State {
     journal: Journal,
     /// The last loss in each directory.
     losses: BTreeMap<String, Loss>,
+    /// The number from which the records of a writer are neither shown nor sent.
+    stranded: BTreeMap<Writer, i64>,
 }
 
 /// A record stays here after its batch is committed, because this node may not show that batch yet. The lock is never held
@@ -93,8 +95,23 @@ impl OwnRecords {
         for record in records {
             by_writer.entry(record.writer.clone()).or_default().push_back(Arc::new(record));
         }
-        let state = State { by_writer, journal, losses: BTreeMap::new() };
+        let state =
+            State { by_writer, journal, losses: BTreeMap::new(), stranded: BTreeMap::new() };
         Ok(Self { state: Mutex::new(state), generation: AtomicU64::new(0) })
+    }
+
+    /// Rule 211: holds back the records that follow a pending commit of an epoch whose commits a reboot has taken.
+    pub fn strand(&self, has_lost_commits: impl Fn(u64) -> bool) {
+        let State { by_writer, stranded, .. } = &mut *self.state.lock();
+        for (writer, records) in by_writer.iter().filter(|(it, _)| has_lost_commits(it.epoch)) {
+            let first = records.iter().find(|record| record.follows_commit);
+            stranded.extend(first.map(|first| (writer.clone(), first.number)));
+        }
+    }
+
+    /// Lets the stranded records of ended epochs go, which are then set aside as lost. Returns whether there were any.
+    pub fn release_stranded(&self, has_ended: impl Fn(u64) -> bool) -> bool {
+        self.state.lock().stranded.extract_if(.., |writer, _| has_ended(writer.epoch)).count() > 0
     }
 
     pub fn is_empty(&self) -> bool {
@@ -108,6 +125,9 @@ impl OwnRecords {
 
     pub fn add(&self, record: OwnRecord) -> io::Result<()> {
         let mut state = self.state.lock();
+        if state.stranded.contains_key(&record.writer) {
+            return Err(io::Error::other("earlier records of its epoch are stranded"));
+        }
         state.journal.append(&record)?;
         state.by_writer.entry(record.writer.clone()).or_default().push_back(Arc::new(record));
         self.generation.fetch_add(1, Ordering::SeqCst);
@@ -120,7 +140,9 @@ impl OwnRecords {
         let of_writer = |(writer, records): (&Writer, &VecDeque<Arc<OwnRecord>>)| {
             let last = last_number(&writer.directory);
             let first = records.partition_point(|record| record.number <= last);
-            let records: Vec<_> = records.range(first..).cloned().collect();
+            let end = state.stranded.get(writer).copied().unwrap_or(i64::MAX);
+            let records: Vec<_> =
+                records.range(first..).take_while(|record| record.number < end).cloned().collect();
             (!records.is_empty()).then(|| Uncommitted { writer: writer.clone(), records })
         };
         state.by_writer.iter().filter_map(of_writer).collect()

@@ -37,6 +37,9 @@ pub struct OwnRecord {
     /// What it changes, so that the other nodes do not show the old state (Rule 49).
     #[serde(skip)]
     pub keys: Vec<u64>,
+    /// A commit that was made before it was still pending.
+    #[serde(skip)]
+    pub follows_commit: bool,
     #[serde(skip, default = "Instant::now")]
     pub made_at: Instant,
 }
@@ -49,6 +52,14 @@ impl OwnRecord {
         keys: Vec<u64>,
     ) -> io::Result<Self> {
         let bytes = record.encode()?;
-        Ok(Self { writer, number: record.number, promise, bytes, keys, made_at: Instant::now() })
+        Ok(Self {
+            writer,
+            number: record.number,
+            promise,
+            bytes,
+            keys,
+            follows_commit: false,
+            made_at: Instant::now(),
+        })
     }
 }

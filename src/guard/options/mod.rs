@@ -16,8 +16,9 @@ use serde::{Deserialize, Serialize};
 
 use super::address::AddressSpec;
 use super::error::GuardError;
+use super::settings::WriteBehind;
 use super::systemd::Unit;
-use values::{Value, many, one, switch};
+use values::{Value, many, one, switch, write_behind};
 
 /// The stored form of [`Options`]: the texts of each option that was given, by its long name. A switch has none.
 pub type OptionTexts = BTreeMap<String, Vec<String>>;
@@ -126,11 +127,12 @@ pub struct Options {
     #[arg(long)]
     #[serde(with = "switch", skip_serializing_if = "Not::not")]
     pub keep_running: bool,
-    /// Let changes of files return before a quorum has them. The loss of the machine can then lose the last 100 ms of
-    /// changes, but nothing that came before a COMMIT or an fsync.
-    #[arg(long)]
-    #[serde(with = "switch", skip_serializing_if = "Not::not")]
-    pub write_behind: bool,
+    /// Let changes of files return before a quorum has them, and with =all also the commits that the application does not
+    /// sync. The loss of the machine can then lose the last 100 ms of changes, but none that was synced, or that a client of
+    /// --listen has heard of.
+    #[arg(long, value_name = "WHAT", num_args = 0..=1, require_equals = true, default_missing_value = "files")]
+    #[serde(with = "write_behind", skip_serializing_if = "Option::is_none")]
+    pub write_behind: Option<WriteBehind>,
     /// How long the application may run without an answer from the cluster. A failover takes a little longer than this.
     /// [default: 4s]
     #[arg(long, value_name = "DURATION", value_parser = Duration::parse)]
@@ -151,6 +153,8 @@ pub struct Options {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Arity {
     Switch,
+    /// A switch that may have a value.
+    Optional,
     One,
     Many,
 }
@@ -166,6 +170,7 @@ impl Options {
             let arity = match argument.get_action() {
                 clap::ArgAction::SetTrue => Arity::Switch,
                 clap::ArgAction::Append => Arity::Many,
+                _ if argument.is_require_equals_set() => Arity::Optional,
                 _ => Arity::One,
             };
             Some((argument.get_long()?.to_owned(), arity))
@@ -257,6 +262,7 @@ mod tests {
                 "listen" | "to" => "[::1]:80",
                 "health-failures" => "7",
                 "unit" => "a.timer",
+                "write-behind" => "all",
                 _ => "7s",
             };
             let word = if arity == Arity::Switch {

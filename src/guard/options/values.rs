@@ -175,6 +175,35 @@ pub(super) mod one {
 }
 
 /// For `#[serde(with)]`: a switch that is on is an empty list, and one that is off is left out.
+/// The bare flag has no value.
+pub(super) mod write_behind {
+    use clap::ValueEnum;
+    use serde::de::Error;
+
+    use super::{Deserialize, Deserializer, Serialize, Serializer};
+    use crate::settings::WriteBehind;
+
+    #[expect(
+        clippy::trivially_copy_pass_by_ref,
+        clippy::ref_option,
+        reason = "the signature is serde's"
+    )]
+    pub fn serialize<S: Serializer>(mode: &Option<WriteBehind>, to: S) -> Result<S::Ok, S::Error> {
+        Vec::from_iter((*mode == Some(WriteBehind::All)).then_some("all")).serialize(to)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(
+        from: D,
+    ) -> Result<Option<WriteBehind>, D::Error> {
+        let Some(text) = Vec::<String>::deserialize(from)?.pop() else {
+            return Ok(Some(WriteBehind::Files));
+        };
+        let ignores_case = false;
+        let mode = WriteBehind::from_str(&text, ignores_case);
+        mode.map(Some).map_err(|_| D::Error::custom("write it as files or all"))
+    }
+}
+
 pub(super) mod switch {
     use super::{Deserialize, Deserializer, Serialize, Serializer};
 

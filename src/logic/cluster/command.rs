@@ -72,6 +72,16 @@ pub enum Command {
         id: TransactionId,
         index: u64,
     },
+    /// Rule 201: the pending commits of an application, with one transaction for each of their databases, and its
+    /// changes of files up to the same moment. They are accepted or refused together.
+    Bundle {
+        id: TransactionId,
+        /// The epoch in which they were made.
+        epoch: u64,
+        batch: Option<Batch>,
+        /// They are sorted by their databases.
+        commits: Vec<Commit>,
+    },
 }
 
 impl Command {
@@ -84,17 +94,27 @@ impl Command {
             | Command::DeleteAt { id, .. }
             | Command::Abandon { id }
             | Command::Records { id, .. }
-            | Command::Folded { id, .. } => *id,
+            | Command::Folded { id, .. }
+            | Command::Bundle { id, .. } => *id,
         }
     }
 
     /// The pages that it proposes.
     #[must_use]
-    pub fn commit(&self) -> Option<&Commit> {
+    pub fn commits(&self) -> &[Commit] {
         match self {
-            Command::Commit(commit) | Command::RecordsAndCommit { commit, .. } => Some(commit),
-            _ => None,
+            Command::Commit(commit) | Command::RecordsAndCommit { commit, .. } => {
+                std::slice::from_ref(commit)
+            }
+            Command::Bundle { commits, .. } => commits,
+            _ => &[],
         }
+    }
+
+    /// The transaction of a command that has a single one. Only that can be staged, or create a database.
+    #[must_use]
+    pub fn commit(&self) -> Option<&Commit> {
+        self.commits().first().filter(|_| !matches!(self, Command::Bundle { .. }))
     }
 
     /// The changes of files that it proposes.
@@ -102,17 +122,18 @@ impl Command {
     pub fn batch(&self) -> Option<&Batch> {
         match self {
             Command::Records { batch, .. } | Command::RecordsAndCommit { batch, .. } => Some(batch),
+            Command::Bundle { batch, .. } => batch.as_ref(),
             _ => None,
         }
     }
 
-    /// The database that it changes.
-    #[must_use]
-    pub fn database(&self) -> Option<&DatabaseName> {
-        match self {
+    /// The databases that it changes.
+    pub fn databases(&self) -> impl Iterator<Item = &DatabaseName> {
+        let deleted = match self {
             Command::Delete { database, .. } | Command::DeleteAt { database, .. } => Some(database),
-            _ => self.commit().map(|commit| &commit.database),
-        }
+            _ => None,
+        };
+        self.commits().iter().map(|commit| &commit.database).chain(deleted)
     }
 }
 

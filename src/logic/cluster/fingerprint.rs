@@ -38,12 +38,12 @@ impl Digests {
     /// Calls [`State::apply`]. Like any other entry, this one has to be passed afterwards.
     pub fn apply(&mut self, state: &mut State, entry: EntryId, command: &Command) -> Effect {
         let share = |state: &State| {
-            let name = command.database()?;
-            Some(digest_of(name, state.database(name)?))
+            let digest = |name| Some(digest_of(name, state.database(name)?));
+            command.databases().filter_map(digest).fold(0, |all, one| all ^ one)
         };
-        self.digest ^= share(state).unwrap_or(0);
+        self.digest ^= share(state);
         let effect = state.apply(entry, command);
-        self.digest ^= share(state).unwrap_or(0);
+        self.digest ^= share(state);
         effect
     }
 

@@ -9,8 +9,8 @@ use super::applications::{ApplicationChange, Applications, with_histories};
 use super::batches::{Batches, LoggedBatch};
 use super::verdicts::NodeVerdicts;
 use super::{
-    Batch, Change, Claims, Command, Commit, Cursors, Lease, Refusal, Refused, Registration,
-    Registry, Resize, Setting, Settings, Verdict,
+    Batch, Change, Claims, Command, Commit, Cursors, Lease, Payload, Refusal, Refused,
+    Registration, Registry, Resize, Setting, Settings, Verdict,
 };
 use litefs_py_base::approvals::{Approval, Approvals};
 use litefs_py_base::config::EngineKind;
@@ -35,7 +35,8 @@ pub struct DatabaseState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
     /// The database changed: a `Commit` is its newest transaction (the first, if the entry's
-    /// index is the incarnation's number), or a `Delete` ended this incarnation. Records have the incarnation of the tree.
+    /// index is the incarnation's number), or a `Delete` ended this incarnation. Records have the incarnation of the tree,
+    /// and a bundle has that of its last transaction.
     Accepted { incarnation: Incarnation, index: u64 },
     /// No database changed, and this transaction will never change one.
     ///
@@ -295,10 +296,13 @@ impl State {
             |batch: &Batch| !self.applications.has_grant(id.node, &batch.directory, batch.epoch);
         let judged = match command {
             _ if self.refuses(EngineKind::Embedded) => Err(Refusal::Engine),
-            _ if command.database().is_some_and(is_fenced) => Err(Refusal::Grant),
+            _ if command.databases().any(is_fenced) => Err(Refusal::Grant),
             _ if command.batch().is_some_and(is_late) => Err(Refusal::Grant),
             Command::Commit(commit) | Command::RecordsAndCommit { commit, .. } => {
                 self.commit(entry.index, commit)
+            }
+            Command::Bundle { epoch, commits, .. } => {
+                self.commit_bundle(entry.index, id.node, *epoch, commits)
             }
             Command::Records { .. } => self.incarnation_of_tree(),
             Command::Folded { index, .. } => {
@@ -334,8 +338,35 @@ impl State {
         tree.map(|tree| tree.incarnation).ok_or(Refusal::Incarnation)
     }
 
-    /// Accepts a transaction if it is the next one of its database.
-    fn commit(&mut self, index: u64, commit: &Commit) -> Result<Incarnation, Refusal> {
+    /// Rule 202: accepts the transactions of a bundle if its epoch lasts, and each is the next one of its database.
+    fn commit_bundle(
+        &mut self,
+        index: u64,
+        node: NodeId,
+        epoch: u64,
+        commits: &[Commit],
+    ) -> Result<Incarnation, Refusal> {
+        let is_sound = |commit: &Commit| {
+            commit.incarnation.is_some() && matches!(commit.payload, Payload::Inline(_))
+        };
+        if !commits.iter().all(is_sound) || !commits.is_sorted_by(|a, b| a.database < b.database) {
+            return Err(Refusal::Invalid);
+        }
+        for commit in commits {
+            if !self.applications.has_grant(node, commit.database.as_str(), epoch) {
+                return Err(Refusal::Grant);
+            }
+            self.judge(index, commit)?;
+        }
+        let (last, earlier) = commits.split_last().ok_or(Refusal::Invalid)?;
+        for commit in earlier {
+            self.commit(index, commit)?;
+        }
+        self.commit(index, last)
+    }
+
+    /// Returns the incarnation of a transaction that is the next one of its database.
+    fn judge(&self, index: u64, commit: &Commit) -> Result<Incarnation, Refusal> {
         let present = self.databases.get(&commit.database);
         let (incarnation, position) = match (commit.incarnation, present) {
             (None, None) => (Incarnation(index), Position::EMPTY),
@@ -355,6 +386,11 @@ impl State {
         if !could_be_sqlites(commit) {
             return Err(Refusal::Invalid);
         }
+        Ok(incarnation)
+    }
+
+    fn commit(&mut self, index: u64, commit: &Commit) -> Result<Incarnation, Refusal> {
+        let incarnation = self.judge(index, commit)?;
         self.databases.insert(
             commit.database.clone(),
             DatabaseState {

@@ -14,6 +14,7 @@ use super::hold::Hold;
 use super::request::{CHECKPOINTER, LockOwner};
 use super::state::{Applying, Gate, Life, Queued, SnapshotLock};
 use super::step::Step;
+use super::tail::Tail;
 use crate::locks::Lock;
 use litefs_py_base::Incarnation;
 use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
@@ -114,6 +115,7 @@ impl Gate {
     fn lock_to_apply(&mut self, mode: Mode, resizes: bool) -> bool {
         self.applying.is_none()
             && self.hold.is_none()
+            && self.tail == Tail::Empty
             && match mode {
                 Mode::Wal if resizes => self.locks.lock_out_wal_readers(),
                 mode => self.locks.lock_to_apply(mode == Mode::Wal),
@@ -272,8 +274,8 @@ impl Gate {
         self.give_back(step);
         self.cluster = ClusterLock::None;
         self.queue.clear();
-        if let Some(pending) = self.pending.take() {
-            step.answer(pending.id, Answer::Deleted);
+        if let Some(asking) = self.asking.take() {
+            step.answer(asking.id, Answer::Deleted);
         }
         // Nobody waits any more for what it was to show.
         step.effects.push(Effect::Changed);

@@ -112,6 +112,24 @@ pub enum Event {
     ChangesHidden,
     /// [`Effect::RemoveChanges`] is done.
     ChangesRemoved,
+    /// The writer begins its next transaction under a lock that the native library has kept.
+    WritesAgain,
+
+    /// The writer's transaction, which ends with this frame, is pending. [`super::Gate::may_pend`] has allowed that.
+    Pending {
+        last_frame: u32,
+    },
+    /// The writer syncs the WAL.
+    WriterSyncs,
+    /// The entry `index` has the pending commits up to this frame.
+    TailCommitted {
+        last_frame: u32,
+        index: u64,
+    },
+    /// No pending commit will be committed.
+    TailRefused,
+    /// [`Effect::UndoTail`] is done.
+    TailUndone,
 
     /// Another node committed.
     Queued(Queued),
@@ -182,6 +200,10 @@ pub enum Effect {
     Doomed {
         pid: u32,
     },
+    /// Somebody waits for the pending commits, so send them now.
+    SendTail,
+    /// Set the refused commits aside, and go back to the committed state.
+    UndoTail,
     /// Checkpoint for an application that asked to.
     Checkpoint {
         id: RequestId,

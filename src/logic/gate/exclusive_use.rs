@@ -9,10 +9,10 @@
 
 use std::time::Duration;
 
-use super::event::{Answer, Mode};
+use super::event::{Answer, Effect, Mode};
 use super::file_locks::ExclusiveUse;
 use super::hold::{Hold, Phase};
-use super::request::{CHECKPOINTER, LockOwner, LockRequest, Owner, RequestId};
+use super::request::{CHECKPOINTER, LockOwner, LockRequest, Owner, RequestId, TAIL_KEEPER};
 use super::state::{Gate, Life};
 use super::step::Step;
 use litefs_py_base::ports::LockFile;
@@ -51,6 +51,10 @@ impl Gate {
         match self.locks.use_exclusively(request) {
             Ok(()) => step.answer(id, Answer::Granted),
             Err(CHECKPOINTER) => self.wait_up_to(CHECKPOINT_TIMEOUT, id, request, step),
+            Err(TAIL_KEEPER) => {
+                step.effects.push(Effect::SendTail);
+                self.wait_up_to(CHECKPOINT_TIMEOUT, id, request, step);
+            }
             Err(LockOwner::Daemon(_)) if self.applying.is_some() => self.wait(id, request, step),
             Err(_) => step.answer(id, Answer::Busy),
         }

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::request::{
-    APPLIER, CONVERTER, Conflict, HEIR, LockOwner, LockRequest, Owner, WAL_HOLDER, covers,
-    write_byte,
+    APPLIER, CONVERTER, Conflict, HEIR, LockOwner, LockRequest, Owner, TAIL_KEEPER, WAL_HOLDER,
+    covers, write_byte,
 };
 use crate::locks::{Lock, LockTable, common};
 use crate::sqlite::locks;
@@ -471,6 +471,23 @@ impl FileLocks {
 
     pub(super) fn unlock_heir(&mut self, file: LockFile) {
         self.table_mut(file).unlock(HEIR, ALL);
+    }
+
+    /// Whether no checkpoint is running.
+    pub(super) fn may_keep_tail(&self) -> bool {
+        self.shm.get_lock(TAIL_KEEPER, byte(locks::CKPT), LockKind::Exclusive).is_none()
+    }
+
+    pub(super) fn keep_tail(&mut self) {
+        let _is_free = self.take(TAIL_KEEPER, LockFile::Shm, byte(locks::CKPT));
+    }
+
+    pub(super) fn lock_to_undo(&mut self) -> bool {
+        self.take(TAIL_KEEPER, LockFile::Shm, byte(locks::WRITE))
+    }
+
+    pub(super) fn release_tail(&mut self) {
+        self.shm.unlock(TAIL_KEEPER, ALL);
     }
 
     pub(super) fn lock_to_convert(&mut self) -> bool {

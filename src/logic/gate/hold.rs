@@ -23,6 +23,10 @@ pub enum Phase {
     Doomed,
     /// Its COMMIT was answered EIO, and the log has not decided yet.
     OutcomeOpen,
+    /// The operation that completes it has returned, and the log has not decided yet.
+    Pending,
+    /// It is pending, and its writer waits for the verdict in a sync, before it makes the transaction visible.
+    Syncing,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -72,11 +76,21 @@ impl Hold {
 
     /// Whether the owner may write. That includes the time after a commit, in which its writes are checked separately.
     pub fn may_write(&self) -> bool {
-        matches!(self.phase, Phase::Writing | Phase::Committed { .. })
+        self.phase == Phase::Writing || self.has_committed()
+    }
+
+    /// Whether the writer was told that its transaction is committed.
+    pub fn has_committed(&self) -> bool {
+        matches!(self.phase, Phase::Committed { .. } | Phase::Pending)
+    }
+
+    /// Whether its transaction is the end of the WAL's tail.
+    pub fn has_pending_commit(&self) -> bool {
+        matches!(self.phase, Phase::Pending | Phase::Syncing)
     }
 
     /// Whether the daemon keeps the lock when its owner goes: the transaction may still be committed.
     pub fn is_undecided(&self) -> bool {
-        matches!(self.phase, Phase::Committing | Phase::OutcomeOpen)
+        matches!(self.phase, Phase::Committing | Phase::OutcomeOpen | Phase::Syncing)
     }
 }

@@ -27,7 +27,7 @@ impl Gate {
     pub(super) fn not_granted(&mut self, ticket: Ticket, step: &mut Step<'_>) {
         let at = step.at;
         let is_asking = self.cluster == ClusterLock::Asking { ticket };
-        let is_wanted = self.pending.is_some()
+        let is_wanted = self.asking.is_some()
             || self.wanted.is_some_and(|wanted| at.now.saturating_sub(wanted) < WANTED_FOR);
         if is_asking && is_wanted {
             return step.effects.push(Effect::CallLeader { ticket });
@@ -56,7 +56,7 @@ impl Gate {
     /// database, nothing else wakes the waiting request.
     pub(super) fn advance_when_applied(&self, step: &mut Step<'_>) {
         if let ClusterLock::Held(held) = self.cluster
-            && self.pending.is_some()
+            && self.asking.is_some()
             && step.at.applied < held.index
         {
             step.effects.push(Effect::WhenApplied { index: held.index });
@@ -87,7 +87,7 @@ impl Gate {
             return step.effects.push(Effect::After { time, event: Event::ReservationOver });
         }
         self.give_back(step);
-        if self.pending.is_some() {
+        if self.asking.is_some() {
             self.ask_cluster(step);
         }
     }

@@ -19,6 +19,8 @@
 //! 3. [`Event::CommitPoint`] says that its transaction is on its way, [`Event::Committed`] that the log
 //!    has it.
 //! 4. [`Event::Unlock`] ends the write: [`Effect::EndWrite`] makes it visible.
+//!
+//! With write-behind, [`Event::Pending`] takes the place of step 3, and [`Event::TailCommitted`] follows at any later time.
 
 mod applying;
 pub mod cluster_lock;
@@ -34,6 +36,7 @@ mod requests;
 mod retry_queue;
 mod state;
 mod step;
+mod tail;
 #[cfg(test)]
 mod tests;
 mod turn;
@@ -47,3 +50,4 @@ pub use request::{
     CHECKPOINT_SLOT, Conflict, Handle, LockOwner, LockRequest, Owner, RequestId, covers,
 };
 pub use state::{Gate, Life, Queued, SnapshotLock};
+pub use tail::Tail;

@@ -58,6 +58,9 @@ pub(super) const CONVERTER: LockOwner = LockOwner::Daemon(u64::MAX - 3);
 /// Copies pages from the WAL into the database file. A database has one checkpoint at a time.
 pub(super) const CHECKPOINTER: LockOwner = LockOwner::Daemon(CHECKPOINT_SLOT);
 
+/// Keeps the pending commits in the WAL (Rule 203), and undoes the refused ones.
+pub(super) const TAIL_KEEPER: LockOwner = LockOwner::Daemon(u64::MAX - 5);
+
 /// The number under which the daemon's checkpoints take their locks.
 pub const CHECKPOINT_SLOT: u64 = u64::MAX - 4;
 

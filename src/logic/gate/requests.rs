@@ -12,7 +12,7 @@ use super::cluster_lock::{ClusterLock, RESERVATION};
 use super::event::{Answer, Effect, Event, Mode};
 use super::exclusive_use::is_for_exclusive_use;
 use super::hold::Hold;
-use super::request::{LockOwner, LockRequest, RequestId, covers, write_byte};
+use super::request::{LockOwner, LockRequest, RequestId, TAIL_KEEPER, covers, write_byte};
 use super::state::{Gate, Life, Waiting};
 use super::step::Step;
 use crate::sqlite::locks;
@@ -119,7 +119,7 @@ impl Gate {
             self.fairness.refuse(request.owner, step.at.now);
             return step.answer(id, Answer::Taken);
         }
-        if step.at.closed {
+        if step.at.closed || self.tail.is_refused() {
             return step.answer(id, Answer::Busy);
         }
         match self.in_the_way(request, step.at.mode) {
@@ -152,7 +152,7 @@ impl Gate {
         let time = step.at.lock_wait;
         self.wanted = Some(now);
         self.turn.ask(now);
-        self.pending = Some(Waiting { id, request, deadline: now + time });
+        self.asking = Some(Waiting { id, request, deadline: now + time });
         if self.advance(step) {
             return;
         }
@@ -165,7 +165,7 @@ impl Gate {
     /// none waits now.
     pub(super) fn advance(&mut self, step: &mut Step<'_>) -> bool {
         let at = step.at;
-        let Some(Waiting { id, request, .. }) = self.pending else { return true };
+        let Some(Waiting { id, request, .. }) = self.asking else { return true };
         // A refused lock can be retried, here or on another node. A COMMIT would be indeterminate.
         if !at.in_touch {
             return false;
@@ -177,18 +177,18 @@ impl Gate {
             return false;
         }
         // What the log has brought is queued first: with nothing queued, the database is as far as the log.
-        let is_shown = self.queue.is_empty() && self.applying.is_none();
+        let is_shown = self.queue.is_empty() && self.applying.is_none() && !self.tail.is_refused();
         if !is_shown || self.visible.max(at.applied) < held.index {
             // With a rollback journal, the lock of the asker itself may stand in the way of what is queued.
             let blocks_itself =
                 !is_shown && at.mode != Mode::Wal && self.locks.reads_database(request.owner);
             if blocks_itself {
-                self.pending = None;
+                self.asking = None;
                 step.answer(id, Answer::Busy);
             }
             return blocks_itself;
         }
-        self.pending = None;
+        self.asking = None;
         let is_exclusive = is_for_exclusive_use(request, at.mode);
         let taken = if is_exclusive {
             self.locks.use_exclusively(request)
@@ -234,7 +234,7 @@ impl Gate {
         let is_over = |waiting: &mut Waiting| waiting.id == id && waiting.deadline <= now;
         if self.waiting.extract_if(.., is_over).count() > 0 {
             step.answer(id, Answer::Busy);
-        } else if let Some(over) = self.pending.take_if(is_over) {
+        } else if let Some(over) = self.asking.take_if(is_over) {
             self.refuse_for_now(over.request, step);
             step.answer(id, Answer::NotInTime);
         }
@@ -263,7 +263,9 @@ impl Gate {
     /// nothing to do.
     fn ask_to_checkpoint(&mut self, id: RequestId, request: LockRequest, step: &mut Step<'_>) {
         // A writer in the same process also prevents it, because all threads of a process are one owner.
-        if self.locks.in_the_way(request).is_some() || self.hold.is_some() {
+        // The daemon's checkpoint first waits for the end of the tail.
+        let is_taken = self.locks.in_the_way(request).is_some_and(|owner| owner != TAIL_KEEPER);
+        if is_taken || self.hold.is_some() {
             step.answer(id, Answer::Busy);
         } else {
             step.effects.push(Effect::Checkpoint { id });
@@ -301,7 +303,7 @@ impl Gate {
         let is_gone = |waiting: &mut Waiting| {
             waiting.request.owner == request.owner && request.range.end == u64::MAX
         };
-        if let Some(gone) = self.pending.take_if(is_gone) {
+        if let Some(gone) = self.asking.take_if(is_gone) {
             step.answer(gone.id, Answer::Busy);
         }
         self.after_release(step);
@@ -328,6 +330,7 @@ impl Gate {
     /// Resumes everything that can go on after a lock was released or an entry was applied.
     pub(super) fn after_release(&mut self, step: &mut Step<'_>) {
         self.keep_wal(step.at.mode);
+        self.undo_if_free(step);
         // This comes before the waiting requests, which are served only one at a time while the database has a journal.
         self.convert_if_unused(step);
         self.serve_waiting(step);
@@ -337,7 +340,7 @@ impl Gate {
                 step.effects.push(Effect::Apply);
             }
             self.advance(step);
-            if self.pending.is_some() && self.cluster == ClusterLock::None {
+            if self.asking.is_some() && self.cluster == ClusterLock::None {
                 self.ask_cluster(step);
             }
         }

@@ -12,6 +12,7 @@ use super::hold::Hold;
 use super::new_readers::NewReaders;
 use super::request::{LockRequest, Owner, RequestId};
 use super::retry_queue::RetryQueue;
+use super::tail::Tail;
 use super::turn::Turn;
 use crate::cluster::{Payload, Ticket};
 use litefs_py_base::{EntryId, Incarnation, Position};
@@ -95,8 +96,8 @@ pub enum SnapshotLock {
 /// - There is at most one hold, and at most one request that waits for the cluster's lock.
 /// - An application gets a hold only while the node has the cluster's lock in the present term, nothing is queued, and
 ///   the files have every entry from before that lock was granted.
-/// - The daemon begins to apply an entry only while there is no hold. An entry that arrives earlier dooms a writer that
-///   has not reached its commit point.
+/// - The daemon begins to apply an entry only while there is no hold and no tail. An entry that arrives earlier dooms a
+///   writer that has not reached its commit point.
 /// - A hold whose transaction is undecided outlives its application. The daemon keeps it until the log has decided.
 /// - The queue is in the order of the log.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -108,6 +109,7 @@ pub struct Gate {
     /// barrier is stale (Rule 18).
     pub visible: u64,
     pub hold: Option<Hold>,
+    pub tail: Tail,
     pub cluster: ClusterLock,
     /// Committed by other nodes, and not in the files yet.
     pub queue: VecDeque<Queued>,
@@ -115,7 +117,7 @@ pub struct Gate {
     /// Requests that wait for the daemon to release something, in the order in which they came.
     pub(super) waiting: Vec<Waiting>,
     /// The one request that waits for the cluster's lock.
-    pub(super) pending: Option<Waiting>,
+    pub(super) asking: Option<Waiting>,
     pub(super) fairness: Fairness,
     pub(super) retry_queue: RetryQueue,
     pub(super) turn: Turn,
@@ -141,11 +143,12 @@ impl Gate {
             incarnation,
             visible,
             hold: None,
+            tail: Tail::Empty,
             cluster: ClusterLock::None,
             queue: VecDeque::new(),
             locks: FileLocks::default(),
             waiting: Vec::new(),
-            pending: None,
+            asking: None,
             fairness: Fairness::default(),
             retry_queue: RetryQueue::default(),
             turn: Turn::default(),
@@ -175,7 +178,7 @@ impl Gate {
 
     /// Whether an application writes, or is about to.
     pub fn is_written(&self) -> bool {
-        self.hold.is_some() || self.pending.is_some()
+        self.hold.is_some() || self.asking.is_some()
     }
 
     /// Whether applications may have the database open. A deletion does not close their files.
@@ -187,6 +190,7 @@ impl Gate {
     pub fn is_idle(&self) -> bool {
         matches!(self.life, Life::Replaying { .. } | Life::Serving)
             && !self.is_written()
+            && self.tail == Tail::Empty
             && self.waiting.is_empty()
             && self.queue.is_empty()
             && self.applying.is_none()
@@ -218,7 +222,7 @@ impl Gate {
             Some(Applying::Work) => true,
             None => false,
         };
-        !is_queued && !is_unpublished && !is_applied_now
+        !is_queued && !is_unpublished && !is_applied_now && !self.tail.is_refused()
     }
 
     /// When the log applied the oldest entry that is not shown yet, counted from the node's start.

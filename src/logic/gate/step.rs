@@ -48,6 +48,14 @@ impl Gate {
             Event::OutcomeOpen => self.outcome_open(step),
             Event::ChangesHidden => self.changes_hidden(step),
             Event::ChangesRemoved => self.changes_removed(step),
+            Event::WritesAgain => self.write_again(step),
+            Event::Pending { last_frame } => self.pend(last_frame),
+            Event::WriterSyncs => self.writer_syncs(),
+            Event::TailCommitted { last_frame, index } => {
+                self.tail_committed(last_frame, index, step);
+            }
+            Event::TailRefused => self.tail_refused(step),
+            Event::TailUndone => self.tail_undone(step),
             Event::Queued(queued) => self.enqueue(queued, step),
             Event::Applied { incarnation, index } => self.applied(incarnation, index, step),
             Event::Installed { incarnation, index } => self.installed(incarnation, index, step),

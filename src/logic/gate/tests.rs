@@ -7,6 +7,7 @@ use super::event::{Answer, Conditions, Effect, Event, Mode};
 use super::hold::Phase;
 use super::request::{CHECKPOINT_SLOT, Handle, LockRequest, Owner, RequestId};
 use super::state::{Gate, Life, Queued};
+use super::tail::Tail;
 use crate::cluster::{Payload, Ticket};
 use crate::sqlite::locks;
 use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
@@ -458,4 +459,76 @@ fn readers_that_a_rollback_journal_keeps_out_join_the_queue() {
     let mut delay = |owner| gate.delay_of_answer(whole(owner, LockKind::Shared), Duration::ZERO);
     assert_eq!((2..=61).map(&mut delay).max(), Some(Duration::from_millis(10)));
     assert_eq!(delay(1), Duration::ZERO, "the holder");
+}
+
+/// A database whose writer has got its answer for a commit that ends with the frame 3.
+fn with_tail() -> Gate {
+    let mut gate = written(Mode::Wal);
+    assert!(gate.may_pend());
+    gate.step(&at(Mode::Wal), Event::Pending { last_frame: 3 });
+    gate
+}
+
+fn unlock_writer(gate: &mut Gate) -> Vec<Effect> {
+    gate.step(&at(Mode::Wal), Event::Unlock(write_lock(1, Mode::Wal, LockKind::Unlock)))
+}
+
+fn lock_to_checkpoint(gate: &mut Gate) -> bool {
+    let range = ByteRange { start: locks::CKPT, end: locks::CKPT };
+    gate.lock_for_daemon(CHECKPOINT_SLOT, LockFile::Shm, range, LockKind::Exclusive)
+}
+
+#[test]
+fn rule_203_a_checkpoint_and_a_tail_exclude_each_other() {
+    let mut gate = with_tail();
+    unlock_writer(&mut gate);
+    gate.step(&at(Mode::Wal), Event::TailCommitted { last_frame: 2, index: 2 });
+    assert!(!lock_to_checkpoint(&mut gate) && !gate.is_idle());
+    gate.step(&at(Mode::Wal), Event::TailCommitted { last_frame: 3, index: 3 });
+    assert!(lock_to_checkpoint(&mut gate) && gate.shows(3));
+    let request = write_lock(1, Mode::Wal, LockKind::Exclusive);
+    let effects = gate.step(&at(Mode::Wal), Event::Lock { id: ID, request });
+    assert_eq!((effects, gate.may_pend()), (vec![Effect::BeginWrite { id: ID }], false));
+}
+
+#[test]
+fn rule_205_a_refused_tail_is_undone_before_anything_else_is_applied() {
+    let mut gate = with_tail();
+    gate.step(&at(Mode::Wal), queued(2));
+    assert!(!gate.step(&at(Mode::Wal), Event::TailRefused).contains(&Effect::UndoTail));
+    assert!(unlock_writer(&mut gate).contains(&Effect::UndoTail));
+    assert!(gate.begin_to_apply(Mode::Wal, PAGE_SIZE).is_none() && !gate.shows(1));
+    assert!(gate.step(&at(Mode::Wal), Event::TailUndone).contains(&Effect::Apply));
+    assert!(gate.begin_to_apply(Mode::Wal, PAGE_SIZE).is_some());
+}
+
+#[test]
+fn rule_205_nothing_is_applied_on_top_of_a_pending_commit() {
+    let mut gate = with_tail();
+    unlock_writer(&mut gate);
+    gate.step(&at(Mode::Wal), queued(2));
+    assert!(gate.begin_to_apply(Mode::Wal, PAGE_SIZE).is_none());
+}
+
+#[test]
+fn rule_210_the_commit_of_a_writer_that_dies_in_its_sync_stays_invisible_until_the_verdict() {
+    let accepted = Event::TailCommitted { last_frame: 3, index: 2 };
+    for (verdict, committed) in [(accepted, true), (Event::TailRefused, false)] {
+        let mut gate = with_tail();
+        gate.step(&at(Mode::Wal), Event::WriterSyncs);
+        let end = Effect::EndWrite { pid: 7, committed };
+        assert!(!unlock_writer(&mut gate).iter().any(|it| matches!(it, Effect::EndWrite { .. })));
+        assert!(gate.step(&at(Mode::Wal), verdict).contains(&end));
+        assert_eq!(gate.tail, if committed { Tail::Empty } else { Tail::Undoing });
+    }
+}
+
+#[test]
+fn rule_209_the_next_transaction_under_a_kept_lock_ends_the_last_one() {
+    let mut gate = written(Mode::Wal);
+    gate.step(&at(Mode::Wal), Event::Committed { incarnation: LIFE, index: 2 });
+    assert!(!gate.shows(2));
+    let effects = gate.step(&at(Mode::Wal), Event::WritesAgain);
+    assert!(effects.contains(&Effect::EndWrite { pid: 7, committed: true }) && gate.shows(2));
+    assert_eq!(gate.hold.unwrap().phase, Phase::Writing);
 }

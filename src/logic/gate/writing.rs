@@ -79,12 +79,10 @@ impl Gate {
             }
             return true;
         }
-        let committed = if let Phase::Committed { index } = hold.phase {
+        if let Phase::Committed { index } = hold.phase {
             self.visible = index;
-            true
-        } else {
-            false
-        };
+        }
+        let committed = hold.has_committed();
         if hold.has_journal() && !committed && step.at.has_leftovers {
             // Rule 8: killed, refused or rolled back half-way. Its journal must go before a reader can play it back
             // over a later commit.
@@ -98,8 +96,18 @@ impl Gate {
         false
     }
 
+    /// The writer has kept its lock after a commit, and begins another transaction (Rule 209).
+    pub(super) fn write_again(&mut self, step: &mut Step<'_>) {
+        let Some(hold) = self.hold.filter(Hold::has_committed) else { return };
+        self.end_hold(step);
+        let is_outdated = !self.queue.is_empty() || self.tail.is_refused();
+        let phase = if is_outdated { Phase::Doomed } else { Phase::Writing };
+        self.hold = Some(Hold { phase, since: step.at.now, ..hold });
+        step.effects.push(Effect::Changed);
+    }
+
     /// The application has gone and its transaction is decided: the daemon ends the hold for it.
-    fn end_if_orphaned(&mut self, step: &mut Step<'_>) {
+    pub(super) fn end_if_orphaned(&mut self, step: &mut Step<'_>) {
         let Some(Hold { owner: HEIR, file, .. }) = self.hold else { return };
         if !self.end_hold(step) {
             self.locks.unlock_heir(file);

@@ -178,7 +178,7 @@ impl FrameHeader {
 }
 
 /// Where a WAL ends: its last frame, and what the next one is chained to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct WalTip {
     /// In bytes.
     pub page_size: u32,

@@ -11,8 +11,10 @@ use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::commit_wait::CommitWait;
 use super::leader::Leader;
 use super::messages::{Heard, keeps_changing, unavailable};
+use super::write_behind::WriteBehind;
 use crate::parts::Parts;
 use litefs_py_base::NodeId;
 use litefs_py_base::applications::{
@@ -21,7 +23,7 @@ use litefs_py_base::applications::{
 use litefs_py_base::engine::{ProblemKind, SafetyProblem};
 use litefs_py_commit::AllDatabases;
 use litefs_py_files::Files;
-use litefs_py_logic::cluster::applications::{Applications, Fenced, Guard, Report};
+use litefs_py_logic::cluster::applications::{Applications, Fenced, Grant, Guard, Report};
 use litefs_py_members::{Membership, NodeGroup, Tasks};
 
 /// A second guard of the same application is refused unless the first one has been silent for this long.
@@ -53,6 +55,7 @@ type Preparation = Shared<BoxFuture<'static, std::result::Result<(), String>>>;
 struct LocalGuard {
     heard: Instant,
     last: GuardReport,
+    commit_wait: CommitWait,
     /// Reports are handled one at a time, so that a late one never fences an instance that a later one has let start.
     turn: Arc<tokio::sync::Mutex<()>>,
 }
@@ -67,6 +70,7 @@ pub struct Guards {
     databases: Arc<AllDatabases>,
     tasks: Tasks,
     files: Arc<Files>,
+    pub write_behind: WriteBehind,
     /// The first entry of the log after this node's mount was made, if this daemon made it. The files of an instance
     /// from before then are dead.
     first_index_of_mount: u64,
@@ -92,6 +96,10 @@ impl Guards {
             group: Arc::clone(&parts.group),
             databases: Arc::clone(&parts.databases),
             tasks: parts.tasks.clone(),
+            write_behind: WriteBehind {
+                databases: Arc::clone(&parts.databases),
+                files: Arc::clone(&files),
+            },
             files,
             first_index_of_mount,
             by_name: Mutex::default(),
@@ -202,16 +210,21 @@ impl Guards {
     pub fn findings(&self) -> BTreeMap<String, GuardFindings> {
         let guards = self.by_name.lock();
         let recent = guards.iter().filter(|(_, guard)| guard.heard.elapsed() < WARNING_AGE_MAX);
-        recent
-            .filter_map(|(name, guard)| Some((name.clone(), guard.last.findings.clone()?)))
-            .collect()
+        let findings = |(name, guard): (&String, &LocalGuard)| {
+            let mut findings = guard.last.findings.clone()?;
+            findings
+                .notes
+                .extend(guard.commit_wait.note(Instant::now(), guard.last.commits_behind));
+            Some((name.clone(), findings))
+        };
+        recent.filter_map(findings).collect()
     }
 
     pub async fn report(&self, name: &str, from_guard: GuardReport) -> Result<GuardAnswer> {
         let turn = self.admit(name, &from_guard).await?;
         let turn = Arc::new(turn.lock_owned().await);
         self.check_disk(name, &from_guard.instance)?;
-        self.files.set_write_behind(&from_guard.options.directory, from_guard.write_behind);
+        self.write_behind.follow(&from_guard);
         let answer = self.pass_on(name, &from_guard, &turn).await;
         if let Ok(GuardAnswer { epoch: Some(epoch), is_ending: true, .. }) = answer {
             self.ending_epochs.lock().insert(name.to_owned(), epoch);
@@ -253,8 +266,13 @@ impl Guards {
             )));
         }
         let turn = all.get(name).map(|known| Arc::clone(&known.turn)).unwrap_or_default();
+        let heard = Instant::now();
+        let known =
+            all.get(name).filter(|known| known.last.commits_behind == report.commits_behind);
+        let mut commit_wait = known.map(|known| known.commit_wait).unwrap_or_default();
+        commit_wait.measure(heard, || self.databases.commit_wait_in(&report.options.directory));
         let guard =
-            LocalGuard { heard: Instant::now(), last: report.clone(), turn: Arc::clone(&turn) };
+            LocalGuard { heard, last: report.clone(), commit_wait, turn: Arc::clone(&turn) };
         all.insert(name.to_owned(), guard);
         Ok(turn)
     }
@@ -269,7 +287,7 @@ impl Guards {
         self.publish_before_release(&report).await?;
         for _ in 0..FENCES_MAX {
             match self.leader.ask_about(&report).await? {
-                Heard::Guard(answer) => return Ok(self.prepare(&report, answer).await),
+                Heard::Guard(answer) => return Ok(self.prepare(&report, from_guard, answer).await),
                 Heard::Fence { index } => report.fenced = self.fence(name, index, turn).await?,
             }
         }
@@ -311,12 +329,8 @@ impl Guards {
         let all = self.leader.applications();
         let Some(application) = all.get(&report.name) else { return Ok(()) };
         let InstanceReport::Idle { last_epoch, .. } = &report.instance else { return Ok(()) };
-        if !application
-            .grant
-            .is_some_and(|grant| grant.node == report.node && grant.epoch <= *last_epoch)
-        {
-            return Ok(());
-        }
+        let is_ending = |grant: &Grant| grant.node == report.node && grant.epoch <= *last_epoch;
+        let Some(grant) = application.grant.filter(is_ending) else { return Ok(()) };
         // This runs on a thread of its own, because a publication must not be cancelled halfway.
         let files = Arc::clone(&self.files);
         let directory = application.options.directory.clone();
@@ -324,7 +338,8 @@ impl Guards {
             futures::executor::block_on(files.epochs.publish_directory(&directory))
         });
         let published = published.await.map_err(|error| unavailable(&error))?;
-        published.map_err(|error| unavailable(&error))
+        published.map_err(|error| unavailable(&error))?;
+        self.write_behind.settle_epoch(grant.epoch).await
     }
 
     /// Fences the handles in the application's directory, so that no earlier instance overwrites what a later one wrote
@@ -356,18 +371,28 @@ impl Guards {
 
     /// Rule 56: an instance starts only when this node shows all that its predecessors have committed, or it would read
     /// old data.
-    async fn prepare(&self, report: &Report, mut answer: GuardAnswer) -> GuardAnswer {
+    async fn prepare(
+        &self,
+        report: &Report,
+        from_guard: &GuardReport,
+        mut answer: GuardAnswer,
+    ) -> GuardAnswer {
         let Some(epoch) = answer.epoch else { return answer };
         answer.restart = self.requested_restart(&report.name, epoch);
         let databases = &self.databases;
         let loses_files =
             epoch < self.first_index_of_mount || self.is_mount_ending.load(Ordering::Relaxed);
-        if loses_files || databases.shared().is_read_only() {
+        if loses_files
+            || databases.shared().is_read_only()
+            || self.write_behind.has_lost_commits(epoch)
+        {
             answer.is_ending = true;
         }
         if answer.is_ending || !matches!(report.instance, InstanceReport::Idle { .. }) {
             return answer;
         }
+        answer.output_gate =
+            from_guard.write_behind.then(|| self.write_behind.offer_gate(epoch)).flatten();
         answer.obstacle = match timeout(CATCH_UP_TIMEOUT, self.preparation(report, epoch)).await {
             Ok(Ok(())) => None,
             Ok(Err(why)) => {

@@ -6,6 +6,7 @@
 //! their logs. An [`exec`] and a [`restart`] go to the active machine. [`reverting`] ends the operations whose commands
 //! have died.
 
+mod commit_wait;
 mod exec;
 mod guards;
 mod journal;
@@ -21,6 +22,7 @@ mod service;
 mod spare_connections;
 mod status;
 mod tunnels;
+mod write_behind;
 
 pub use log_file::{DEV_APPLICATIONS_VARIABLE, LogFile};
 pub use machines::LogCall;

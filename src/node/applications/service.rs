@@ -24,7 +24,7 @@ use crate::parts::Parts;
 use litefs_py_api::{self as api, ByteStream, Tunnel, TunnelRequest};
 use litefs_py_base::applications::{
     ApplicationAction, ApplicationError, ApplicationLog, ApplicationState, ApplicationStatus,
-    GuardAnswer, GuardFindings, GuardReport, LogRequest,
+    GuardAnswer, GuardFindings, GuardReport, LogRequest, SettleRequest, Settled,
 };
 use litefs_py_base::approvals::Approvals;
 use litefs_py_base::engine::{BoxedFuture, SafetyProblem};
@@ -331,6 +331,10 @@ impl api::Applications for ApplicationService {
         report: GuardReport,
     ) -> BoxedFuture<'a, Result<GuardAnswer>> {
         Box::pin(async move { self.guards()?.report(name, report).await })
+    }
+
+    fn settle(&self, request: SettleRequest) -> BoxedFuture<'_, Result<Settled>> {
+        Box::pin(async move { self.guards()?.write_behind.settle(request).await })
     }
 
     fn log<'a>(

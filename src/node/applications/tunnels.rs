@@ -158,6 +158,8 @@ pub async fn serve(leader: &Leader, guards: &Guards, mut connection: Connection)
         let mut instance = onward.into_stream();
         return copy_bidirectional(&mut client, &mut instance).await.ok().map(drop);
     }
+    // The gate is taken first, because the node drops it when the epoch ends.
+    let gate = guards.write_behind.gate(epoch);
     let (address, sources) = guards.address_of(name, epoch, wishes.port)?;
     let instance =
         timeout(OPEN_TIMEOUT, connect_for(client, address, sources.as_ref())).await.ok()?.ok()?;
@@ -167,6 +169,6 @@ pub async fn serve(leader: &Leader, guards: &Guards, mut connection: Connection)
         sleep(LINGER_TIME).await;
     };
     let client = Side::tunnel(connection.into_stream(), wishes.has_chunks);
-    relay(client, Side::Tcp(instance), epoch_ends).await;
+    relay(client, Side::instance(instance, gate), epoch_ends).await;
     Some(())
 }

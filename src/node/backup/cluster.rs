@@ -136,6 +136,10 @@ impl Cluster for LedCluster {
         let (pause, dropped) = oneshot::channel::<()>();
         let (tell, drained) = oneshot::channel();
         self.runtime.spawn(async move {
+            // Rule 207: the moment has the commits that have returned here, and its fold must not wait for later ones.
+            let shared = this.databases.shared();
+            let _no_tail = shared.pending.suspend(None);
+            let _either = shared.commit_pending(b"", FOLD_TIMEOUT).await;
             let _paused = this.group.pause.begin().await;
             drain(&this.raft, &this.databases).await;
             if this.raft.state().batches().next().is_some() {

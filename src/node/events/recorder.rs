@@ -65,13 +65,13 @@ impl Replica for Recorder {
 
     /// The backlog comes first: subscribers wake up when the databases have the entry.
     fn applied(&self, applied: Applied) {
-        let fact = match &applied {
+        let facts = match &applied {
             Applied { command: Some(command), effect: Some(effect), .. } => {
                 Fact::of(command, *effect)
             }
             // A change of the voters takes two entries, and the second one completes it.
             Applied { membership: Some(membership), .. } if !membership.joint => {
-                Some(members(membership))
+                vec![members(membership)]
             }
             Applied { applications: Some(after), .. } => {
                 let before = std::mem::replace(&mut *self.applications.lock(), Arc::clone(after));
@@ -82,11 +82,11 @@ impl Replica for Recorder {
                     after: Arc::clone(after),
                 };
                 let _nobody_reads_yet = self.application_changes.send(change);
-                placement.map(Fact::Application)
+                placement.map(Fact::Application).into_iter().collect()
             }
-            _ => None,
+            _ => Vec::new(),
         };
-        self.backlog.lock().apply(applied.entry, fact);
+        self.backlog.lock().apply(applied.entry, facts);
         self.databases.applied(applied);
     }
 

@@ -19,6 +19,13 @@ static KEYS: LazyLock<Vec<&'static str>> = LazyLock::new(|| {
     names.map(|name| &*name.replace('-', "_").leak()).chain(["command"]).collect()
 });
 
+#[derive(Deserialize)]
+#[serde(untagged, expecting = "true, false or a word")]
+enum SwitchOrText {
+    Switch(bool),
+    Text(String),
+}
+
 /// An application in the description, with the line and column of each key's value.
 #[derive(Default)]
 pub struct Described {
@@ -61,6 +68,14 @@ impl<'de> Visitor<'de> for Described {
                     Some(Arity::Switch) => {
                         let switch: Spanned<bool> = map.next_value()?;
                         (location_of(&switch), switch.value.then(Vec::new))
+                    }
+                    Some(Arity::Optional) => {
+                        let given: Spanned<SwitchOrText> = map.next_value()?;
+                        let location = location_of(&given);
+                        match given.value {
+                            SwitchOrText::Switch(is_on) => (location, is_on.then(Vec::new)),
+                            SwitchOrText::Text(text) => (location, Some(vec![text])),
+                        }
                     }
                     Some(Arity::One) => {
                         let text: Spanned<String> = map.next_value()?;

@@ -16,14 +16,17 @@ mod resume;
 mod set_aside;
 mod set_aside_copy;
 mod set_aside_pages;
+mod set_aside_tail;
 mod slot_writer;
 mod stopped;
 mod store;
 
 pub use aside_list::{Aside, AsideDatabase, AsideGroup};
+pub(crate) use names::OVERDUE;
 pub use recovery::Start;
 pub use set_aside_copy::ForeignDatabase;
 pub use set_aside_pages::PagesAside;
+pub(crate) use set_aside_tail::copy_aside;
 pub use slot_writer::{make_slot, move_into_slot};
 pub use stopped::StoppedDatabase;
 pub use store::{Recovered, Store};

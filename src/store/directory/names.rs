@@ -2,9 +2,15 @@
 
 use std::ffi::OsStr;
 use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::error::{StoreError, io_at};
+use crate::record::Record;
+
+/// The largest part of a database's name, in bytes, that goes into the name of its directory in `aside`.
+const NAME_BYTES_MAX: usize = 180;
 
 /// Prefix of a slot's directory that is not complete yet. The slot's number follows.
 pub const NEW: &str = "new-";
@@ -20,6 +26,9 @@ pub const WHY: &str = "why";
 
 /// In a directory in `aside`: an empty file that marks a sound database, which made way for a snapshot.
 pub const GAVE_WAY: &str = "gave-way";
+
+/// In a slot's directory: an empty file that says that the WAL is synced, and has commits that no quorum has taken.
+pub const OVERDUE: &str = "overdue";
 
 /// The number after a prefix.
 pub fn number(name: Option<&OsStr>, prefix: &str) -> Option<u64> {
@@ -38,4 +47,33 @@ pub fn directories(of: &Path) -> Result<Vec<PathBuf>, StoreError> {
     }
     found.sort();
     Ok(found)
+}
+
+/// Makes an empty directory with an unused name in `aside`, for the database in `slot`. A rename can replace it.
+pub fn make_aside_directory(
+    aside: &Path,
+    slot: &Path,
+    now: SystemTime,
+) -> Result<PathBuf, StoreError> {
+    let seconds = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+    let base = match Record::read(&slot.join("record")).ok().flatten() {
+        Some(record) => {
+            let name = record.name.split().1.trim_start_matches('.');
+            let name = name.get(..name.floor_char_boundary(NAME_BYTES_MAX)).unwrap_or_default();
+            format!("{name}-{}-{seconds}", record.incarnation.unwrap_or_default())
+        }
+        None => format!("unknown-0-{seconds}"),
+    };
+    let mut target = aside.join(&base);
+    let mut more = 1_u64;
+    loop {
+        match fs::create_dir(&target) {
+            Ok(()) => return Ok(target),
+            Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {
+                more += 1;
+                target = aside.join(format!("{base}-{more}"));
+            }
+            Err(e) => return Err(io_at("setting aside", &target)(e)),
+        }
+    }
 }

@@ -6,9 +6,11 @@
 use std::ffi::OsStr;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
-use super::names::{GAVE_WAY, WHY, number};
-use super::resume::resume;
+use super::names::{GAVE_WAY, OVERDUE, WHY, number};
+use super::resume::{has_tail, resume};
+use super::set_aside_tail::copy_aside;
 use crate::database::Database;
 use crate::error::{StoreError, io_at};
 use crate::files::bytes::remove_if_there;
@@ -29,6 +31,9 @@ const DATABASES_PER_THREAD: usize = 32;
 pub enum Start {
     /// No application has a database open.
     Afresh,
+    /// The previous daemon's mount has ended, but the machine has kept running. So the files are as that daemon left them,
+    /// and a database with pending commits is resumed (Rule 206).
+    Remount,
     /// The daemon restarts under a mount that has outlived the previous daemon, so applications may have databases
     /// open.
     Resume,
@@ -65,9 +70,22 @@ fn open_slot(slot: &Slot, start: Start) -> Result<Option<Database>, StoreError> 
     {
         return Ok(Some(resumed));
     }
+    if start == Start::Remount && has_tail(&slot.directory) {
+        match resume(slot.id, &slot.directory) {
+            Ok(Some(resumed)) => return Ok(Some(resumed)),
+            Ok(None) => {}
+            Err(why) => tracing::warn!(%why, "the pending commits of a database cannot be resumed"),
+        }
+    }
+    if slot.directory.join(OVERDUE).exists() {
+        match copy_aside(&slot.directory, SystemTime::now()) {
+            Ok(kept) => tracing::warn!(kept = %kept.display(), "pending commits are set aside"),
+            Err(error) => tracing::warn!(%error, "pending commits are dropped without a copy"),
+        }
+    }
     let applied = match start {
         Start::Resume => AppliedState::of_closed(&slot.directory),
-        Start::Afresh => None,
+        Start::Afresh | Start::Remount => None,
     };
     recover_at(slot.id, &slot.directory, applied)
 }
@@ -139,7 +157,7 @@ fn discard(directory: &Path) -> Result<u64, StoreError> {
         }
         // `database-wal` and the two markers exist if the database was being set aside, or was taken back.
         let local = matches!(name, "wal" | "journal" | "overlay" | "record.new" | "database-wal")
-            || [WHY, GAVE_WAY].contains(&name);
+            || [WHY, GAVE_WAY, OVERDUE].contains(&name);
         if shm.is_some()
             || local
             || name.starts_with(RESTART_FILE_PREFIX)

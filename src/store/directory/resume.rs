@@ -13,11 +13,11 @@ use crate::error::{StoreError, io_at};
 use crate::file_handles::FileHandles;
 use crate::files::bytes::read_full;
 use crate::files::open_files::{self, OpenFiles, RESTART_FILE_PREFIX};
-use crate::files::restart_file::{Inherited, RestartValue};
+use crate::files::restart_file::{Inherited, RestartFile, RestartValue};
 use crate::location::Location;
 use crate::progress::{AppliedState, forget_applied};
 use crate::record::Record;
-use crate::state::State;
+use crate::state::{State, WalTail};
 use litefs_py_base::Position;
 use litefs_py_logic::ltx::lock_page;
 use litefs_py_logic::sqlite::wal::{FRAME_HEADER_SIZE, frame_offset};
@@ -45,6 +45,22 @@ pub fn resume(id: u64, directory: &Path) -> Result<Option<Database>, StoreError>
     }
 }
 
+/// Whether the previous daemon has left pending commits in this slot.
+pub fn has_tail(directory: &Path) -> bool {
+    let tail = || {
+        let path = open_files::restart_file_path(directory, last_generation(directory).ok()??);
+        decode(&RestartFile::reopen(&path).ok()?.read(RestartValue::Progress)?).ok()?.2
+    };
+    tail().is_some()
+}
+
+/// The progress, whether the database file was being written, and the tail. The release before saves no tail.
+fn decode(progress: &[u8]) -> postcard::Result<(AppliedState, bool, Option<WalTail>)> {
+    let ((applied, file_changes), rest) = postcard::take_from_bytes(progress)?;
+    let tail = if rest.is_empty() { None } else { postcard::from_bytes(rest)? };
+    Ok((applied, file_changes, tail))
+}
+
 fn resume_with(
     id: u64,
     directory: &Path,
@@ -54,10 +70,7 @@ fn resume_with(
 ) -> Result<Database, StoreError> {
     let path = directory.join("record");
     let unusable = |reason: String| StoreError::Record { path: path.clone(), reason };
-    let (progress, rest): (AppliedState, _) =
-        postcard::take_from_bytes(progress).map_err(|e| unusable(e.to_string()))?;
-    // Older versions did not save this flag.
-    let file_changes = postcard::from_bytes(rest).unwrap_or(false);
+    let (progress, file_changes, tail) = decode(progress).map_err(|e| unusable(e.to_string()))?;
     let record = Record::read(&path)?.ok_or_else(|| unusable("it is missing".into()))?;
     if !progress.is_not_before(&record) {
         return Err(unusable(
@@ -106,6 +119,7 @@ fn resume_with(
         incarnation: progress.incarnation,
         head: progress.head,
         visible: progress.visible,
+        tail,
         record,
         recovering: false,
         watches: PageWatches::default(),

@@ -1,23 +1,18 @@
 //! Sets a database aside before another history takes its place (nothing-discarded).
 
 use std::fs;
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 use super::aside_list::{self, Aside, AsideGroup, aside_in};
-use super::names::{GAVE_WAY, WHY, directories};
+use super::names::{GAVE_WAY, WHY, directories, make_aside_directory};
 use super::recovery::recover;
 use super::store::Store;
 use crate::database::Database;
 use crate::error::{StoreError, io_at};
-use crate::record::Record;
 use litefs_py_base::durable;
 use litefs_py_base::{DatabaseName, Incarnation};
-
-/// The largest part of a database's name, in bytes, that goes into the name of its directory in `aside`.
-const NAME_BYTES_MAX: usize = 180;
 
 impl Store {
     /// Moves all files of a database into a new directory in `aside` (nothing-discarded). SQLite can open the database
@@ -103,20 +98,6 @@ impl Store {
         now: SystemTime,
         why: &str,
     ) -> Result<Aside, StoreError> {
-        let record = Record::read(&directory.join("record")).ok().flatten();
-        let seconds = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
-        let base = match &record {
-            Some(record) => {
-                let mut name = record.name.split().1.trim_start_matches('.');
-                while name.len() > NAME_BYTES_MAX {
-                    let end = (0..=NAME_BYTES_MAX).rev().find(|at| name.is_char_boundary(*at));
-                    name = name.get(..end.unwrap_or(0)).unwrap_or_default();
-                }
-                let life = record.incarnation.unwrap_or_default();
-                format!("{name}-{life}-{seconds}")
-            }
-            None => format!("unknown-0-{seconds}"),
-        };
         // On a full disk this fails. The files are set aside all the same.
         let _ = fs::write(directory.join(WHY), why);
         // Keep the WAL under the name that SQLite expects. A journal never belongs to the database: playing it back
@@ -126,27 +107,11 @@ impl Store {
             fs::rename(&wal, directory.join("database-wal"))
                 .map_err(io_at("setting aside", &wal))?;
         }
-        let target = self.free_name(&base)?;
+        let target = make_aside_directory(&self.aside, directory, now)?;
         fs::rename(directory, &target).map_err(io_at("setting aside", directory))?;
         for changed in [&target, &self.aside, &self.dbs] {
             durable::sync_directory(changed).map_err(io_at("syncing the directory", changed))?;
         }
         aside_in(&target)
-    }
-
-    /// Makes an empty directory with an unused name. A rename can replace it.
-    fn free_name(&self, base: &str) -> Result<PathBuf, StoreError> {
-        let mut target = self.aside.join(base);
-        let mut more = 1_u64;
-        loop {
-            match fs::create_dir(&target) {
-                Ok(()) => return Ok(target),
-                Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {
-                    more += 1;
-                    target = self.aside.join(format!("{base}-{more}"));
-                }
-                Err(e) => return Err(io_at("setting aside", &target)(e)),
-            }
-        }
     }
 }

@@ -156,7 +156,7 @@ impl OpenFiles {
 /// The name of a [`RestartFile`] begins with this. The generation of its wal-index follows.
 pub const RESTART_FILE_PREFIX: &str = "live-";
 
-fn restart_file_path(directory: &Path, generation: u64) -> PathBuf {
+pub fn restart_file_path(directory: &Path, generation: u64) -> PathBuf {
     directory.join(format!("{RESTART_FILE_PREFIX}{generation}"))
 }
 

@@ -20,7 +20,7 @@ use crate::ports::{HeldLock, Ports, new_lock_owner};
 use litefs_py_base::JournalMode;
 use litefs_py_base::ports::{ByteRange, DaemonLocks, LockFile, LockKind};
 use litefs_py_logic::sqlite::locks::{PENDING, READ0, READERS, SHARED_FIRST, SHARED_SIZE};
-use litefs_py_logic::sqlite::{IndexHeader, IndexMemory, wal_index};
+use litefs_py_logic::sqlite::{IndexMemory, wal_index};
 
 /// How often a reader starts again because a writer or a checkpoint came in between.
 const ATTEMPTS: u32 = 100;
@@ -141,7 +141,8 @@ impl<'a> Readers<'a> {
         }
     }
 
-    /// Begins to read in WAL mode, with the locks that `walTryBeginRead` takes.
+    /// Begins to read in WAL mode, with the locks that `walTryBeginRead` takes. Rule 207: it reads no pending commit, so no
+    /// copy has a state that the log may never have.
     fn begin_wal_read(&self) -> Result<ReadPoint, StoreError> {
         let locks = self.ports.locks();
         let files = self.handles.files()?;
@@ -154,14 +155,16 @@ impl<'a> Readers<'a> {
             granted.then(|| HeldLock { locks: locks.clone(), owner, file: LockFile::Shm, range })
         };
         for _ in 0..ATTEMPTS {
+            let before_tail = self.history.tail().map(|tail| tail.base_frame);
             let view = self.wal.view()?;
             let Ok(live) = wal_index::read_header(&view) else { continue };
+            let end = before_tail.unwrap_or(live.max_frame);
             let info =
                 wal_index::checkpoint_info(&view).map_err(|e| self.location.index_error(e))?;
-            let reader = if info.backfill == live.max_frame {
+            let reader = if info.backfill == end {
                 None
             } else {
-                let Some(reader) = self.read_mark(&view, &live, &*locks, owner)? else { continue };
+                let Some(reader) = self.read_mark(&view, end, &*locks, owner)? else { continue };
                 Some(reader)
             };
             // Mark 0 means the database file alone.
@@ -172,10 +175,10 @@ impl<'a> Readers<'a> {
                 Some(reader) => {
                     let info = wal_index::checkpoint_info(&view)
                         .map_err(|e| self.location.index_error(e))?;
-                    if info.read_marks.get(reader) != Some(&live.max_frame) {
+                    if info.read_marks.get(reader) != Some(&end) {
                         continue;
                     }
-                    Some((view.clone(), info.backfill.saturating_add(1), live.max_frame))
+                    Some((view.clone(), info.backfill.saturating_add(1), end))
                 }
             };
             view.barrier();
@@ -183,7 +186,11 @@ impl<'a> Readers<'a> {
             self.history.check_published(&state)?;
             // If the wal-index has not changed, and every commit is visible, this reader sees
             // `visible`.
-            if wal_index::read_header(&view) != Ok(live) {
+            let is_visible = match state.tail {
+                Some(tail) => tail.base_frame == end && (end == 0 || tail.tip.salts == live.salts),
+                None => end == live.max_frame && wal_index::read_header(&view) == Ok(live),
+            };
+            if !is_visible {
                 continue;
             }
             let locations =
@@ -200,16 +207,16 @@ impl<'a> Readers<'a> {
         Err(self.location.busy("writers and checkpoints keep a reader from starting"))
     }
 
-    /// Finds a read mark at the live end of the WAL, or sets one that nobody uses.
+    /// Finds a read mark at the frame `end`, or sets one that nobody uses.
     fn read_mark(
         &self,
         view: &View,
-        live: &IndexHeader,
+        end: u32,
         locks: &dyn DaemonLocks,
         owner: u64,
     ) -> Result<Option<usize>, StoreError> {
         let info = wal_index::checkpoint_info(view).map_err(|e| self.location.index_error(e))?;
-        let there = (1..READERS).find(|r| info.read_marks.get(*r) == Some(&live.max_frame));
+        let there = (1..READERS).find(|r| info.read_marks.get(*r) == Some(&end));
         if there.is_some() {
             return Ok(there);
         }
@@ -217,7 +224,7 @@ impl<'a> Readers<'a> {
             let byte = READ0 + reader as u64;
             let range = ByteRange { start: byte, end: byte };
             if locks.lock(owner, LockFile::Shm, range, LockKind::Exclusive) {
-                let set = wal_index::set_read_mark(view, reader, live.max_frame);
+                let set = wal_index::set_read_mark(view, reader, end);
                 locks.lock(owner, LockFile::Shm, range, LockKind::Unlock);
                 set.map_err(|e| self.location.index_error(e))?;
                 return Ok(Some(reader));

@@ -60,6 +60,9 @@ impl World {
             | Effect::After { .. }
             | Effect::Doomed { .. }
             | Effect::Changed => {}
+            Effect::SendTail | Effect::UndoTail => {
+                unreachable!("tests/pending.rs has the pending commits")
+            }
             Effect::Answer { .. } => {
                 let state = &mut self.nodes[node];
                 // The others have locks to give back.

@@ -415,6 +415,11 @@ impl Applications {
         self.get(name)?.grant.filter(|grant| grant.epoch == epoch).map(|grant| grant.node)
     }
 
+    /// The application that has a grant of this epoch.
+    pub fn in_epoch(&self, epoch: u64) -> Option<&Application> {
+        self.by_name.values().find(|one| one.grant.is_some_and(|grant| grant.epoch == epoch))
+    }
+
     /// The application whose directory has this path.
     pub fn owner_of(&self, path: &[u8]) -> Option<(&String, &Application)> {
         self.all().find(|(_, one)| is_within(path, one.options.directory.as_bytes()))

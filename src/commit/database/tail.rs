@@ -1,0 +1,214 @@
+//! The pending commits of one database, from their early answer to their verdict.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::time::SystemTime;
+
+use super::deferred::Deferred;
+use super::lifecycle::Database;
+use super::locking;
+use super::ltx_builder::{LtxBuilder, Source};
+use super::staging::payload_bytes;
+use super::state::State;
+use crate::counters::count;
+use crate::file_api::{Errno, FileKind};
+use crate::pending::{Inherited, Part, PendingChanges, PendingDatabase, Suspension};
+use litefs_py_base::{EntryId, TransactionId};
+use litefs_py_logic::capture::WalTransaction;
+use litefs_py_logic::gate::{Event, Tail};
+use litefs_py_logic::pending::Frames;
+use litefs_py_logic::sqlite::WalTip;
+use litefs_py_store::{StoreError, TailStage, WalTail};
+
+impl Database {
+    /// Where the transaction that a write completes goes, if it may be pending. Otherwise its COMMIT waits for the verdict,
+    /// and reports whatever is wrong with it.
+    pub(super) fn admitting(
+        &self,
+        state: &State,
+        transaction: &WalTransaction,
+        (offset, data): (u64, &[u8]),
+    ) -> Option<Arc<PendingChanges>> {
+        let epoch = self.shared.own_epoch(self.name.as_str().as_bytes())?;
+        let bytes = transaction.latest.len() as u64 * u64::from(transaction.page_size);
+        let changes = self.shared.pending.admitting(epoch, &self.name, bytes)?;
+        let source = Source::Write { transaction, offset, data };
+        let may_pend = bytes > 0
+            && state.gate.may_pend()
+            && self.store.history().tail().is_none_or(|tail| tail.epoch == epoch)
+            && !self.is_writer_fenced.load(Ordering::SeqCst)
+            && !state.gate.hold.is_some_and(|hold| locking::has_lost_lock(&self.storage, hold.pid))
+            && source.leaves_a_database(&self.store);
+        may_pend.then_some(changes)
+    }
+
+    /// Performs the write that completes a transaction, which is pending from then on.
+    pub(super) fn pend(
+        self: &Arc<Self>,
+        state: &mut State,
+        changes: &Arc<PendingChanges>,
+        transaction: &WalTransaction,
+        (offset, data): (u64, &[u8]),
+        deferred: &mut Deferred,
+    ) -> Result<u32, Errno> {
+        let WalTransaction { page_size, pages, first_frame, last_frame, tip, .. } = *transaction;
+        // Rule 7: the daemon may have to make the transaction visible, and that must not fail.
+        let reserved = self.store.reserve(page_size, pages, last_frame - first_frame + 1);
+        let written = reserved
+            .map_err(|error| self.storage.log().errno(&error))
+            .and_then(|()| self.storage.write_bytes(FileKind::Wal, offset, data));
+        if let Err(errno) = written {
+            self.step_in(state, Event::Refused, deferred);
+            return Err(errno);
+        }
+        if let Some(cache) = state.lock_caches.of_writer(&state.gate) {
+            cache.demand_syncs();
+        }
+        self.store.history().add_pending(changes.epoch(), first_frame, tip);
+        self.step_in(state, Event::Pending { last_frame }, deferred);
+        if !changes.add_commit(&self.name, Weak::clone(&self.me) as _, Frames::of(transaction)) {
+            self.refuse_in(state, deferred);
+            return Err(Errno(libc::EIO));
+        }
+        self.offer_next_read_mark(state, tip);
+        Ok(data.len() as u32)
+    }
+
+    /// Until the result is dropped, no further commit becomes pending.
+    pub(crate) fn suspend_pending(&self) -> Suspension {
+        let suspension = self.shared.pending.suspend(Some(&self.name));
+        // A commit that was admitted just before has the mutex until it is pending.
+        drop(self.state.lock());
+        suspension
+    }
+
+    /// Like [`Self::suspend_pending`], and waits a while for the end of the tail. Blocks.
+    pub(crate) fn without_tail(&self) -> Suspension {
+        self.file_upkeep().without_tail()
+    }
+
+    /// Rule 205: the programs that can have seen the tail never write again.
+    fn refuse_in(self: &Arc<Self>, state: &mut State, deferred: &mut Deferred) {
+        count(&self.shared.counters.refused);
+        state.handles.fence_all();
+        self.is_writer_fenced.store(true, Ordering::SeqCst);
+        self.store.history().set_tail_stage(TailStage::Refused);
+        self.step_in(state, Event::TailRefused, deferred);
+    }
+
+    /// Rule 205: sets the refused commits aside, and goes back to the log's state. The gate has locked out all writers.
+    pub(super) fn undo_tail(self: &Arc<Self>) {
+        match self.store.tail().set_aside(SystemTime::now()) {
+            Ok(None) => {}
+            Ok(Some(kept)) => {
+                count(&self.shared.counters.set_aside);
+                tracing::warn!(
+                    database = %self.name, kept = %kept.display(),
+                    "the application has moved before its last commits were replicated; they are set aside"
+                );
+            }
+            Err(error) => tracing::warn!(
+                database = %self.name, %error,
+                "the application has moved before its last commits were replicated; they are dropped without a copy"
+            ),
+        }
+        if let Err(error) = self.store.tail().undo() {
+            if self.state.is_deleted() {
+                return;
+            }
+            self.storage.log().stop_after_quorum("undoing refused commits", &error);
+        }
+        self.forget_kept_tail();
+        self.step(Event::TailUndone);
+    }
+
+    fn forget_kept_tail(&self) {
+        if self.is_tail_kept.swap(false, Ordering::SeqCst) {
+            self.store.tail().forget_kept();
+        }
+    }
+
+    /// The pending commits of the previous daemon, with their epoch. Refused ones are undone.
+    pub(crate) fn inherited_tail(self: &Arc<Self>) -> Result<Option<(u64, Inherited)>, StoreError> {
+        let Some(WalTail { epoch, base_frame, tip, stage, .. }) = self.store.history().tail()
+        else {
+            return Ok(None);
+        };
+        self.is_tail_kept.store(true, Ordering::SeqCst);
+        let frames_to = |tip| self.store.tail().between(base_frame, tip);
+        let sent = match stage {
+            TailStage::Unsent => None,
+            TailStage::Sent { id, tip } => Some((id, frames_to(tip)?)),
+            TailStage::Refused => {
+                Arc::clone(self).refuse();
+                return Ok(None);
+            }
+        };
+        let database = Weak::clone(&self.me) as _;
+        Ok(Some((
+            epoch,
+            Inherited { name: self.name.clone(), database, frames: frames_to(tip)?, sent },
+        )))
+    }
+}
+
+impl PendingDatabase for Database {
+    fn part_of(&self, frames: &Frames) -> Option<Part> {
+        let source = Source::Frames(frames);
+        let base = self.store.head();
+        let built = LtxBuilder { storage: &self.storage, source, base, keeps_time: false }.build();
+        if self.state.is_deleted() {
+            return None;
+        }
+        let (Ok(Some(built)), Some(incarnation)) = (built, self.store.incarnation()) else {
+            // The next daemon tries again.
+            self.storage.log().stop_after_quorum("reading pending commits", &"see above");
+        };
+        let database = self.name.clone();
+        Some(Part {
+            database,
+            incarnation,
+            payload: built.payload,
+            change: built.change,
+            tip: frames.tip,
+        })
+    }
+
+    fn note_sent(&self, id: TransactionId, tip: WalTip) {
+        self.store.history().set_tail_stage(TailStage::Sent { id, tip });
+    }
+
+    fn accept(self: Arc<Self>, part: &Part, entry: EntryId) {
+        self.with_state(|state, deferred| {
+            if let Err(error) = self.store.history().adopt_pending(&part.change, entry, part.tip) {
+                self.storage.log().stop_after_quorum("recording pending commits", &error);
+            }
+            count(&self.shared.counters.committed);
+            let bytes = payload_bytes(&part.payload);
+            self.shared.counters.committed_bytes.fetch_add(bytes, Ordering::Relaxed);
+            if let Some(transaction) = &mut state.transaction {
+                transaction.base = part.change.position;
+            }
+            let event = Event::TailCommitted { last_frame: part.tip.frame, index: entry.index };
+            self.step_in(state, event, deferred);
+            if state.gate.tail == Tail::Empty {
+                self.forget_kept_tail();
+            }
+        });
+    }
+
+    fn refuse(self: Arc<Self>) {
+        self.with_state(|state, deferred| self.refuse_in(state, deferred));
+    }
+
+    fn keep(&self) {
+        let kept = self.store.tail().keep();
+        self.is_tail_kept.store(true, Ordering::SeqCst);
+        if let Err(error) = kept {
+            tracing::warn!(database = %self.name, %error, "commits that only this node has cannot be synced to its disk");
+        }
+        if self.store.history().tail().is_none() {
+            self.forget_kept_tail();
+        }
+    }
+}

@@ -1,0 +1,398 @@
+//! The pending changes of one application in one epoch: it sends their bundles, and passes each verdict on.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::port::{Part, PendingDatabase};
+use super::surroundings::Surroundings;
+use crate::consensus::propose::{Event, OnEvent};
+use crate::consensus::wait_limit::WaitLimit;
+use litefs_py_base::{DatabaseName, EntryId, TransactionId, panics};
+use litefs_py_logic::cluster::{Batch, Command, Refusal, Verdict};
+use litefs_py_logic::pending::{Frames, Pending, Progress, SEND_DELAY};
+use litefs_py_mesh::output_gate::{CountersFile, OutputGate};
+use litefs_py_store::DiskMutex;
+
+/// Commits that have no verdict after this time are synced to this node's disk.
+const OVERDUE_TIME: Duration = Duration::from_secs(1);
+
+/// The pause before the output gate tries again to commit the records.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Why changes are not on a quorum.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Unsettled {
+    #[error("no quorum has the application's last changes yet")]
+    NotYet,
+    #[error("the application's last changes are lost, because its grant has ended")]
+    Lost,
+}
+
+/// The pending commits that the previous daemon has left in one database.
+pub struct Inherited {
+    pub name: DatabaseName,
+    pub database: Weak<dyn PendingDatabase>,
+    /// All of them.
+    pub frames: Frames,
+    /// The first of them, if they were proposed.
+    pub sent: Option<(TransactionId, Frames)>,
+}
+
+type Parts = Vec<(Arc<dyn PendingDatabase>, Part)>;
+
+struct State {
+    pending: Pending,
+    /// The databases that have pending commits.
+    databases: BTreeMap<DatabaseName, Weak<dyn PendingDatabase>>,
+    counters: Option<CountersFile>,
+    /// The guard has the output gate, and the application has `--write-behind=all`.
+    takes_commits: bool,
+    has_timer: bool,
+    sent_id: Option<TransactionId>,
+}
+
+/// # Life cycle
+///
+/// [`super::AllPending`] makes it when a guard with write-behind gets its grant, or when the previous daemon has left one.
+/// It is dropped when the epoch has ended and no commit is pending.
+///
+/// # Invariants
+///
+/// - A change has its number in the counters before anybody can see the change.
+/// - The databases learn of a verdict before those who wait for it.
+pub struct PendingChanges {
+    epoch: u64,
+    node: Arc<Surroundings>,
+    state: DiskMutex<State>,
+    progress: watch::Sender<Progress>,
+}
+
+impl PendingChanges {
+    pub(super) fn new(
+        epoch: u64,
+        node: &Arc<Surroundings>,
+        counters: Option<CountersFile>,
+    ) -> Arc<Self> {
+        let pending = counters.as_ref().map_or_else(Pending::default, |file| {
+            Pending::resume(file.counters.made(), file.counters.settled())
+        });
+        let progress = watch::Sender::new(pending.progress());
+        let state = State {
+            pending,
+            databases: BTreeMap::new(),
+            counters,
+            takes_commits: false,
+            has_timer: false,
+            sent_id: None,
+        };
+        Arc::new(Self { epoch, node: Arc::clone(node), state: DiskMutex::new(state), progress })
+    }
+
+    pub(crate) fn epoch(&self) -> u64 {
+        self.epoch
+    }
+
+    fn now(&self) -> Duration {
+        self.node.started.elapsed()
+    }
+
+    /// A bundle travels in its log entry.
+    fn bytes_max(&self) -> u64 {
+        self.node.settings.now().staged_above
+    }
+
+    /// Changes the state, tells the guard and those who wait, and sends what is due.
+    fn change<T>(self: &Arc<Self>, work: impl FnOnce(&mut State) -> T) -> T {
+        let state = &mut *self.state.lock();
+        let value = work(state);
+        state.share_counters();
+        let progress = state.pending.progress();
+        self.progress.send_if_modified(|told| std::mem::replace(told, progress) != progress);
+        self.send_if_due(state);
+        value
+    }
+
+    /// The id of the file from which the guard reads the counters.
+    pub fn gate_id(&self) -> Option<u32> {
+        self.state.lock().counters.as_ref().map(|file| file.counters.id())
+    }
+
+    pub fn allow_commits(&self) {
+        self.state.lock().takes_commits = true;
+    }
+
+    pub fn is_refused(&self) -> bool {
+        self.progress.borrow().is_refused
+    }
+
+    /// Whether a commit of this size may be pending.
+    pub(crate) fn admits(&self, bytes: u64) -> bool {
+        let state = self.state.lock();
+        state.takes_commits && state.pending.admits(bytes, self.bytes_max(), self.now())
+    }
+
+    /// Returns false if a bundle was refused since [`Self::admits`], so that the commit is lost too.
+    pub(crate) fn add_commit(
+        self: &Arc<Self>,
+        name: &DatabaseName,
+        database: Weak<dyn PendingDatabase>,
+        frames: Frames,
+    ) -> bool {
+        self.change(|state| {
+            if state.pending.progress().is_refused {
+                return false;
+            }
+            state.pending.add_commit(name, frames, self.now());
+            if !state.databases.contains_key(name) {
+                state.databases.insert(name.clone(), database);
+            }
+            true
+        })
+    }
+
+    /// Counts the record that `add` makes. That is told whether the record follows a pending commit.
+    pub(crate) fn add_record<T>(&self, add: impl FnOnce(bool) -> T) -> T {
+        let state = &mut *self.state.lock();
+        state.pending.add_record();
+        state.share_counters();
+        add(state.pending.has_commits())
+    }
+
+    /// Rule 206: takes over the commits of the previous daemon, and asks the log for the verdict on those that it has sent.
+    /// Call it before the log is replayed. Blocks.
+    pub(super) fn inherit(self: &Arc<Self>, all: &[Inherited]) {
+        // An earlier id was abandoned before the last one was taken.
+        let sent_id = all.iter().filter_map(|one| Some(one.sent.as_ref()?.0)).max();
+        let is_sent = |(id, _): &&(TransactionId, Frames)| Some(*id) == sent_id;
+        let sent = self.change(|state| {
+            for Inherited { name, database, sent, .. } in all {
+                state.databases.insert(name.clone(), Weak::clone(database));
+                if let Some((_, frames)) = sent.as_ref().filter(is_sent) {
+                    state.pending.add_sent_commit(name, frames.clone(), self.now());
+                }
+            }
+            for Inherited { name, frames, sent, .. } in all {
+                let sent_frame = sent.as_ref().filter(is_sent).map_or(0, |(_, it)| it.tip.frame);
+                if sent_frame < frames.tip.frame {
+                    let mut unsent = frames.clone();
+                    unsent.latest.retain(|_, frame| *frame > sent_frame);
+                    state.pending.add_commit(name, unsent, self.now());
+                }
+            }
+            state.sent_id = sent_id;
+            state.sent_frames()
+        });
+        let Some(id) = sent_id else { return };
+        let Some(parts) = parts_of(sent) else { return self.refuse() };
+        self.node.proposer.settle(id, None, WaitLimit::NONE, self.on_event(Arc::new(parts)));
+    }
+
+    fn send_if_due(self: &Arc<Self>, state: &mut State) {
+        let Some(delay) = state.pending.send_delay(self.bytes_max(), self.now()) else { return };
+        let records = self.node.records();
+        let me = Arc::clone(self);
+        if let Some(records) = records.as_ref().filter(|_| delay.is_zero()) {
+            state.pending.send();
+            // Rule 201: no change is added between these two calls.
+            let batch = records.batch_of(self.epoch);
+            let frames = state.sent_frames();
+            self.node.runtime.spawn_blocking(panics::watch(move || me.send(frames, batch)));
+        } else if !std::mem::replace(&mut state.has_timer, true) {
+            // After a start, the commits wait until the files have loaded their records.
+            let delay = if records.is_some() { delay } else { SEND_DELAY };
+            self.node.runtime.spawn(async move {
+                sleep(delay).await;
+                me.change(|state| state.has_timer = false);
+            });
+        }
+    }
+
+    fn send(self: &Arc<Self>, frames: Vec<SentFrames>, batch: Option<Batch>) {
+        let Some(parts) = parts_of(frames).map(Arc::new) else { return self.refuse() };
+        let on_event = self.on_event(Arc::clone(&parts));
+        let me = Arc::clone(self);
+        let make = move |id| {
+            parts.iter().for_each(|(database, part)| database.note_sent(id, part.tip));
+            me.state.lock().sent_id = Some(id);
+            me.keep_when_overdue(id);
+            let commits = parts.iter().map(|(_, part)| part.commit(id)).collect();
+            Command::Bundle { id, epoch: me.epoch, batch, commits }
+        };
+        self.node.proposer.submit(None, make, WaitLimit::NONE, on_event);
+    }
+
+    fn on_event(self: &Arc<Self>, parts: Arc<Parts>) -> OnEvent {
+        let me = Arc::clone(self);
+        Box::new(move |id, event| match event {
+            Event::Verdict { verdict: Verdict::Accepted { index, .. }, entry, .. } => {
+                for (database, part) in parts.iter() {
+                    Arc::clone(database).accept(part, EntryId { index, ..entry });
+                }
+                me.change(|State { pending, databases, sent_id, .. }| {
+                    *sent_id = None;
+                    pending.accept();
+                    databases.retain(|name, _| pending.has_commits_of(name));
+                });
+            }
+            Event::Verdict { verdict: Verdict::Refused(Refusal::Abandoned), .. }
+            | Event::NotProposed => me.change(|state| {
+                state.sent_id = None;
+                state.pending.abandon();
+            }),
+            Event::Verdict { verdict: Verdict::Refused(reason), .. } => {
+                tracing::warn!(epoch = me.epoch, %id, %reason, "commits that had returned are refused");
+                me.refuse();
+            }
+            Event::TimedOut => {}
+        })
+    }
+
+    fn refuse(self: &Arc<Self>) {
+        let databases = {
+            let state = &mut *self.state.lock();
+            state.sent_id = None;
+            state.pending.refuse();
+            std::mem::take(&mut state.databases)
+        };
+        databases.values().filter_map(Weak::upgrade).for_each(PendingDatabase::refuse);
+        self.change(|_| ());
+    }
+
+    fn keep_when_overdue(self: &Arc<Self>, id: TransactionId) {
+        let me = Arc::clone(self);
+        self.node.runtime.spawn(async move {
+            sleep(OVERDUE_TIME).await;
+            if me.sent_id() == Some(id) {
+                tokio::task::spawn_blocking(move || me.keep());
+            }
+        });
+    }
+
+    /// Makes the pending commits survive a power loss. Blocks.
+    pub(super) fn keep(&self) {
+        let databases: Vec<_> = self.state.lock().databases.values().cloned().collect();
+        databases.iter().filter_map(Weak::upgrade).for_each(|database| database.keep());
+    }
+
+    /// The bundle that waits for its verdict.
+    pub(super) fn sent_id(&self) -> Option<TransactionId> {
+        self.state.lock().sent_id
+    }
+
+    /// For how long the oldest commit has been pending.
+    pub(super) fn age(&self) -> Option<Duration> {
+        self.state.lock().pending.age(self.now())
+    }
+
+    pub(super) fn database_names(&self) -> Vec<DatabaseName> {
+        self.state.lock().databases.keys().cloned().collect()
+    }
+
+    pub(super) fn has_commit_in(&self, matches: impl Fn(&DatabaseName) -> bool) -> bool {
+        self.state.lock().databases.keys().any(matches)
+    }
+
+    /// Sends the commits up to the change `number` at once. The future says whether they were committed. Returns `None` if
+    /// none of them is pending.
+    pub(super) fn want(self: &Arc<Self>, number: u64) -> Option<BoxFuture<'static, bool>> {
+        let commit = self.change(|state| state.pending.want(number))?;
+        let mut progress = self.progress.subscribe();
+        Some(Box::pin(async move {
+            let decided = progress.wait_for(|it| it.committed >= commit || it.is_refused).await;
+            decided.is_ok_and(|it| it.committed >= commit)
+        }))
+    }
+
+    /// Returns when a quorum has all commits and records up to `mark`, with the number up to which it has them.
+    ///
+    /// # Errors
+    /// The records cannot be committed now, or some of the changes are lost.
+    pub async fn settle(self: &Arc<Self>, mark: u64) -> Result<u64, Unsettled> {
+        if self.settled() < mark
+            && let Some(committed) = self.want(mark)
+        {
+            committed.await;
+        }
+        if self.settled() >= mark {
+            return Ok(self.settled());
+        }
+        self.settle_all().await
+    }
+
+    /// Like [`Self::settle`], for all changes so far.
+    ///
+    /// # Errors
+    /// As for [`Self::settle`].
+    pub async fn settle_all(self: &Arc<Self>) -> Result<u64, Unsettled> {
+        let made = self.made();
+        if let Some(committed) = self.want(made) {
+            committed.await;
+        }
+        let records = self.node.records().ok_or(Unsettled::NotYet)?;
+        // A commit of records must not be cancelled halfway.
+        let is_logged = self.node.runtime.spawn(records.commit_epoch(self.epoch)).await;
+        // Only while the grant lasts does the absence of records mean that they are committed.
+        if self.is_refused() || self.node.has_ended(self.epoch) {
+            return Err(Unsettled::Lost);
+        }
+        if !is_logged.is_ok_and(|is_logged| is_logged) || !self.node.is_granted(self.epoch) {
+            return Err(Unsettled::NotYet);
+        }
+        self.change(|state| state.pending.settle(made));
+        Ok(made)
+    }
+
+    pub(super) fn remove_counters(&self) {
+        self.state.lock().counters.iter().for_each(CountersFile::remove);
+    }
+}
+
+type SentFrames = (Option<Weak<dyn PendingDatabase>>, Frames);
+
+impl State {
+    fn share_counters(&self) {
+        if let Some(counters) = &self.counters {
+            counters.set(self.pending.made(), self.pending.progress().settled);
+        }
+    }
+
+    fn sent_frames(&self) -> Vec<SentFrames> {
+        let sent = self.pending.sent().into_iter().flat_map(|bundle| &bundle.databases);
+        sent.map(|(name, frames)| (self.databases.get(name).cloned(), frames.clone())).collect()
+    }
+}
+
+/// Returns `None` if one of the databases is gone. Blocks.
+fn parts_of(frames: Vec<SentFrames>) -> Option<Parts> {
+    let part = |(database, frames): SentFrames| {
+        let database = database?.upgrade()?;
+        database.part_of(&frames).map(|part| (database, part))
+    };
+    frames.into_iter().map(part).collect()
+}
+
+impl OutputGate for PendingChanges {
+    fn made(&self) -> u64 {
+        self.state.lock().pending.made()
+    }
+
+    fn settled(&self) -> u64 {
+        self.progress.borrow().settled
+    }
+
+    fn until_settled(self: Arc<Self>, mark: u64) -> BoxFuture<'static, bool> {
+        Box::pin(async move {
+            loop {
+                match self.settle(mark).await {
+                    Err(Unsettled::NotYet) => sleep(RETRY_DELAY).await,
+                    outcome => return outcome.is_ok(),
+                }
+            }
+        })
+    }
+}

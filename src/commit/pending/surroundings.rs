@@ -1,0 +1,41 @@
+//! What the pending changes of all applications need of their node.
+
+use std::sync::{Arc, OnceLock, Weak};
+
+use tokio::runtime::Handle as Runtime;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::consensus::propose::Proposer;
+use crate::record_source::RecordSource;
+use crate::settings::LiveSettings;
+use litefs_py_base::EntryId;
+use litefs_py_logic::cluster::applications::Applications;
+
+pub struct Surroundings {
+    pub proposer: Arc<Proposer>,
+    pub runtime: Runtime,
+    pub settings: LiveSettings,
+    pub started: Instant,
+    pub applied: watch::Receiver<EntryId>,
+    pub applications: watch::Receiver<Arc<Applications>>,
+    /// The records that this node has made, which a COMMIT must not overtake (Rule 134).
+    pub record_source: OnceLock<Weak<dyn RecordSource>>,
+}
+
+impl Surroundings {
+    pub fn records(&self) -> Option<Arc<dyn RecordSource>> {
+        self.record_source.get().and_then(Weak::upgrade)
+    }
+
+    /// Whether the applied log has a grant of this epoch.
+    pub fn is_granted(&self, epoch: u64) -> bool {
+        self.applications.borrow().in_epoch(epoch).is_some()
+    }
+
+    /// An epoch is the index of its grant. So it is over if the log is beyond that, and has no such grant.
+    pub fn has_ended(&self, epoch: u64) -> bool {
+        let applied = self.applied.borrow().index;
+        applied >= epoch && !self.is_granted(epoch)
+    }
+}

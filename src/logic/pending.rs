@@ -1,0 +1,230 @@
+//! The changes of one application that have returned before a quorum has them, in one epoch.
+//!
+//! Each commit and each record gets the next *number*. One *bundle* at a time is on its way to the log. It has all commits
+//! that were made since the last one, in all databases, and all records up to the same moment. The log accepts or refuses it
+//! as a whole, so what survives is always a prefix of the application's history (Rules 201 and 202).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::capture::WalTransaction;
+use crate::sqlite::WalTip;
+use litefs_py_base::DatabaseName;
+
+/// Rule 204: a commit waits for its verdict if an earlier one has been pending for this long.
+pub const AGE_MAX: Duration = Duration::from_millis(100);
+
+/// Commits that nobody waits for are sent after this time.
+pub const SEND_DELAY: Duration = Duration::from_millis(10);
+
+/// Consecutive commits of one database, as one transaction.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct Frames {
+    /// The last frame of each page.
+    pub latest: BTreeMap<u32, u32>,
+    pub tip: WalTip,
+}
+
+impl Frames {
+    pub fn of(transaction: &WalTransaction) -> Self {
+        Self { latest: transaction.latest.iter().copied().collect(), tip: transaction.tip }
+    }
+
+    fn bytes(&self) -> u64 {
+        self.latest.len() as u64 * u64::from(self.tip.page_size)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct Bundle {
+    pub databases: BTreeMap<DatabaseName, Frames>,
+    /// The size of their pages.
+    bytes: u64,
+    /// When its first commit was made, since the node's start.
+    since: Duration,
+    first_commit: u64,
+    last_commit: u64,
+    /// It has all changes up to this number.
+    last_change: u64,
+}
+
+impl Bundle {
+    fn new(number: u64, since: Duration) -> Self {
+        Self {
+            databases: BTreeMap::new(),
+            bytes: 0,
+            since,
+            first_commit: number,
+            last_commit: number,
+            last_change: 0,
+        }
+    }
+
+    fn add(&mut self, name: &DatabaseName, mut later: Frames) {
+        if let Some(frames) = self.databases.get_mut(name) {
+            self.bytes -= frames.bytes();
+            frames.latest.extend(std::mem::take(&mut later.latest));
+            frames.tip = later.tip;
+            self.bytes += frames.bytes();
+        } else {
+            self.bytes += later.bytes();
+            self.databases.insert(name.clone(), later);
+        }
+    }
+}
+
+/// How far the changes have come.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub struct Progress {
+    /// A quorum has all commits up to this number.
+    pub committed: u64,
+    /// A quorum has all commits and all records up to this number.
+    pub settled: u64,
+    /// The log has refused a bundle, so no later commit will be committed.
+    pub is_refused: bool,
+}
+
+/// Decides which commits may be pending, and when they are sent.
+///
+/// # Invariants
+///
+/// - At most one bundle is sent, and all its commits come before those of the unsent one.
+/// - After a refusal, there is no bundle and there never will be one.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+pub struct Pending {
+    /// The number of the newest change.
+    made: u64,
+    /// Somebody waits for the commits up to this number.
+    wanted: u64,
+    progress: Progress,
+    sent: Option<Bundle>,
+    unsent: Option<Bundle>,
+}
+
+impl Pending {
+    /// Continues with the numbers of the previous daemon.
+    pub fn resume(made: u64, settled: u64) -> Self {
+        Self { made, progress: Progress { settled, ..Progress::default() }, ..Self::default() }
+    }
+
+    pub fn made(&self) -> u64 {
+        self.made
+    }
+
+    pub fn progress(&self) -> Progress {
+        self.progress
+    }
+
+    fn bundles(&self) -> impl DoubleEndedIterator<Item = &Bundle> {
+        self.sent.iter().chain(&self.unsent)
+    }
+
+    pub fn has_commits(&self) -> bool {
+        self.bundles().next().is_some()
+    }
+
+    pub fn has_commits_of(&self, name: &DatabaseName) -> bool {
+        self.bundles().any(|bundle| bundle.databases.contains_key(name))
+    }
+
+    /// For how long the oldest commit has been pending.
+    pub fn age(&self, now: Duration) -> Option<Duration> {
+        self.bundles().next().map(|oldest| now.saturating_sub(oldest.since))
+    }
+
+    /// Rule 204: whether a commit of this size may be pending. No bundle grows beyond `bytes_max`.
+    pub fn admits(&self, bytes: u64, bytes_max: u64, now: Duration) -> bool {
+        !self.progress.is_refused
+            && self.age(now).is_none_or(|age| age < AGE_MAX)
+            && self.unsent.as_ref().map_or(0, |unsent| unsent.bytes) + bytes <= bytes_max
+    }
+
+    pub fn add_record(&mut self) {
+        self.made += 1;
+    }
+
+    /// Returns whether the commit begins a bundle.
+    pub fn add_commit(&mut self, name: &DatabaseName, frames: Frames, now: Duration) -> bool {
+        self.made += 1;
+        let is_first = self.unsent.is_none();
+        let unsent = self.unsent.get_or_insert_with(|| Bundle::new(self.made, now));
+        unsent.add(name, frames);
+        unsent.last_commit = self.made;
+        is_first
+    }
+
+    /// Adds commits that the previous daemon has sent. Which records went with them is not known. Call it for all databases
+    /// before the first [`Self::add_commit`].
+    pub fn add_sent_commit(&mut self, name: &DatabaseName, frames: Frames, now: Duration) {
+        self.made += 1;
+        let sent = self.sent.get_or_insert_with(|| Bundle::new(self.made, now));
+        sent.add(name, frames);
+        sent.last_commit = self.made;
+    }
+
+    /// Somebody is going to wait for the commits up to the change `number`. Returns the commit whose verdict decides on
+    /// them, or `None` if none of them is pending.
+    pub fn want(&mut self, number: u64) -> Option<u64> {
+        let commit = self.bundles().rfind(|bundle| bundle.first_commit <= number)?.last_commit;
+        self.wanted = self.wanted.max(commit);
+        Some(commit)
+    }
+
+    /// How long the unsent bundle has yet to wait. `None`: there is none, or it waits for the verdict on the sent one.
+    pub fn send_delay(&self, bytes_max: u64, now: Duration) -> Option<Duration> {
+        let unsent = self.unsent.as_ref().filter(|_| self.sent.is_none())?;
+        let is_urgent = unsent.first_commit <= self.wanted || unsent.bytes > bytes_max / 2;
+        Some(if is_urgent {
+            Duration::ZERO
+        } else {
+            (unsent.since + SEND_DELAY).saturating_sub(now)
+        })
+    }
+
+    /// Takes the unsent bundle. Rule 201: the caller takes the records before another change is added.
+    pub fn send(&mut self) -> Option<&Bundle> {
+        if self.sent.is_some() {
+            return None;
+        }
+        let bundle = Bundle { last_change: self.made, ..self.unsent.take()? };
+        Some(self.sent.insert(bundle))
+    }
+
+    pub fn sent(&self) -> Option<&Bundle> {
+        self.sent.as_ref()
+    }
+
+    /// The log has accepted the sent bundle.
+    pub fn accept(&mut self) {
+        if let Some(sent) = self.sent.take() {
+            self.progress.committed = sent.last_commit;
+            self.settle(sent.last_change);
+        }
+    }
+
+    /// The sent bundle will never be in the log. Its commits are sent again, together with the later ones, because the
+    /// records that are taken then may follow those.
+    pub fn abandon(&mut self) {
+        let Some(mut bundle) = self.sent.take() else { return };
+        if let Some(later) = self.unsent.take() {
+            bundle.last_commit = later.last_commit;
+            later.databases.into_iter().for_each(|(name, frames)| bundle.add(&name, frames));
+        }
+        self.unsent = Some(bundle);
+    }
+
+    /// Rule 205: the later commits are built on the refused ones, so they are lost too.
+    pub fn refuse(&mut self) {
+        self.progress.is_refused = true;
+        self.sent = None;
+        self.unsent = None;
+    }
+
+    /// A quorum has all changes up to this number.
+    pub fn settle(&mut self, number: u64) {
+        self.progress.settled = self.progress.settled.max(number);
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,80 @@
+use super::*;
+use crate::sqlite::Salts;
+
+const PAGE_BYTES: u64 = 4096;
+const BYTES_MAX: u64 = 8 * PAGE_BYTES;
+const START: Duration = Duration::ZERO;
+
+fn name(text: &str) -> DatabaseName {
+    DatabaseName::new(text).unwrap()
+}
+
+fn frames(page: u32, frame: u32) -> Frames {
+    let salts = Salts::default();
+    let tip =
+        WalTip { page_size: 4096, frame, checksum: (0, 0), salts, big_endian: false, pages: 9 };
+    Frames { latest: [(page, frame)].into(), tip }
+}
+
+#[test]
+fn a_bundle_has_the_newest_frame_of_each_page_of_each_database() {
+    let mut pending = Pending::default();
+    assert!(pending.add_commit(&name("a"), frames(2, 1), START));
+    assert!(!pending.add_commit(&name("b"), frames(2, 1), START));
+    pending.add_commit(&name("a"), frames(3, 2), START);
+    pending.add_commit(&name("a"), frames(2, 3), START);
+    let bundle = pending.send().unwrap();
+    assert_eq!(bundle.databases[&name("a")].latest, [(2, 3), (3, 2)].into());
+    assert_eq!(bundle.databases[&name("a")].tip.frame, 3);
+    assert_eq!(bundle.bytes, 3 * PAGE_BYTES);
+}
+
+#[test]
+fn rule_204_pending_commits_are_bounded_in_age_and_size() {
+    let mut pending = Pending::default();
+    assert!(!pending.admits(BYTES_MAX + 1, BYTES_MAX, START));
+    pending.add_commit(&name("a"), frames(2, 1), START);
+    assert!(!pending.admits(BYTES_MAX, BYTES_MAX, START));
+    pending.send();
+    assert!(pending.admits(BYTES_MAX, BYTES_MAX, AGE_MAX / 2));
+    assert!(!pending.admits(PAGE_BYTES, BYTES_MAX, AGE_MAX));
+    pending.accept();
+    assert!(pending.admits(PAGE_BYTES, BYTES_MAX, AGE_MAX));
+}
+
+#[test]
+fn a_bundle_is_sent_at_once_only_if_somebody_waits_for_it() {
+    let mut pending = Pending::default();
+    pending.add_record();
+    pending.add_commit(&name("a"), frames(2, 1), START);
+    assert_eq!(pending.want(1), None);
+    assert_eq!(pending.send_delay(BYTES_MAX, START), Some(SEND_DELAY));
+    assert_eq!(pending.want(2), Some(2));
+    assert_eq!(pending.send_delay(BYTES_MAX, START), Some(Duration::ZERO));
+    pending.send();
+    pending.add_commit(&name("a"), frames(2, 2), START);
+    assert_eq!((pending.want(2), pending.send_delay(BYTES_MAX, START)), (Some(2), None));
+    pending.accept();
+    assert_eq!(pending.progress().settled, 2);
+    assert_eq!(pending.send_delay(BYTES_MAX, START), Some(SEND_DELAY));
+}
+
+#[test]
+fn an_abandoned_bundle_is_sent_again_with_the_later_commits() {
+    let mut pending = Pending::resume(7, 5);
+    pending.add_sent_commit(&name("a"), frames(2, 1), START);
+    pending.add_commit(&name("a"), frames(3, 2), START);
+    assert!(pending.send().is_none());
+    pending.abandon();
+    assert_eq!(pending.send().unwrap().databases[&name("a")].latest, [(2, 1), (3, 2)].into());
+    pending.accept();
+    assert_eq!(pending.progress(), Progress { committed: 9, settled: 9, is_refused: false });
+}
+
+#[test]
+fn the_bundle_of_the_previous_daemon_settles_no_record() {
+    let mut pending = Pending::resume(7, 5);
+    pending.add_sent_commit(&name("a"), frames(2, 1), START);
+    pending.accept();
+    assert_eq!(pending.progress().settled, 5);
+}

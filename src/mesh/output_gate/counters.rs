@@ -1,0 +1,152 @@
+//! The file in which a node tells the guard how far the changes of one epoch have come. It lies beside the API's socket.
+//!
+//! Its first line is the kernel's boot id, because the file means nothing after a reboot. Three numbers follow at byte 64.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+
+use memmap2::{MmapOptions, MmapRaw};
+
+use litefs_py_base::procfs;
+
+const ID: usize = 8;
+const MADE: usize = 9;
+const SETTLED: usize = 10;
+const FILE_BYTES: usize = 8 * (SETTLED + 1);
+
+pub fn counters_path(socket: &Path, epoch: u64) -> PathBuf {
+    socket.with_added_extension(format!("output-gate-{epoch}"))
+}
+
+/// Opens the counters that an earlier daemon has left beside the socket, each with its epoch. Removes those from before a
+/// reboot.
+pub fn find_counters(socket: &Path) -> Vec<(u64, CountersFile)> {
+    let open = |entry: fs::DirEntry| {
+        let epoch = entry.file_name().to_str()?.rsplit_once('-')?.1.parse().ok()?;
+        let path = Some(counters_path(socket, epoch)).filter(|path| *path == entry.path())?;
+        let found = CountersFile::open(path).inspect_err(|_| _ = fs::remove_file(entry.path()));
+        Some((epoch, found.ok()?))
+    };
+    let entries = socket.parent().and_then(|directory| fs::read_dir(directory).ok());
+    entries.into_iter().flatten().flatten().filter_map(open).collect()
+}
+
+/// The counters, for reading.
+pub struct Counters(MmapRaw);
+
+impl Counters {
+    /// # Errors
+    /// The file cannot be read, or is not of this boot.
+    pub fn open(path: &Path) -> io::Result<Self> {
+        let file = File::open(path)?;
+        check(&file)?;
+        MmapOptions::new().len(FILE_BYTES).map_raw_read_only(&file).map(Self)
+    }
+
+    #[expect(
+        unsafe_code,
+        reason = "memory that another process writes can be reached only through a pointer"
+    )]
+    #[expect(clippy::cast_ptr_alignment, reason = "a mapping begins at a page")]
+    fn word(&self, index: usize) -> &AtomicU64 {
+        // SAFETY: the word lies within the mapping, which lives as long as `self`. The file never shrinks, and all access
+        // is atomic.
+        unsafe { &*self.0.as_ptr().cast::<AtomicU64>().add(index) }
+    }
+
+    /// Only a relaxed load is allowed on read-only memory (`std::sync::atomic`, "Atomic accesses to read-only memory").
+    fn load(&self, index: usize) -> u64 {
+        std::sync::atomic::fence(SeqCst);
+        self.word(index).load(Relaxed)
+    }
+
+    /// A random number that tells this file from a later one of the same name.
+    pub fn id(&self) -> u32 {
+        self.load(ID) as u32
+    }
+
+    pub fn made(&self) -> u64 {
+        self.load(MADE)
+    }
+
+    pub fn settled(&self) -> u64 {
+        self.load(SETTLED)
+    }
+}
+
+fn check(file: &File) -> io::Result<()> {
+    let mut content = [0; FILE_BYTES];
+    file.read_exact_at(&mut content, 0)?;
+    if content.starts_with(procfs::boot_id()?.as_bytes()) {
+        Ok(())
+    } else {
+        Err(io::Error::other("it is from before the last reboot"))
+    }
+}
+
+/// The counters, for the node that writes them.
+pub struct CountersFile {
+    pub counters: Counters,
+    path: PathBuf,
+}
+
+impl CountersFile {
+    /// # Errors
+    /// The file system reports an error.
+    pub fn create(path: PathBuf) -> io::Result<Self> {
+        let mut content = procfs::boot_id()?.into_bytes();
+        content.resize(8 * ID, b'\n');
+        content.extend(u64::from(rand::random::<u32>()).to_ne_bytes());
+        content.resize(FILE_BYTES, 0);
+        let file = File::create_new(&path)?;
+        // Whoever may use the socket has to read it.
+        let filled = file
+            .set_permissions(fs::Permissions::from_mode(0o644))
+            .and_then(|()| file.write_all_at(&content, 0));
+        filled.and_then(|()| Self::open(path.clone())).inspect_err(|_| _ = fs::remove_file(&path))
+    }
+
+    fn open(path: PathBuf) -> io::Result<Self> {
+        let file = File::options().read(true).write(true).open(&path)?;
+        check(&file)?;
+        let counters = Counters(MmapOptions::new().len(FILE_BYTES).map_raw(&file)?);
+        Ok(Self { counters, path })
+    }
+
+    pub fn set(&self, made: u64, settled: u64) {
+        self.counters.word(MADE).store(made, SeqCst);
+        self.counters.word(SETTLED).store(settled, SeqCst);
+    }
+
+    /// A guard that has the file open keeps its last values.
+    pub fn remove(&self) {
+        // A file that stays is removed after the next start.
+        let _ = fs::remove_file(&self.path);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_guard_and_the_next_daemon_see_the_counters_until_a_reboot() {
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("api.sock");
+        let path = counters_path(&socket, 7);
+        let file = CountersFile::create(path.clone()).unwrap();
+        let of_guard = Counters::open(&path).unwrap();
+        file.set(5, 3);
+        assert_eq!((of_guard.made(), of_guard.settled()), (5, 3));
+        assert!(find_counters(&directory.path().join("other.sock")).is_empty());
+        let (epoch, found) = find_counters(&socket).pop().unwrap();
+        assert_eq!((epoch, found.counters.id(), found.counters.made()), (7, of_guard.id(), 5));
+
+        File::options().write(true).open(&path).unwrap().write_all_at(b"another boot", 0).unwrap();
+        assert!(find_counters(&socket).is_empty() && !path.exists());
+    }
+}

@@ -1,0 +1,190 @@
+//! A connection to an instance, whose bytes are held at the output gate.
+
+use std::collections::VecDeque;
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf, Bytes};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use super::OutputGate;
+
+/// While bytes are held, up to this many more are read. They wait for their own changes meanwhile, so a large answer takes
+/// one wait for each such part.
+const HELD_BYTES_MAX: usize = 1 << 20;
+
+/// What one read has brought. Empty bytes are the end of the stream.
+struct Held {
+    read: io::Result<Bytes>,
+    mark: u64,
+}
+
+/// Reads fail with `ConnectionAborted` if the changes before their bytes are lost. Writes pass.
+pub struct Gated<S> {
+    pub stream: S,
+    gate: Arc<dyn OutputGate>,
+    held: VecDeque<Held>,
+    held_bytes: usize,
+    /// The wait for the first of `held`.
+    wait: Option<BoxFuture<'static, bool>>,
+}
+
+impl<S: AsyncRead + Unpin> Gated<S> {
+    pub fn new(stream: S, gate: Arc<dyn OutputGate>) -> Self {
+        Self { stream, gate, held: VecDeque::new(), held_bytes: 0, wait: None }
+    }
+
+    fn has_room(&self) -> bool {
+        let goes_on = |last: &Held| last.read.as_ref().is_ok_and(|bytes| !bytes.is_empty());
+        self.held_bytes < HELD_BYTES_MAX && self.held.back().is_none_or(goes_on)
+    }
+
+    /// Hands out the first of the held reads, as far as it fits.
+    fn release(&mut self, buffer: &mut ReadBuf<'_>) -> io::Result<()> {
+        self.wait = None;
+        let Some(Held { read, mark }) = self.held.pop_front() else { return Ok(()) };
+        let mut bytes = read?;
+        let len = bytes.len().min(buffer.remaining());
+        buffer.put_slice(&bytes[..len]);
+        bytes.advance(len);
+        self.held_bytes -= len;
+        if !bytes.is_empty() {
+            self.held.push_front(Held { read: Ok(bytes), mark });
+        }
+        Ok(())
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Gated<S> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        let start = buffer.filled().len();
+        while this.has_room() {
+            let Poll::Ready(read) = Pin::new(&mut this.stream).poll_read(context, buffer) else {
+                break;
+            };
+            // Rule 208: the mark is taken after the read. Otherwise an answer could overtake the commit that it reports.
+            let mark = this.gate.made();
+            if this.held.is_empty() && mark <= this.gate.settled() {
+                return Poll::Ready(read);
+            }
+            let bytes = Bytes::copy_from_slice(&buffer.filled()[start..]);
+            buffer.set_filled(start);
+            this.held_bytes += bytes.len();
+            this.held.push_back(Held { read: read.map(|()| bytes), mark });
+        }
+        let Some(&Held { mark, .. }) = this.held.front() else { return Poll::Pending };
+        if mark > this.gate.settled() {
+            let wait = this.wait.get_or_insert_with(|| Arc::clone(&this.gate).until_settled(mark));
+            if !ready!(wait.poll_unpin(context)) {
+                this.wait = None;
+                return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+            }
+        }
+        Poll::Ready(this.release(buffer))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Gated<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::AtomicU64;
+    use std::sync::atomic::Ordering::SeqCst;
+
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
+    use tokio::sync::watch;
+
+    use super::*;
+
+    /// `settled` is `None` when the changes are lost.
+    struct TestGate {
+        made: AtomicU64,
+        settled: watch::Sender<Option<u64>>,
+    }
+
+    impl OutputGate for TestGate {
+        fn made(&self) -> u64 {
+            self.made.load(SeqCst)
+        }
+
+        fn settled(&self) -> u64 {
+            self.settled.borrow().unwrap_or(0)
+        }
+
+        fn until_settled(self: Arc<Self>, mark: u64) -> BoxFuture<'static, bool> {
+            Box::pin(async move {
+                let mut settled = self.settled.subscribe();
+                settled.wait_for(|it| it.is_none_or(|it| it >= mark)).await.unwrap().is_some()
+            })
+        }
+    }
+
+    fn connection() -> (DuplexStream, Gated<DuplexStream>, Arc<TestGate>) {
+        let gate = Arc::new(TestGate { made: 0.into(), settled: watch::Sender::new(Some(0)) });
+        let (instance, stream) = duplex(1024);
+        (instance, Gated::new(stream, gate.clone()), gate)
+    }
+
+    fn read_now(gated: &mut Gated<DuplexStream>) -> Option<io::Result<Vec<u8>>> {
+        let mut bytes = [0; 4];
+        let read = gated.read(&mut bytes).now_or_never()?;
+        Some(read.map(|len| bytes[..len].to_vec()))
+    }
+
+    #[tokio::test]
+    async fn rule_208_each_read_waits_for_the_changes_before_it_and_for_no_later_one() {
+        let (mut instance, mut gated, gate) = connection();
+        instance.write_all(b"free").await.unwrap();
+        assert_eq!(read_now(&mut gated).unwrap().unwrap(), b"free");
+        for (number, answer) in [(1, b"one"), (2, b"two")] {
+            assert!(read_now(&mut gated).is_none());
+            gate.made.store(number, SeqCst);
+            instance.write_all(answer).await.unwrap();
+            assert!(read_now(&mut gated).is_none());
+        }
+        gate.made.store(3, SeqCst);
+        drop(instance);
+        for (number, answer) in [(1, &b"one"[..]), (2, b"two"), (3, b"")] {
+            assert!(read_now(&mut gated).is_none());
+            gate.settled.send_replace(Some(number));
+            assert_eq!(read_now(&mut gated).unwrap().unwrap(), answer);
+        }
+    }
+
+    #[tokio::test]
+    async fn an_answer_about_a_lost_change_never_arrives() {
+        let (mut instance, mut gated, gate) = connection();
+        gate.made.store(1, SeqCst);
+        instance.write_all(b"done").await.unwrap();
+        gate.settled.send_replace(None);
+        for _ in 0..2 {
+            let error = read_now(&mut gated).unwrap().unwrap_err();
+            assert_eq!(error.kind(), io::ErrorKind::ConnectionAborted);
+        }
+    }
+}
