@@ -48,7 +48,7 @@ impl GuardGate {
         while self.settled() < mark {
             match self.node.settle(request).await {
                 Ok(Settled { number }) => {
-                    _ = self.confirmed.send_replace(number.max(self.settled()))
+                    self.confirmed.send_replace(number.max(self.settled()));
                 }
                 Err(ApplicationError::Unavailable(_))
                     if !self.has_ended.load(Ordering::Relaxed) =>

@@ -14,8 +14,20 @@ use litefs_py_base::DatabaseName;
 /// Rule 204: a commit waits for its verdict if an earlier one has been pending for this long.
 pub const AGE_MAX: Duration = Duration::from_millis(100);
 
-/// Commits that nobody waits for are sent after this time.
+/// No bundle waits longer than this for more commits.
 pub const SEND_DELAY: Duration = Duration::from_millis(10);
+
+/// The resolution of tokio's timers. A shorter pause cannot be measured, so no bundle waits for one.
+const PAUSE_MIN: Duration = Duration::from_millis(1);
+
+/// Who waits for pending commits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Waiter {
+    /// A sync, or a change that must not overtake them. It may hold a lock that the next commit needs.
+    Operation,
+    /// An answer at the output gate. The application goes on meanwhile.
+    Answer,
+}
 
 /// Consecutive commits of one database, as one transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -42,6 +54,9 @@ pub struct Bundle {
     bytes: u64,
     /// When its first commit was made, since the node's start.
     since: Duration,
+    /// When its last commit was made.
+    until: Duration,
+    commits: u64,
     first_commit: u64,
     last_commit: u64,
     /// It has all changes up to this number.
@@ -54,6 +69,8 @@ impl Bundle {
             databases: BTreeMap::new(),
             bytes: 0,
             since,
+            until: since,
+            commits: 0,
             first_commit: number,
             last_commit: number,
             last_change: 0,
@@ -84,6 +101,15 @@ pub struct Progress {
     pub is_refused: bool,
 }
 
+/// What the last accepted bundle says about the next one.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+struct Round {
+    sent_at: Duration,
+    accepted_at: Duration,
+    /// The commits that were pending at its verdict. That many clients are at work, if each waits for its answer.
+    crowd: u64,
+}
+
 /// Decides which commits may be pending, and when they are sent.
 ///
 /// # Invariants
@@ -94,8 +120,10 @@ pub struct Progress {
 pub struct Pending {
     /// The number of the newest change.
     made: u64,
-    /// Somebody waits for the commits up to this number.
-    wanted: u64,
+    /// An operation waits for the commits up to this number.
+    wanted_by_operation: u64,
+    wanted_by_answer: u64,
+    round: Round,
     progress: Progress,
     sent: Option<Bundle>,
     unsent: Option<Bundle>,
@@ -143,14 +171,13 @@ impl Pending {
         self.made += 1;
     }
 
-    /// Returns whether the commit begins a bundle.
-    pub fn add_commit(&mut self, name: &DatabaseName, frames: Frames, now: Duration) -> bool {
+    pub fn add_commit(&mut self, name: &DatabaseName, frames: Frames, now: Duration) {
         self.made += 1;
-        let is_first = self.unsent.is_none();
         let unsent = self.unsent.get_or_insert_with(|| Bundle::new(self.made, now));
         unsent.add(name, frames);
         unsent.last_commit = self.made;
-        is_first
+        unsent.commits += 1;
+        unsent.until = now;
     }
 
     /// Adds commits that the previous daemon has sent. Which records went with them is not known. Call it for all databases
@@ -164,29 +191,46 @@ impl Pending {
 
     /// Somebody is going to wait for the commits up to the change `number`. Returns the commit whose verdict decides on
     /// them, or `None` if none of them is pending.
-    pub fn want(&mut self, number: u64) -> Option<u64> {
+    pub fn want(&mut self, number: u64, waiter: Waiter) -> Option<u64> {
         let commit = self.bundles().rfind(|bundle| bundle.first_commit <= number)?.last_commit;
-        self.wanted = self.wanted.max(commit);
+        let wanted = match waiter {
+            Waiter::Operation => &mut self.wanted_by_operation,
+            Waiter::Answer => &mut self.wanted_by_answer,
+        };
+        *wanted = commit.max(*wanted);
         Some(commit)
     }
 
-    /// How long the unsent bundle has yet to wait. `None`: there is none, or it waits for the verdict on the sent one.
-    pub fn send_delay(&self, bytes_max: u64, now: Duration) -> Option<Duration> {
+    /// When the unsent bundle is due. `None`: there is none, or it waits for the verdict on the sent one.
+    ///
+    /// If it left with the first answer, clients that wait for their answers would split into two groups that take turns, and
+    /// each would wait for two round trips. So it waits for the rest of the crowd, until the commits pause for a quarter of a
+    /// round trip, and for one round trip at most.
+    pub fn due(&self, bytes_max: u64) -> Option<Duration> {
         let unsent = self.unsent.as_ref().filter(|_| self.sent.is_none())?;
-        let is_urgent = unsent.first_commit <= self.wanted || unsent.bytes > bytes_max / 2;
-        Some(if is_urgent {
-            Duration::ZERO
-        } else {
-            (unsent.since + SEND_DELAY).saturating_sub(now)
-        })
+        let Round { sent_at, accepted_at, crowd } = self.round;
+        let start = unsent.since.max(accepted_at);
+        if unsent.first_commit <= self.wanted_by_operation || unsent.bytes > bytes_max / 2 {
+            return Some(start);
+        }
+        if unsent.first_commit > self.wanted_by_answer {
+            return Some(start + SEND_DELAY);
+        }
+        let patience = accepted_at.saturating_sub(sent_at).min(SEND_DELAY);
+        let pause = patience / 4;
+        if unsent.commits >= crowd || pause < PAUSE_MIN {
+            return Some(start);
+        }
+        Some((unsent.until.max(start) + pause).min(start + patience))
     }
 
     /// Takes the unsent bundle. Rule 201: the caller takes the records before another change is added.
-    pub fn send(&mut self) -> Option<&Bundle> {
+    pub fn send(&mut self, now: Duration) -> Option<&Bundle> {
         if self.sent.is_some() {
             return None;
         }
         let bundle = Bundle { last_change: self.made, ..self.unsent.take()? };
+        self.round.sent_at = now;
         Some(self.sent.insert(bundle))
     }
 
@@ -195,8 +239,10 @@ impl Pending {
     }
 
     /// The log has accepted the sent bundle.
-    pub fn accept(&mut self) {
+    pub fn accept(&mut self, now: Duration) {
         if let Some(sent) = self.sent.take() {
+            self.round.accepted_at = now;
+            self.round.crowd = sent.commits + self.unsent.as_ref().map_or(0, |it| it.commits);
             self.progress.committed = sent.last_commit;
             self.settle(sent.last_change);
         }
@@ -208,6 +254,7 @@ impl Pending {
         let Some(mut bundle) = self.sent.take() else { return };
         if let Some(later) = self.unsent.take() {
             bundle.last_commit = later.last_commit;
+            bundle.commits += later.commits;
             later.databases.into_iter().for_each(|(name, frames)| bundle.add(&name, frames));
         }
         self.unsent = Some(bundle);

@@ -20,10 +20,12 @@ def writer(database: str, seconds: str, synchronous: str) -> float:
         assert not sqlite.sqlite3_exec(connection, statements, None, None, None), statements
 
     is_ceiling = synchronous == "ceiling"
-    execute(f"""
+    execute(
+        f"""
         PRAGMA busy_timeout = 20000; PRAGMA journal_mode = wal;
         PRAGMA synchronous = {"NORMAL" if is_ceiling else synchronous};
-        CREATE TABLE IF NOT EXISTS counter AS SELECT 0 AS n""".encode())
+        CREATE TABLE IF NOT EXISTS counter AS SELECT 0 AS n""".encode()
+    )
     done, end = 0, (start := time.perf_counter()) + float(seconds)
     while time.perf_counter() < end:
         execute(b"BEGIN IMMEDIATE; UPDATE counter SET n = n + 1")

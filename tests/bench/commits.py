@@ -72,7 +72,10 @@ def one_writer(
 ) -> None:
     writer, library = partial(rate, bench, "writer"), bench.library
     idle = ["sleep", "infinity"]
-    with site.guarded("default", idle) as first, site.guarded("all", idle, None, [ALL_BEHIND]) as second:
+    with (
+        site.guarded("default", idle) as first,
+        site.guarded("all", idle, None, [ALL_BEHIND]) as second,
+    ):
         default, behind, plain = (at / "a.db" for at in (first.data, second.data, site.plain))
         cases: dict[str, Case] = {"PostgreSQL": partial(of_postgres, 1)}
         for synchronous in ("FULL", "NORMAL"):
@@ -139,7 +142,10 @@ def behind_the_guard(
             rates = in_turns(bench, {**cases, "PostgreSQL": partial(of_postgres, count)})
             for name in ports:
                 has_goal = site.disks and (name, count) == ("=all, NORMAL", CROWD)
-                what, reach = f"{count} clients {disks}: {name}", Reach(ratio=2) if has_goal else None
+                what, reach = (
+                    f"{count} clients {disks}: {name}",
+                    Reach(ratio=2) if has_goal else None,
+                )
                 bench.note(what, "/s", rates[name], rates["PostgreSQL"], reach, "PostgreSQL")
         site.set_sync_seconds(0)
         if not site.disks:
@@ -156,12 +162,22 @@ def pocketbase(bench: Bench, site: GuardedSite) -> None:
     cases: dict[str, Case] = {}
 
     def serve(data: Path, port: int) -> list[object]:
-        return [program, "serve", "--automigrate=false", "--dir", data, "--http", f"127.0.0.1:{port}"]
+        return [
+            program,
+            "serve",
+            "--automigrate=false",
+            "--dir",
+            data,
+            "--http",
+            f"127.0.0.1:{port}",
+        ]
 
     def creating(port: int) -> Case:
         client = Client(port, site.directory / f"client-{port}")
         login = "/api/collections/_superusers/auth-with-password"
-        client.headers["Authorization"] = client.post(login, identity=EMAIL, password=PASSWORD)["token"]
+        client.headers["Authorization"] = client.post(login, identity=EMAIL, password=PASSWORD)[
+            "token"
+        ]
         fields = [{"name": "text", "type": "text"}]
         client.post("/api/collections", name="notes", fields=fields, createRule="")
         client.connection.close()

@@ -345,7 +345,10 @@ def test_the_library_keeps_the_write_lock_only_for_a_moment(programs, guard_on, 
     native("for n in range(900): insert(db, n)")
     a.node.barrier()
     assert 0 < locks() - before < 800
-    assert a("db = connect('a.db'); db.execute('PRAGMA busy_timeout = 0'); insert(db); len(rows())") == 901
+    assert (
+        a("db = connect('a.db'); db.execute('PRAGMA busy_timeout = 0'); insert(db); len(rows())")
+        == 901
+    )
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use litefs_py_base::EntryId;
-use litefs_py_logic::cluster::{Command, Effect, Verdict};
+use litefs_py_logic::cluster::{Command, Effect};
 use tracing::info;
 
 use crate::net::CLONE;

@@ -190,7 +190,10 @@ impl History {
 
     fn insert_row(&self) -> Option<()> {
         let connection = &self.unsynced[self.last_step as usize % 2];
-        connection.execute("insert into steps values (?)", [self.last_step.cast_signed()]).ok().map(drop)
+        connection
+            .execute("insert into steps values (?)", [self.last_step.cast_signed()])
+            .ok()
+            .map(drop)
     }
 
     fn finish_step(&self, files: &Files) -> Result<()> {

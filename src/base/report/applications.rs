@@ -280,6 +280,7 @@ pub struct ClientSources {
 
 /// What a guard tells its node twice a second.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[expect(clippy::struct_excessive_bools, reason = "they are the fields of a JSON message")]
 pub struct GuardReport {
     /// A random number that tells this guard from another one on the same machine.
     pub guard: u32,

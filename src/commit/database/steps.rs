@@ -89,7 +89,7 @@ impl Database {
                 deferred.task(self, move |database| database.checkpoint_for(id));
             }
             Effect::SendTail => {
-                drop(self.shared.pending.commit_before(self.name.as_str().as_bytes()))
+                drop(self.shared.pending.commit_before(self.name.as_str().as_bytes()));
             }
             Effect::UndoTail => deferred.task(self, Self::undo_tail),
             Effect::Apply => deferred.apply = true,

@@ -14,6 +14,7 @@ use super::changes::{Inherited, PendingChanges};
 use super::surroundings::Surroundings;
 use litefs_py_base::applications::is_within;
 use litefs_py_base::{DatabaseName, TransactionId};
+use litefs_py_logic::pending::Waiter;
 use litefs_py_mesh::output_gate::{CountersFile, counters_path, find_counters};
 
 /// Each suspension names its database, or `None` for all of them.
@@ -71,7 +72,7 @@ impl AllPending {
         if let Some(changes) = all.get(&epoch) {
             return Ok(Arc::clone(changes));
         }
-        let counters = CountersFile::create(counters_path(&self.socket, epoch))?;
+        let counters = CountersFile::create(&counters_path(&self.socket, epoch))?;
         let changes = PendingChanges::new(epoch, &self.node, Some(counters));
         Ok(Arc::clone(all.entry(epoch).or_insert(changes)))
     }
@@ -144,7 +145,8 @@ impl AllPending {
                 it.has_commit_in(|name| is_within(name.as_str().as_bytes(), directory))
             });
         }
-        let waits: Vec<_> = all.iter().filter_map(|changes| changes.want(u64::MAX)).collect();
+        let waits: Vec<_> =
+            all.iter().filter_map(|changes| changes.want(u64::MAX, Waiter::Operation)).collect();
         (!waits.is_empty()).then(|| join_all(waits).map(|all| !all.contains(&false)).boxed())
     }
 

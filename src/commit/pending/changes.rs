@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{sleep, sleep_until};
 
 use super::port::{Part, PendingDatabase};
 use super::surroundings::Surroundings;
@@ -14,7 +14,7 @@ use crate::consensus::propose::{Event, OnEvent};
 use crate::consensus::wait_limit::WaitLimit;
 use litefs_py_base::{DatabaseName, EntryId, TransactionId, panics};
 use litefs_py_logic::cluster::{Batch, Command, Refusal, Verdict};
-use litefs_py_logic::pending::{Frames, Pending, Progress, SEND_DELAY};
+use litefs_py_logic::pending::{Frames, Pending, Progress, SEND_DELAY, Waiter};
 use litefs_py_mesh::output_gate::{CountersFile, OutputGate};
 use litefs_py_store::DiskMutex;
 
@@ -52,7 +52,8 @@ struct State {
     counters: Option<CountersFile>,
     /// The guard has the output gate, and the application has `--write-behind=all`.
     takes_commits: bool,
-    has_timer: bool,
+    /// When the earliest timer looks at the unsent bundle again.
+    timer: Option<Duration>,
     sent_id: Option<TransactionId>,
 }
 
@@ -87,7 +88,7 @@ impl PendingChanges {
             databases: BTreeMap::new(),
             counters,
             takes_commits: false,
-            has_timer: false,
+            timer: None,
             sent_id: None,
         };
         Arc::new(Self { epoch, node: Arc::clone(node), state: DiskMutex::new(state), progress })
@@ -193,21 +194,27 @@ impl PendingChanges {
     }
 
     fn send_if_due(self: &Arc<Self>, state: &mut State) {
-        let Some(delay) = state.pending.send_delay(self.bytes_max(), self.now()) else { return };
-        let records = self.node.records();
-        let me = Arc::clone(self);
-        if let Some(records) = records.as_ref().filter(|_| delay.is_zero()) {
-            state.pending.send();
-            // Rule 201: no change is added between these two calls.
-            let batch = records.batch_of(self.epoch);
-            let frames = state.sent_frames();
-            self.node.runtime.spawn_blocking(panics::watch(move || me.send(frames, batch)));
-        } else if !std::mem::replace(&mut state.has_timer, true) {
+        let Some(due) = state.pending.due(self.bytes_max()) else { return };
+        let now = self.now();
+        let due = match self.node.records() {
+            Some(records) if due <= now => {
+                state.pending.send(now);
+                // Rule 201: no change is added between these two calls.
+                let batch = records.batch_of(self.epoch);
+                let (me, frames) = (Arc::clone(self), state.sent_frames());
+                self.node.runtime.spawn_blocking(panics::watch(move || me.send(frames, batch)));
+                return;
+            }
+            Some(_) => due,
             // After a start, the commits wait until the files have loaded their records.
-            let delay = if records.is_some() { delay } else { SEND_DELAY };
+            None => now + SEND_DELAY,
+        };
+        if state.timer.is_none_or(|timer| due < timer) {
+            state.timer = Some(due);
+            let me = Arc::clone(self);
             self.node.runtime.spawn(async move {
-                sleep(delay).await;
-                me.change(|state| state.has_timer = false);
+                sleep_until(me.node.started + due).await;
+                me.change(|state| state.timer.take_if(|timer| *timer == due));
             });
         }
     }
@@ -235,7 +242,7 @@ impl PendingChanges {
                 }
                 me.change(|State { pending, databases, sent_id, .. }| {
                     *sent_id = None;
-                    pending.accept();
+                    pending.accept(me.now());
                     databases.retain(|name, _| pending.has_commits_of(name));
                 });
             }
@@ -297,10 +304,14 @@ impl PendingChanges {
         self.state.lock().databases.keys().any(matches)
     }
 
-    /// Sends the commits up to the change `number` at once. The future says whether they were committed. Returns `None` if
+    /// Hurries the commits up to the change `number`. The future says whether they were committed. Returns `None` if
     /// none of them is pending.
-    pub(super) fn want(self: &Arc<Self>, number: u64) -> Option<BoxFuture<'static, bool>> {
-        let commit = self.change(|state| state.pending.want(number))?;
+    pub(super) fn want(
+        self: &Arc<Self>,
+        number: u64,
+        waiter: Waiter,
+    ) -> Option<BoxFuture<'static, bool>> {
+        let commit = self.change(|state| state.pending.want(number, waiter))?;
         let mut progress = self.progress.subscribe();
         Some(Box::pin(async move {
             let decided = progress.wait_for(|it| it.committed >= commit || it.is_refused).await;
@@ -314,7 +325,7 @@ impl PendingChanges {
     /// The records cannot be committed now, or some of the changes are lost.
     pub async fn settle(self: &Arc<Self>, mark: u64) -> Result<u64, Unsettled> {
         if self.settled() < mark
-            && let Some(committed) = self.want(mark)
+            && let Some(committed) = self.want(mark, Waiter::Answer)
         {
             committed.await;
         }
@@ -330,7 +341,7 @@ impl PendingChanges {
     /// As for [`Self::settle`].
     pub async fn settle_all(self: &Arc<Self>) -> Result<u64, Unsettled> {
         let made = self.made();
-        if let Some(committed) = self.want(made) {
+        if let Some(committed) = self.want(made, Waiter::Operation) {
             committed.await;
         }
         let records = self.node.records().ok_or(Unsettled::NotYet)?;

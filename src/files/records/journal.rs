@@ -2,7 +2,8 @@
 //!
 //! Rule 131: a record is here before its call is answered, so the next daemon has it. The file is synced only while its
 //! records cannot be committed. Each frame is its length and a CRC-32C (4 bytes each, little-endian), and an
-//! [`OwnRecord`] as postcard. One more byte follows if the record came after a pending commit. The CRC includes that of the frame before, so a power loss leaves a prefix.
+//! [`OwnRecord`] as postcard. One more byte follows if the record came after a pending commit. The CRC includes that of the
+//! frame before, so a power loss leaves a prefix.
 
 use std::fs::{self, File};
 use std::io::{self, Read};

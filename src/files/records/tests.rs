@@ -86,6 +86,26 @@ fn the_next_daemon_has_a_prefix_of_the_records_whatever_is_left_of_the_journal()
     }
 }
 
+#[test]
+fn rule_211_no_record_outlives_a_commit_before_it_that_a_reboot_has_taken() {
+    let directory = tempfile::tempdir().unwrap();
+    let records = load(&directory);
+    for (number, follows_commit) in [(1, false), (2, true), (3, false)] {
+        records.add(OwnRecord { follows_commit, ..own(number, make(number, "f")) }).unwrap();
+    }
+    let after_crash = load(&directory);
+    after_crash.strand(|_| false);
+    assert_eq!(numbers(&after_crash), [1, 2, 3]);
+
+    let after_reboot = load(&directory);
+    after_reboot.strand(|epoch| epoch == writer().epoch);
+    assert_eq!(numbers(&after_reboot), [1]);
+    assert!(after_reboot.add(own(4, make(4, "f"))).is_err());
+    assert!(!after_reboot.release_stranded(|_| false));
+    assert!(after_reboot.release_stranded(|epoch| epoch == writer().epoch));
+    assert_eq!(numbers(&after_reboot), [1, 2, 3]);
+}
+
 /// Rule 132: a batch that dies with a leader must leave no gap.
 #[test]
 fn a_batch_has_all_records_that_the_log_may_lack() {

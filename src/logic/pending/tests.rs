@@ -19,11 +19,11 @@ fn frames(page: u32, frame: u32) -> Frames {
 #[test]
 fn a_bundle_has_the_newest_frame_of_each_page_of_each_database() {
     let mut pending = Pending::default();
-    assert!(pending.add_commit(&name("a"), frames(2, 1), START));
-    assert!(!pending.add_commit(&name("b"), frames(2, 1), START));
+    pending.add_commit(&name("a"), frames(2, 1), START);
+    pending.add_commit(&name("b"), frames(2, 1), START);
     pending.add_commit(&name("a"), frames(3, 2), START);
     pending.add_commit(&name("a"), frames(2, 3), START);
-    let bundle = pending.send().unwrap();
+    let bundle = pending.send(START).unwrap();
     assert_eq!(bundle.databases[&name("a")].latest, [(2, 3), (3, 2)].into());
     assert_eq!(bundle.databases[&name("a")].tip.frame, 3);
     assert_eq!(bundle.bytes, 3 * PAGE_BYTES);
@@ -35,10 +35,10 @@ fn rule_204_pending_commits_are_bounded_in_age_and_size() {
     assert!(!pending.admits(BYTES_MAX + 1, BYTES_MAX, START));
     pending.add_commit(&name("a"), frames(2, 1), START);
     assert!(!pending.admits(BYTES_MAX, BYTES_MAX, START));
-    pending.send();
+    pending.send(START);
     assert!(pending.admits(BYTES_MAX, BYTES_MAX, AGE_MAX / 2));
     assert!(!pending.admits(PAGE_BYTES, BYTES_MAX, AGE_MAX));
-    pending.accept();
+    pending.accept(START);
     assert!(pending.admits(PAGE_BYTES, BYTES_MAX, AGE_MAX));
 }
 
@@ -47,16 +47,43 @@ fn a_bundle_is_sent_at_once_only_if_somebody_waits_for_it() {
     let mut pending = Pending::default();
     pending.add_record();
     pending.add_commit(&name("a"), frames(2, 1), START);
-    assert_eq!(pending.want(1), None);
-    assert_eq!(pending.send_delay(BYTES_MAX, START), Some(SEND_DELAY));
-    assert_eq!(pending.want(2), Some(2));
-    assert_eq!(pending.send_delay(BYTES_MAX, START), Some(Duration::ZERO));
-    pending.send();
+    assert_eq!(pending.want(1, Waiter::Answer), None);
+    assert_eq!(pending.due(BYTES_MAX), Some(SEND_DELAY));
+    assert_eq!(pending.want(2, Waiter::Answer), Some(2));
+    assert_eq!(pending.due(BYTES_MAX), Some(Duration::ZERO));
+    pending.send(START);
     pending.add_commit(&name("a"), frames(2, 2), START);
-    assert_eq!((pending.want(2), pending.send_delay(BYTES_MAX, START)), (Some(2), None));
-    pending.accept();
+    assert_eq!((pending.want(2, Waiter::Answer), pending.due(BYTES_MAX)), (Some(2), None));
+    pending.accept(START);
     assert_eq!(pending.progress().settled, 2);
-    assert_eq!(pending.send_delay(BYTES_MAX, START), Some(SEND_DELAY));
+    assert_eq!(pending.due(BYTES_MAX), Some(SEND_DELAY));
+}
+
+#[test]
+fn on_slow_disks_an_answer_waits_for_the_commits_of_the_other_clients() {
+    let at = Duration::from_millis;
+    let mut pending = Pending::default();
+    let commit = |pending: &mut Pending, millis| {
+        pending.add_commit(&name("a"), frames(2, 1), at(millis));
+        pending.want(u64::MAX, Waiter::Answer);
+        pending.due(BYTES_MAX)
+    };
+    assert_eq!(commit(&mut pending, 0), Some(at(0)));
+    for millis in [0, 0, 0] {
+        commit(&mut pending, millis);
+    }
+    pending.send(at(0));
+    commit(&mut pending, 1);
+    pending.accept(at(8));
+    assert_eq!(pending.due(BYTES_MAX), Some(at(10)), "a pause of a quarter of the round trip");
+    assert_eq!(commit(&mut pending, 9), Some(at(11)));
+    assert_eq!(commit(&mut pending, 15), Some(at(16)), "one round trip at most");
+
+    let mut syncing = pending.clone();
+    syncing.want(u64::MAX, Waiter::Operation);
+    assert_eq!(syncing.due(BYTES_MAX), Some(at(8)));
+    commit(&mut pending, 15);
+    assert_eq!(commit(&mut pending, 15), Some(at(8)), "all five are here");
 }
 
 #[test]
@@ -64,10 +91,10 @@ fn an_abandoned_bundle_is_sent_again_with_the_later_commits() {
     let mut pending = Pending::resume(7, 5);
     pending.add_sent_commit(&name("a"), frames(2, 1), START);
     pending.add_commit(&name("a"), frames(3, 2), START);
-    assert!(pending.send().is_none());
+    assert!(pending.send(START).is_none());
     pending.abandon();
-    assert_eq!(pending.send().unwrap().databases[&name("a")].latest, [(2, 1), (3, 2)].into());
-    pending.accept();
+    assert_eq!(pending.send(START).unwrap().databases[&name("a")].latest, [(2, 1), (3, 2)].into());
+    pending.accept(START);
     assert_eq!(pending.progress(), Progress { committed: 9, settled: 9, is_refused: false });
 }
 
@@ -75,6 +102,6 @@ fn an_abandoned_bundle_is_sent_again_with_the_later_commits() {
 fn the_bundle_of_the_previous_daemon_settles_no_record() {
     let mut pending = Pending::resume(7, 5);
     pending.add_sent_commit(&name("a"), frames(2, 1), START);
-    pending.accept();
+    pending.accept(START);
     assert_eq!(pending.progress().settled, 5);
 }

@@ -97,17 +97,17 @@ pub struct CountersFile {
 impl CountersFile {
     /// # Errors
     /// The file system reports an error.
-    pub fn create(path: PathBuf) -> io::Result<Self> {
+    pub fn create(path: &Path) -> io::Result<Self> {
         let mut content = procfs::boot_id()?.into_bytes();
         content.resize(8 * ID, b'\n');
         content.extend(u64::from(rand::random::<u32>()).to_ne_bytes());
         content.resize(FILE_BYTES, 0);
-        let file = File::create_new(&path)?;
+        let file = File::create_new(path)?;
         // Whoever may use the socket has to read it.
         let filled = file
             .set_permissions(fs::Permissions::from_mode(0o644))
             .and_then(|()| file.write_all_at(&content, 0));
-        filled.and_then(|()| Self::open(path.clone())).inspect_err(|_| _ = fs::remove_file(&path))
+        filled.and_then(|()| Self::open(path.to_owned())).inspect_err(|_| _ = fs::remove_file(path))
     }
 
     fn open(path: PathBuf) -> io::Result<Self> {
@@ -138,7 +138,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("api.sock");
         let path = counters_path(&socket, 7);
-        let file = CountersFile::create(path.clone()).unwrap();
+        let file = CountersFile::create(&path).unwrap();
         let of_guard = Counters::open(&path).unwrap();
         file.set(5, 3);
         assert_eq!((of_guard.made(), of_guard.settled()), (5, 3));

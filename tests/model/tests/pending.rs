@@ -16,7 +16,7 @@ use litefs_py_logic::cluster::applications::{ApplicationChange, Step};
 use litefs_py_logic::cluster::{
     Batch, Change, Command, Commit, Effect, Payload, Refusal, State, Verdict,
 };
-use litefs_py_logic::pending::{Frames, Pending};
+use litefs_py_logic::pending::{Frames, Pending, Waiter};
 use litefs_py_logic::sqlite::{Salts, WalTip};
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
@@ -52,9 +52,17 @@ enum Made {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 enum Proposal {
     /// For each database, the TXID of its base and its last frame.
-    Bundle { sequence: u64, commits: Vec<(usize, u64, u32)>, last_record: Option<usize> },
-    Batch { last_record: usize },
-    Abandon { sequence: u64 },
+    Bundle {
+        sequence: u64,
+        commits: Vec<(usize, u64, u32)>,
+        last_record: Option<usize>,
+    },
+    Batch {
+        last_record: usize,
+    },
+    Abandon {
+        sequence: u64,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -103,7 +111,8 @@ fn id(sequence: u64) -> TransactionId {
 
 fn frames(frame: u32) -> Frames {
     let salts = Salts::default();
-    let tip = WalTip { page_size: 4096, frame, checksum: (0, 0), salts, big_endian: false, pages: 1 };
+    let tip =
+        WalTip { page_size: 4096, frame, checksum: (0, 0), salts, big_endian: false, pages: 1 };
     Frames { latest: [(1, frame)].into(), tip }
 }
 
@@ -162,14 +171,17 @@ impl World {
             Proposal::Bundle { sequence, ref commits, last_record } => {
                 let of = |&(database, base_txid, _): &_| commit(id(sequence), database, base_txid);
                 let (batch, all) = (last_record.map(batch), commits.iter().map(of).collect());
-                let bundle = Command::Bundle { id: id(sequence), epoch: self.epoch, batch, commits: all };
+                let bundle =
+                    Command::Bundle { id: id(sequence), epoch: self.epoch, batch, commits: all };
                 (bundle, &commits[..], last_record)
             }
             Proposal::Batch { last_record } => {
                 let id = id(100 + last_record as u64);
                 (Command::Records { id, batch: batch(last_record) }, &[][..], Some(last_record))
             }
-            Proposal::Abandon { sequence } => (Command::Abandon { id: id(sequence) }, &[][..], None),
+            Proposal::Abandon { sequence } => {
+                (Command::Abandon { id: id(sequence) }, &[][..], None)
+            }
         };
         let effect = self.state.apply(self.next_entry(), &command);
         if matches!(effect, Effect::Accepted { .. }) {
@@ -194,7 +206,7 @@ impl World {
                 for (database, frame) in self.sent_frames() {
                     self.heads[database] = (self.heads[database].0 + 1, frame);
                 }
-                self.pending.accept();
+                self.pending.accept(Duration::ZERO);
             }
             Verdict::Refused(Refusal::Abandoned) => self.pending.abandon(),
             Verdict::Refused(_) => self.pending.refuse(),
@@ -209,7 +221,8 @@ impl World {
             self.pending.add_sent_commit(&name(*database), frames(*frame), Duration::ZERO);
         }
         for database in 0..2 {
-            let newest = self.places(Made::Commit(database), self.history.len()).last().unwrap_or(0);
+            let newest =
+                self.places(Made::Commit(database), self.history.len()).last().unwrap_or(0);
             let sent = sent.iter().find(|(of, _)| *of == database).map(|(_, frame)| *frame);
             if newest as u32 > sent.unwrap_or(self.heads[database].1) {
                 self.pending.add_commit(&name(database), frames(newest as u32), Duration::ZERO);
@@ -267,7 +280,9 @@ impl Model for Commits {
         if world.history.len() < CHANGES && goes_on {
             actions.extend([Made::Commit(0), Made::Commit(1), Made::Record].map(Action::Make));
         }
-        actions.extend((world.answer.is_none() && !world.history.is_empty()).then_some(Action::Answer));
+        actions.extend(
+            (world.answer.is_none() && !world.history.is_empty()).then_some(Action::Answer),
+        );
         if world.proposals < PROPOSALS {
             actions.extend([Action::TakeBundle, Action::TakeBatch]);
         }
@@ -284,20 +299,23 @@ impl Model for Commits {
                 next.history.push(made);
                 let place = frames(next.history.len() as u32);
                 match made {
-                    Made::Commit(at) => _ = next.pending.add_commit(&name(at), place, Duration::ZERO),
+                    Made::Commit(at) => next.pending.add_commit(&name(at), place, Duration::ZERO),
                     Made::Record => next.pending.add_record(),
                 }
             }
             Action::Answer => next.answer = Some((world.pending.made(), world.history.len())),
             Action::TakeBundle => {
-                next.pending.send()?;
+                next.pending.send(Duration::ZERO)?;
                 let with_base = |(at, frame): (usize, u32)| (at, world.heads[at].0, frame);
                 let commits = next.sent_frames().into_iter().map(with_base).collect();
-                let last_record = world.last_record().filter(|_| self.0 != Some(Break::CommitsOvertake));
-                next.taken = Some(Proposal::Bundle { sequence: next.next_sequence(), commits, last_record });
+                let last_record =
+                    world.last_record().filter(|_| self.0 != Some(Break::CommitsOvertake));
+                next.taken =
+                    Some(Proposal::Bundle { sequence: next.next_sequence(), commits, last_record });
             }
             Action::ProposeBundle => {
-                let Proposal::Bundle { sequence, commits, mut last_record } = next.taken.take()? else {
+                let Proposal::Bundle { sequence, commits, mut last_record } = next.taken.take()?
+                else {
                     return None;
                 };
                 if self.0 == Some(Break::TakesRecordsLater) {
@@ -308,7 +326,10 @@ impl Model for Commits {
             }
             Action::TakeBatch => {
                 next.next_sequence();
-                let commit = next.pending.want(u64::MAX).filter(|_| self.0 != Some(Break::RecordsOvertake));
+                let commit = next
+                    .pending
+                    .want(u64::MAX, Waiter::Operation)
+                    .filter(|_| self.0 != Some(Break::RecordsOvertake));
                 next.waiting_batch = Some((world.last_record()?, commit.unwrap_or(0)));
             }
             Action::Append(proposal) => {
@@ -320,7 +341,8 @@ impl Model for Commits {
             Action::Expire => next.take(Step::Release { failure: None }),
         }
         let progress = next.pending.progress();
-        let is_decided = |(_, commit): &mut (usize, u64)| progress.committed >= *commit || progress.is_refused;
+        let is_decided =
+            |(_, commit): &mut (usize, u64)| progress.committed >= *commit || progress.is_refused;
         if let Some((last_record, _)) = next.waiting_batch.take_if(is_decided) {
             next.on_the_way.insert(Proposal::Batch { last_record });
         }
@@ -336,7 +358,9 @@ impl Model for Commits {
                 let progress = world.pending.progress();
                 let trusts = model.0 == Some(Break::GateTrustsAnyBundle);
                 let settled = if trusts { progress.committed } else { progress.settled };
-                world.answer.is_none_or(|(mark, changes)| settled < mark || world.logged.len() >= changes)
+                world
+                    .answer
+                    .is_none_or(|(mark, changes)| settled < mark || world.logged.len() >= changes)
             }),
             Property::always(ONE_INSTANCE, |_, world: &World| !world.has_late_entry),
             Property::sometimes(ALL_ARRIVE, |_, world: &World| {
@@ -348,7 +372,8 @@ impl Model for Commits {
 
 #[test]
 fn the_log_has_a_prefix_with_all_that_a_client_has_heard_of() {
-    let checker = Commits(None).checker().finish_when(HasDiscoveries::AnyFailures).spawn_dfs().join();
+    let checker =
+        Commits(None).checker().finish_when(HasDiscoveries::AnyFailures).spawn_dfs().join();
     println!("MODEL pending: {} states", checker.unique_state_count());
     checker.assert_properties();
 }

@@ -13,7 +13,7 @@ from litefs_py.domain.position import Position
 class Event:
     """One event. `type` is state, position, deleted, leader, members, application, health or incident.
 
-    A later version may add other types. `id` increases with each event and is the same on all nodes; the last two have
+    A later version may add other types. `id` never decreases and is the same on all nodes; the last two have
     none. `database` and `position` are set for the types that have them. `data` is the complete JSON object.
     """
 

@@ -74,7 +74,7 @@ class AppSettings(BaseModel):
     )
     synchronous: Literal["OFF", "NORMAL", "FULL", "EXTRA"] = Field(
         default="NORMAL",
-        description="SQLite's setting. It has no effect on a node, where a COMMIT is durable on a quorum.",
+        description="SQLite's setting. On a node, it matters only to an application with `--write-behind=all`.",
     )
     read_your_writes: bool = Field(
         default=True,
