@@ -138,10 +138,11 @@ impl<'a> ClusterView<'a> {
     /// Runs `add`, which makes a record of this epoch, as one step of the application's history. It is told whether the
     /// record follows a pending commit.
     pub fn add_record<T>(self, epoch: u64, add: impl FnOnce(bool) -> T) -> T {
-        match self.shared.pending.of(epoch) {
-            Some(changes) => changes.add_record(add),
-            None => add(false),
-        }
+        let Some(changes) = self.shared.pending.of(epoch) else {
+            let follows_commit = false;
+            return add(follows_commit);
+        };
+        changes.add_record(add)
     }
 
     /// Rule 142: says how to find out that a process must not commit. Only the first call counts.

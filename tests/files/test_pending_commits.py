@@ -195,6 +195,20 @@ def test_what_waits_for_a_quorum_overtakes_no_commit(directory, programs, fail_o
     assert b("sqlite3.connect('a.db').execute('SELECT x FROM t').fetchone()") == [7]
 
 
+def test_a_barrier_takes_the_pending_commits_to_a_quorum(programs, fail_over):
+    """Rule 207. Without the barrier, the commit would be sent only after the node is stopped."""
+    a, b, _ = programs
+    a(f"""
+        import socket
+        db, api = connect('a.db'), socket.socket(socket.AF_UNIX)
+        api.connect('{a.node.socket}'); sync()""")
+    barrier = b"POST /barrier HTTP/1.1\r\nHost: localhost\r\n\r\n"
+    a(f"insert(db, 7); api.sendall({barrier}); answer = api.recv(12); {stop(a)}")
+    fail_over()
+    assert a("answer.decode()") == "HTTP/1.1 200"
+    assert b("rows()") == [7]
+
+
 def test_a_commit_and_the_changes_of_files_around_it_arrive_in_their_order(programs, guard_on):
     """Rule 201. The rename is sent after 20 ms, when the next commit is often still pending."""
     a, b, _ = programs

@@ -12,10 +12,29 @@ use super::hold::Hold;
 use super::new_readers::NewReaders;
 use super::request::{LockRequest, Owner, RequestId};
 use super::retry_queue::RetryQueue;
-use super::tail::Tail;
 use super::turn::Turn;
 use crate::cluster::{Payload, Ticket};
 use litefs_py_base::{EntryId, Incarnation, Position};
+
+/// What the WAL has beyond its last committed frame.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Tail {
+    Empty,
+    /// The commits up to this frame wait for their verdict.
+    Pending {
+        last_frame: u32,
+    },
+    /// The log has refused them. They are undone as soon as no application holds the write lock.
+    Refused,
+    /// The daemon holds the write lock, and undoes them.
+    Undoing,
+}
+
+impl Tail {
+    pub fn is_refused(self) -> bool {
+        matches!(self, Self::Refused | Self::Undoing)
+    }
+}
 
 /// The stages of a database on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -3,32 +3,10 @@
 //! Rule 203: the daemon holds the checkpoint lock for as long as there is a tail. So the database file gets only committed
 //! frames, the WAL is not restarted, and no program gets the database to itself.
 
-use serde::{Deserialize, Serialize};
-
 use super::event::Effect;
 use super::hold::Phase;
-use super::state::{Gate, Life};
+use super::state::{Gate, Life, Tail};
 use super::step::Step;
-
-/// What the WAL has beyond its last committed frame.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Tail {
-    Empty,
-    /// The commits up to this frame wait for their verdict.
-    Pending {
-        last_frame: u32,
-    },
-    /// The log has refused them. They are undone as soon as no application holds the write lock.
-    Refused,
-    /// The daemon holds the write lock, and undoes them.
-    Undoing,
-}
-
-impl Tail {
-    pub fn is_refused(self) -> bool {
-        matches!(self, Self::Refused | Self::Undoing)
-    }
-}
 
 impl Gate {
     /// Whether the writer's transaction may become pending, as far as this database is concerned.

@@ -307,6 +307,39 @@ proptest! {
     }
 }
 
+#[test]
+fn rule_202_a_bundle_is_accepted_whole_and_only_in_its_epoch() {
+    use crate::cluster::applications::Step;
+    let of = |database: &str, sequence, incarnation, base| Commit {
+        database: DatabaseName::of_path(format!("web/{database}")).unwrap(),
+        ..transaction(sequence, incarnation, base)
+    };
+    let mut state = State::default();
+    state.apply(entry(1), &Command::Commit(of("a.db", 1, None, 0)));
+    state.apply(entry(2), &Command::Commit(of("b.db", 2, None, 0)));
+    let options = litefs_py_base::applications::ApplicationOptions {
+        directory: "web".into(),
+        address: None,
+        preferred: None,
+        lease_ms: 4000,
+        proxy_protocol: false,
+        keep_running: false,
+    };
+    for (index, base, step) in [(3, 0, Step::Configure(options)), (4, 3, Step::Grant(id(1, 3)))] {
+        let change = ApplicationChange::Step { name: "web".into(), base, step };
+        state.change(entry(index), &Change::Application(change)).unwrap();
+    }
+    let txids_after = |epoch, second_base| {
+        let commits = vec![of("a.db", 4, Some(1), 1), of("b.db", 4, Some(2), second_base)];
+        let mut state = state.clone();
+        state.apply(entry(5), &Command::Bundle { id: id(1, 4), epoch, batch: None, commits });
+        state.databases().map(|(_, it)| it.position.txid.0).collect::<Vec<_>>()
+    };
+    assert_eq!(txids_after(4, 1), [2, 2]);
+    assert_eq!(txids_after(4, 2), [1, 1]);
+    assert_eq!(txids_after(3, 1), [1, 1]);
+}
+
 fn raised(imported: crate::cluster::Imported) -> Change {
     Change::Raise { version: ClusterVersion::V5, imported: imported.into() }
 }
