@@ -18,14 +18,18 @@ class Follower:
 
     def __init__(self):
         self.events, self.wrong = [], []
-        self.last_id, self.term = -1, -1
+        self.last_id, self.last_database, self.term = -1, "", -1
         # By database: (incarnation, position).
         self.positions = {}
 
+    def is_new(self, event):
+        """The events of a bundle share an id, and are in the order of their databases."""
+        return (event["id"], event.get("database", "")) > (self.last_id, self.last_database)
+
     def take(self, event):
         if event["id"] is not None:
-            self.expect(event["id"] > self.last_id, event, f"comes after {self.last_id}")
-            self.last_id = event["id"]
+            self.expect(self.is_new(event), event, f"comes after {self.last_id}")
+            self.last_id, self.last_database = event["id"], event.get("database", "")
         if event["type"] == "state":
             self.expect(not event["missed"], event, "stands in for others")
             listed = event["databases"]
@@ -88,7 +92,7 @@ class Subscriber(Follower):
             time.sleep(0.05)
 
     def read(self, response):
-        end, fields = time.monotonic() + self.seconds_per_node, {}
+        end, fields, unconfirmed = time.monotonic() + self.seconds_per_node, {}, []
         while (line := response.readline()) and not self.is_over and time.monotonic() < end:
             if line != b"\n":
                 name, _, value = line.partition(b": ")
@@ -97,7 +101,10 @@ class Subscriber(Follower):
             if b"id" in fields:
                 self.headers = {"Last-Event-ID": fields[b"id"]}
             if b"data" in fields:
-                self.take(json.loads(fields[b"data"]))
+                unconfirmed.append(json.loads(fields[b"data"]))
+            # Only the last event of a bundle has the line with the id, and the next stream repeats the others.
+            while unconfirmed and (b"id" in fields or unconfirmed[0]["id"] is None):
+                self.take(unconfirmed.pop(0))
             fields = {}
 
     def close(self):
@@ -138,7 +145,7 @@ class Receiver(Follower):
         code = self.answer()
         with self.lock:
             for event in json.loads(body)["events"] if code == 200 else ():
-                if event["id"] is None or event["id"] > self.last_id:
+                if event["id"] is None or self.is_new(event):
                     self.take(event)
                 else:
                     self.expect(event in self.events, event, "comes late, and for the first time")
