@@ -54,9 +54,7 @@ pub struct Bundle {
     bytes: u64,
     /// When its first commit was made, since the node's start.
     since: Duration,
-    /// When its last commit was made.
-    until: Duration,
-    commits: u64,
+    commits: u32,
     first_commit: u64,
     last_commit: u64,
     /// It has all changes up to this number.
@@ -69,7 +67,6 @@ impl Bundle {
             databases: BTreeMap::new(),
             bytes: 0,
             since,
-            until: since,
             commits: 0,
             first_commit: number,
             last_commit: number,
@@ -107,7 +104,17 @@ struct Round {
     sent_at: Duration,
     accepted_at: Duration,
     /// The commits that were pending at its verdict. That many clients are at work, if each waits for its answer.
-    crowd: u64,
+    crowd: u32,
+    /// The time from one commit to the next, in the last burst that had several.
+    pace: Duration,
+}
+
+/// The commits since the last verdict.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+struct Burst {
+    since: Duration,
+    until: Duration,
+    gaps: u32,
 }
 
 /// Decides which commits may be pending, and when they are sent.
@@ -124,6 +131,7 @@ pub struct Pending {
     wanted_by_operation: u64,
     wanted_by_answer: u64,
     round: Round,
+    burst: Option<Burst>,
     progress: Progress,
     sent: Option<Bundle>,
     unsent: Option<Bundle>,
@@ -177,7 +185,9 @@ impl Pending {
         unsent.add(name, frames);
         unsent.last_commit = self.made;
         unsent.commits += 1;
-        unsent.until = now;
+        let burst = self.burst.get_or_insert(Burst { since: now, until: now, gaps: 0 });
+        burst.gaps += u32::from(now > burst.since);
+        burst.until = now;
     }
 
     /// Adds commits that the previous daemon has sent. Which records went with them is not known. Call it for all databases
@@ -203,12 +213,12 @@ impl Pending {
 
     /// When the unsent bundle is due. `None`: there is none, or it waits for the verdict on the sent one.
     ///
-    /// If it left with the first answer, clients that wait for their answers would split into two groups that take turns, and
-    /// each would wait for two round trips. So it waits for the rest of the crowd, until the commits pause for a quarter of a
-    /// round trip, and for one round trip at most.
+    /// If it leaves with the first answer, clients that wait for their answers split into two groups that take turns, and each
+    /// waits for two round trips. That is the best order if the application needs more than a round trip for all of them.
+    /// Otherwise the bundle waits for the rest of the crowd, unless the commits pause for a quarter of a round trip.
     pub fn due(&self, bytes_max: u64) -> Option<Duration> {
         let unsent = self.unsent.as_ref().filter(|_| self.sent.is_none())?;
-        let Round { sent_at, accepted_at, crowd } = self.round;
+        let Round { sent_at, accepted_at, crowd, pace } = self.round;
         let start = unsent.since.max(accepted_at);
         if unsent.first_commit <= self.wanted_by_operation || unsent.bytes > bytes_max / 2 {
             return Some(start);
@@ -218,10 +228,10 @@ impl Pending {
         }
         let patience = accepted_at.saturating_sub(sent_at).min(SEND_DELAY);
         let pause = patience / 4;
-        if unsent.commits >= crowd || pause < PAUSE_MIN {
+        if unsent.commits >= crowd || pace * crowd > patience || pause < PAUSE_MIN {
             return Some(start);
         }
-        Some((unsent.until.max(start) + pause).min(start + patience))
+        Some((self.burst.map_or(start, |burst| burst.until) + pause).min(start + patience))
     }
 
     /// Takes the unsent bundle. Rule 201: the caller takes the records before another change is added.
@@ -241,6 +251,11 @@ impl Pending {
     /// The log has accepted the sent bundle.
     pub fn accept(&mut self, now: Duration) {
         if let Some(sent) = self.sent.take() {
+            let pace = self
+                .burst
+                .take()
+                .and_then(|it| it.until.saturating_sub(it.since).checked_div(it.gaps));
+            self.round.pace = pace.unwrap_or(self.round.pace);
             self.round.accepted_at = now;
             self.round.crowd = sent.commits + self.unsent.as_ref().map_or(0, |it| it.commits);
             self.progress.committed = sent.last_commit;

@@ -118,13 +118,14 @@ def behind_the_guard(
     """One process with one connection to SQLite serves all clients."""
     ports: dict[str, int] = {}
     with ExitStack() as running:
-        for number, (name, synchronous, flags) in enumerate((
-            ("by default", "FULL", []),
-            ("=all, FULL", "FULL", [ALL_BEHIND]),
-            ("=all, NORMAL", "NORMAL", [ALL_BEHIND]),
+        for number, (name, synchronous, flags, library) in enumerate((
+            ("by default", "FULL", [], ""),
+            ("=all, FULL", "FULL", [ALL_BEHIND], ""),
+            ("=all, NORMAL", "NORMAL", [ALL_BEHIND], ""),
+            ("=all, NORMAL, native", "NORMAL", [ALL_BEHIND], bench.library),
         )):  # fmt: skip
             listen, to = 4000 + number, 4100 + number
-            command = [sys.executable, ROWS, to, synchronous]
+            command = ["env", f"LD_PRELOAD={library}", sys.executable, ROWS, to, synchronous]
             running.enter_context(site.guarded(f"rows-{number}", command, (listen, to), flags))
             ports[name] = listen
         for port, synchronous in enumerate(("FULL", "NORMAL"), 4200):
@@ -141,7 +142,7 @@ def behind_the_guard(
             cases = {name: clients(name, count, "row") for name in ports}
             rates = in_turns(bench, {**cases, "PostgreSQL": partial(of_postgres, count)})
             for name in ports:
-                has_goal = site.disks and (name, count) == ("=all, NORMAL", CROWD)
+                has_goal = site.disks and name.startswith("=all, NORMAL") and count == CROWD
                 what, reach = (
                     f"{count} clients {disks}: {name}",
                     Reach(ratio=2) if has_goal else None,

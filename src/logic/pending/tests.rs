@@ -84,6 +84,10 @@ fn on_slow_disks_an_answer_waits_for_the_commits_of_the_other_clients() {
     assert_eq!(syncing.due(BYTES_MAX), Some(at(8)));
     commit(&mut pending, 15);
     assert_eq!(commit(&mut pending, 15), Some(at(8)), "all five are here");
+
+    pending.send(at(15));
+    pending.accept(at(23));
+    assert_eq!(commit(&mut pending, 24), Some(at(24)), "five at this pace take too long");
 }
 
 #[test]
