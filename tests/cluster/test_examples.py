@@ -65,7 +65,7 @@ ELSEWHERE = {
     "install -D": "wants systemd; the step machines installs the file, by vm-tests/debian/package_life.py",
     "litefs-py backup list shop": "wants a backup that is an hour old; test_restore_paths.py runs these commands",
     "litefs-py app add": "wants systemd and Docker; the step added and make torture PART=added run it",
-    "litefs-py app update gitea": "wants that application; test_write_behind.py gives the flag to a guard",
+    "litefs-py app update pocketbase": "wants that application; test_pending_commits.py gives the flag to a guard",
     "litefs-py app clone shop": "wants that project; make torture PART=added runs it, by app_tools.py",
     "litefs-py app exec shop": "wants that project; make torture PART=added runs it, by app_tools.py",
     "15 3 * * *": "wants cron; test_app_exec.py runs the command on each node",

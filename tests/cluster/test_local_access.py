@@ -73,7 +73,7 @@ os.setgroups([]), os.setgid(1001), os.setuid(1001)
 index = os.open(sys.argv[2] + "-shm", os.O_RDONLY)
 lock = lambda start: struct.pack("hhqqi4x", fcntl.F_RDLCK, 0, start, 1, 0)
 fcntl.fcntl(index, fcntl.F_SETLK, lock(128))
-kind, _, key, *_ = struct.unpack("hhqqi4x", fcntl.fcntl(index, fcntl.F_GETLK, lock(1 << 40)))
+kind, _, key, *_ = struct.unpack("hhqqi4x", fcntl.fcntl(index, fcntl.F_GETLK, lock(2**40 + 1)))
 def attempt():
     try:
         os.open(f".litefs-locks-{key:x}", os.O_RDWR)

@@ -85,7 +85,11 @@ def commands(program, of=""):
             if of and flag in ("--help", "--version"):
                 continue
             short = re.match(r"-\w", what)
-            value = "<" in what
+            # A flag whose value can only be attached with = still works as a switch.
+            is_switch_too = "[=<" in what
+            value = "<" in what and not is_switch_too
+            if is_switch_too:
+                facts["takes"] = facts.pop("choices", None)
             facts["required"] = value and f" {flag} <" in re.sub(r"\[[^\]]*\]", "", usage)
             found[f"{name} {flag}"] = {"short": short and short[0], "value": value, **facts}
     below += [one for one in HIDDEN if one.rpartition(" ")[0] == of]
