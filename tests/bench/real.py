@@ -63,7 +63,7 @@ def side_by_side(
     for data in (guarded, plain):
         run("cp", "-a", template, data)
     alone = spawn(*program.command(plain, PLAIN_PORT), log=site.directory / f"{name}.log")
-    flags = [*flags, "--local", str(program.directory)]
+    flags = [*flags, "--local", str(template.parent)]
     with site.guarded(name, program.command(guarded, TO), (PORT, TO), flags):
         wait_for(partial(listens, PLAIN_PORT), 4 * LONG, f"{name} in the plain directory")
         clients = [Client(port, site.directory / f"{name}-{port}") for port in (PORT, PLAIN_PORT)]
