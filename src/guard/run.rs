@@ -111,8 +111,11 @@ pub async fn run(
         port: None,
         sources: None,
         instance: InstanceReport::Unknown,
-        // It would otherwise be listed as a standby while it still waits for systemd, Docker or the network.
-        is_leaving: address.is_some() || !resolved.as_ref().is_ok_and(Payload::is_plain),
+        // It would otherwise be listed as a standby while it still waits for systemd, Docker or the network, or before it
+        // has compared this machine with its definition.
+        is_leaving: address.is_some()
+            || settings.installation.is_some()
+            || !resolved.as_ref().is_ok_and(Payload::is_plain),
         is_cut_off: false,
         obstacle: None,
         gaps: Vec::new(),
