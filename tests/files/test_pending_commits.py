@@ -196,17 +196,20 @@ def test_what_waits_for_a_quorum_overtakes_no_commit(directory, programs, fail_o
 
 
 def test_a_barrier_takes_the_pending_commits_to_a_quorum(programs, fail_over):
-    """Rule 207. Without the barrier, the commit would be sent only after the node is stopped."""
+    """Rule 207. Without the barriers, commits would share entries, and the last ones would be lost."""
     a, b, _ = programs
     a(f"""
-        import socket
-        db, api = connect('a.db'), socket.socket(socket.AF_UNIX)
-        api.connect('{a.node.socket}'); sync()""")
-    barrier = b"POST /barrier HTTP/1.1\r\nHost: localhost\r\n\r\n"
-    a(f"insert(db, 7); api.sendall({barrier}); answer = api.recv(12); {stop(a)}")
+        import http.client, json, socket
+        db, api = connect('a.db'), http.client.HTTPConnection('localhost')
+        api.sock = socket.socket(socket.AF_UNIX); api.sock.connect('{a.node.socket}'); sync()
+        def index_after(x):
+            insert(db, x); api.request('POST', '/barrier')
+            return json.load(api.getresponse())['index']""")
+    a(f"indexes = [index_after(x) for x in range(50)]; {stop(a)}")
     fail_over()
-    assert a("answer.decode()") == "HTTP/1.1 200"
-    assert b("rows()") == [7]
+    indexes = a("indexes")
+    assert indexes == sorted(set(indexes))
+    assert b("rows()") == list(range(50))
 
 
 def test_a_commit_and_the_changes_of_files_around_it_arrive_in_their_order(programs, guard_on):

@@ -112,13 +112,13 @@ def all_mutants() -> list[Mutant]:
 
 def outcome_of_cargo(output: str) -> Outcome:
     """A panic is how a Rust test asserts. A program that crashes prints no result."""
-    result = re.search(r"^test result: \w+\. (\d+) passed; (\d+) failed", output, re.MULTILINE)
-    if result is None:
+    results = re.findall(r"^test result: \w+\. (\d+) passed; (\d+) failed", output, re.MULTILINE)
+    if not results:
         return Outcome.OTHER
-    if int(result[2]):
+    if any(int(failed) for _, failed in results):
         # The simulation reports a seed that it had to kill as a failure.
         return Outcome.TIMEOUT if "FAILED it hangs" in output else Outcome.ASSERTION
-    return Outcome.PASSED if int(result[1]) else Outcome.NOTHING_RAN
+    return Outcome.PASSED if any(int(passed) for passed, _ in results) else Outcome.NOTHING_RAN
 
 
 def outcome_of_pytest(junit: Path) -> Outcome:
@@ -151,7 +151,7 @@ def verdict(unbroken: Outcome, broken: Outcome | None) -> tuple[str, str]:
 
 def cargo_test(target: str) -> list[str]:
     if target == "model":
-        which = ["--profile=model", "--package=litefs-py-model", "--test=holds"]
+        which = ["--profile=model", "--package=litefs-py-model", "--test=holds", "--test=pending"]
     elif target == "src/cli":
         which = ["--package=litefs-py", "--bins"]
     elif target.startswith("src/"):
