@@ -53,6 +53,7 @@ ELSEWHERE = {
     "make demo": "the step demo of `make verify` runs it, and CI runs `make test`",
     "cargo build-for-tests && .venv/bin/python tests/released/record.py": "it writes down a release",
     "LITEFS_PY_SEEDS=": "make torture PART=differential runs it with its own seeds",
+    "make bench": "it takes an hour, and wants a quiet machine",
     "make release": "make torture PART=release runs it",
     "sha256sum --check": "make torture PART=release checks the sums",
     "tar -C /usr/local": "make torture PART=release unpacks the archive",

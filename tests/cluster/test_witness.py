@@ -238,9 +238,16 @@ def test_a_file_that_only_a_dead_node_has_stops_neither_the_backup_nor_its_repla
         assert (second.mount / "video").read_bytes() == content
 
 
+def stored_state(witness):
+    """The floor is left out, because it follows the log of the witness's own cluster at any time (Rule 107)."""
+    state = json.loads((witness.data / "witness.json").read_text())
+    del state["record"]["floor"]
+    return state
+
+
 def test_the_witness_and_the_nodes_can_be_replaced_and_bad_input_changes_nothing(tmp_path):
     with two_nodes(tmp_path) as (first, second, third, witness):
-        old_token, record = witness.token, (witness.data / "witness.json").read_bytes()
+        old_token, state = witness.token, stored_state(witness)
         third.init("other").start()
         for given, said in (
             (old_token, "belongs to another cluster, named test"),
@@ -250,7 +257,7 @@ def test_the_witness_and_the_nodes_can_be_replaced_and_bad_input_changes_nothing
         ):
             assert said in refusal(witness.add_to(third, given, check=False))
         assert witness_of(third) == {}
-        assert (witness.data / "witness.json").read_bytes() == record
+        assert stored_state(witness) == state
         third.stop()
 
         assert witness.stop() == 0
