@@ -6,7 +6,7 @@ EXAMPLE = f"{CHECKOUT}/python/examples/compose"
 NODES = ["n1", "n2", "n3"]
 # As the public image, it runs HAProxy with the file at this path, and not as root.
 HAPROXY_IMAGE = """
-FROM python:3.13-slim
+FROM python:3.15-slim
 USER haproxy
 STOPSIGNAL SIGUSR1
 CMD ["haproxy", "-W", "-db", "-f", "/usr/local/etc/haproxy/haproxy.cfg"]
@@ -16,7 +16,7 @@ CMD ["haproxy", "-W", "-db", "-f", "/usr/local/etc/haproxy/haproxy.cfg"]
 def load_base_images(host):
     host.wait_for_unit("docker.service", timeout=120)
     path = "ENV PATH=/usr/local/bin:/usr/sbin:/usr/bin"
-    host.succeed(f"docker import --change '{path}' /root/base.tar python:3.13-slim")
+    host.succeed(f"docker import --change '{path}' /root/base.tar python:3.15-slim")
     put(host, "/root/haproxy/Dockerfile", HAPROXY_IMAGE)
     said(host, "docker build --quiet --tag haproxy:3.0 /root/haproxy")
 

@@ -15,7 +15,7 @@ jobs:
     timeout-minutes: 240
     # The tests mount, and boot containers of Debian. They need root on Debian for that, and so does the disk image.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --volume /dev:/dev
     env:
       CARGO_INCREMENTAL: "0"
@@ -31,7 +31,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-go@v6
         with:
-          go-version: stable
+          go-version: "1.27"
           cache: false
       - uses: mamba-org/setup-micromamba@v2
       - run: tests/scripts/setup.sh system

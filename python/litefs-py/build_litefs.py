@@ -64,7 +64,7 @@ def machine_of(program: Path) -> str | None:
 def go(machine: str, folder: Path, *arguments: str) -> str:
     """Runs Go for static programs of an architecture, and returns its output."""
     if shutil.which("go") is None:
-        raise BuildError("there is no Go (1.21 or later)")
+        raise BuildError("there is no Go (1.27 or later)")
     target = {"GOOS": "linux", "GOARCH": GOARCH[machine], "GOAMD64": "v1", "GOARM64": "v8.0"}
     environment = {**os.environ, **target, "CGO_ENABLED": "0", "GOWORK": "off"}
     done = subprocess.run(

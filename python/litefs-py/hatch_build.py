@@ -115,7 +115,7 @@ class CustomBuildHook(BuildHookInterface):
         if manifest is None or shutil.which("cargo") is None:
             raise RuntimeError(
                 f"litefs-py has no wheel for {sys.platform} {platform.machine()}, and to build it takes "
-                f"cargo (Rust 1.95) on Linux. LITEFS_PY_BINARY names a program that is built, or 'none' to "
+                f"cargo (Rust 1.100) on Linux. LITEFS_PY_BINARY names a program that is built, or 'none' to "
                 f"do without it."
             )
         profile = os.environ.get("LITEFS_PY_PROFILE", "dist")

@@ -17,7 +17,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-VERSIONS = ["3.10", "3.11", "3.12", "3.13", "3.14"]
+VERSIONS = ["3.10", "3.11", "3.12", "3.13", "3.14", "3.15"]
 # The first and last Python that each Django supports (its FAQ, "What Python version can I use").
 DJANGOS = {
     "4.2": ("3.10", "3.12"),
@@ -25,7 +25,7 @@ DJANGOS = {
     "5.1": ("3.10", "3.13"),
     "5.2": ("3.10", "3.14"),
     "6.0": ("3.12", "3.14"),
-    "6.1": ("3.12", "3.14"),
+    "6.1": ("3.12", "3.15"),
 }
 PYTHON = Path(__file__).resolve().parent.parent
 TARGET = PYTHON.parent / "target"

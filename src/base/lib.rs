@@ -6,6 +6,7 @@
 pub mod app_version;
 pub mod approvals;
 mod backoff;
+pub mod binary;
 mod boxed_future;
 pub mod clock;
 mod cluster_version;

@@ -48,8 +48,7 @@ pub async fn send(
     message: &impl Serialize,
     content: Option<&Content>,
 ) -> Result<(), LinkError> {
-    let frame =
-        postcard::to_allocvec(message).map_err(|error| LinkError::new(error.to_string()))?;
+    let frame = postcard::to_vec(message).map_err(|error| LinkError::new(error.to_string()))?;
     stream.sender.send(frame.into()).await?;
     for chunk in content.iter().flat_map(|content| &content.chunks) {
         stream.sender.send(chunk.clone()).await?;

@@ -44,7 +44,6 @@ impl Failure {
         Self { exit, message: message.into() }
     }
 
-    #[must_use]
     pub fn code(&self) -> ExitCode {
         ExitCode::from(self.exit as u8)
     }

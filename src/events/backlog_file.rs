@@ -12,7 +12,7 @@ use litefs_py_base::durable;
 const MAGIC: &[u8; 8] = b"LFSPYEV1";
 
 pub fn write_backlog(path: &Path, records: &Records) -> io::Result<()> {
-    let body = postcard::to_allocvec(records).map_err(io::Error::other)?;
+    let body = postcard::to_vec(records).map_err(io::Error::other)?;
     let crc = crc_fast::crc32_iscsi(&body).to_be_bytes();
     durable::write(path, &[MAGIC.as_slice(), &crc, &body].concat())
 }

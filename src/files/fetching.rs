@@ -195,7 +195,7 @@ impl Fetcher {
             return Ok(());
         }
         let mut found = BTreeSet::new();
-        let mut cursor = Some(ROOT).filter(|_| !blocks.is_empty());
+        let mut cursor = (!blocks.is_empty()).then_some(ROOT);
         while let Some(after) = cursor {
             let paths;
             (paths, cursor) = self

@@ -112,7 +112,7 @@ fn read<T: DeserializeOwned + Default>(path: &Path) -> T {
 /// Overwrites the file in place, so that a full disk rarely matters. The rest of a longer old list is never read.
 fn write(path: &Path, value: &impl Serialize) {
     let write = || {
-        let bytes = postcard::to_allocvec(value).map_err(io::Error::other)?;
+        let bytes = postcard::to_vec(value).map_err(io::Error::other)?;
         let file = fs::File::options().write(true).create(true).truncate(false).open(path)?;
         file.write_all_at(&bytes, 0)
     };

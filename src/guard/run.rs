@@ -181,7 +181,9 @@ impl Guard {
 
     /// Tells the leader whether clients could reach the floating address here.
     async fn watch_link(&self) -> Infallible {
-        let Some(address) = &self.address else { return std::future::pending().await };
+        let Some(address) = &self.address else {
+            match std::future::pending::<Infallible>().await {}
+        };
         loop {
             let obstacle = address.obstacle();
             if self.heartbeat.report.borrow().is_cut_off != obstacle.is_some() {
@@ -199,7 +201,7 @@ impl Guard {
     /// Tells the forwarder and the node from which addresses they can reach the instance.
     async fn keep_sources(&self) -> Infallible {
         let Some(sources) = Sources::of(&self.settings) else {
-            return std::future::pending().await;
+            match std::future::pending::<Infallible>().await {}
         };
         loop {
             let now = Some(sources.prepare());

@@ -165,7 +165,7 @@ mod tests {
         assert_eq!(Json::tag(&json(&Request::Ping)), JsonPing::TAG);
         assert_eq!(Json::tag(&json(&echo)), JsonEcho::TAG);
 
-        let binary = |request| postcard::to_extend(request, vec![1]).unwrap();
+        let binary = |request| postcard::serialize_with_flavor(request, vec![1]).unwrap();
         BinaryPing::assert_wire(2, &binary(&Request::Ping), b"");
         BinaryEcho::assert_wire(2, &binary(&echo), &[1, 7, 9]);
         assert_eq!(Versioned::tag(&binary(&echo)), BinaryEcho::TAG);

@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 
 use bytes::Bytes;
+use litefs_py_base::binary::{DecodeError, EncodeError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -21,8 +22,10 @@ pub enum CodecError {
     Surplus(usize),
     #[error("the message cannot be read: {0}")]
     Json(#[from] serde_json::Error),
-    #[error("the message cannot be read: {0}")]
-    Postcard(#[from] postcard::Error),
+    #[error("the message is cut off or damaged: {0:?}")]
+    Decode(#[from] DecodeError),
+    #[error("the message cannot be encoded: {0}")]
+    Encode(#[from] EncodeError),
 }
 
 /// Turns a value into bytes, and back.
@@ -74,7 +77,7 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Postcard {
     type Tag = Infallible;
 
     fn encode(_: Option<Infallible>, value: &T) -> Result<Bytes, CodecError> {
-        Ok(postcard::to_allocvec(value)?.into())
+        Ok(postcard::to_vec(value)?.into())
     }
 
     fn decode(_: Option<Infallible>, bytes: &[u8]) -> Result<T, CodecError> {
@@ -92,7 +95,7 @@ impl Versioned {
 
     pub fn write(tag: Option<u8>, value: &impl Serialize) -> Result<Bytes, CodecError> {
         let head: Vec<u8> = [VERSION].into_iter().chain(tag).collect();
-        Ok(postcard::to_extend(value, head)?.into())
+        Ok(postcard::serialize_with_flavor(value, head)?.into())
     }
 
     pub fn read<T: DeserializeOwned>(tag: Option<u8>, bytes: &[u8]) -> Result<T, CodecError> {

@@ -37,7 +37,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     // Only its path: the flags of a static program do not fit a shared library.
     let compiler = cc::Build::new().try_get_compiler()?.path().to_owned();
     let out = PathBuf::from(env::var("OUT_DIR")?);
-    let mut flags = vec!["-c", "-O2", "-fPIC", "-fno-stack-protector"];
+    // C23, under the name that the GCC 12 behind Debian 12's musl-gcc knows too.
+    let mut flags = vec!["-c", "-std=gnu2x", "-O2", "-fPIC", "-fno-stack-protector"];
     if env::var("CARGO_CFG_TARGET_ARCH")? == "aarch64" {
         // These would need libgcc.
         flags.push("-mno-outline-atomics");

@@ -127,12 +127,12 @@ pub fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T
 
 /// Encodes a value without the version byte, for records on disk.
 pub fn encode_body<T: Serialize>(value: &T) -> Vec<u8> {
-    postcard::to_extend(value, Vec::new()).unwrap_or_default()
+    postcard::serialize_with_flavor(value, Vec::new()).unwrap_or_default()
 }
 
 /// The number of bytes that [`encode_body`] returns.
 pub fn encoded_body_len<T: Serialize>(value: &T) -> usize {
-    postcard::experimental::serialized_size(value).unwrap_or(usize::MAX)
+    postcard::serialized_size(value).unwrap_or(usize::MAX)
 }
 
 pub fn decode_body<T: DeserializeOwned>(what: &'static str, body: &[u8]) -> Result<T, WireError> {

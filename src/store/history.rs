@@ -520,7 +520,7 @@ impl History {
 
     fn write_progress(&self, state: &State, file: MainFile) {
         let progress = (AppliedState::of(state), file == MainFile::Changing, state.tail);
-        match postcard::to_extend(&progress, Vec::with_capacity(PROGRESS_BYTES)) {
+        match postcard::serialize_with_flavor(&progress, Vec::with_capacity(PROGRESS_BYTES)) {
             Ok(progress) => self.handles.save_for_restart(RestartValue::Progress, &progress),
             Err(error) => {
                 tracing::error!(database = %self.location.name(), %error, "could not save the database's progress for the next daemon");

@@ -58,7 +58,7 @@ pub fn forget_applied(directory: &Path) -> Result<(), StoreError> {
 /// # Errors
 /// The file system reports an error.
 pub fn save_applied(directory: &Path, state: &State) -> Result<(), StoreError> {
-    let written = match postcard::to_allocvec(&AppliedState::of(state)) {
+    let written = match postcard::to_vec(&AppliedState::of(state)) {
         Ok(bytes) => fs::write(directory.join(APPLIED), bytes),
         Err(error) => Err(std::io::Error::other(error)),
     };

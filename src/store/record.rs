@@ -7,6 +7,7 @@ use crc_fast::{CrcAlgorithm, checksum};
 use serde::{Deserialize, Serialize};
 
 use super::error::{StoreError, io_at};
+use litefs_py_base::binary;
 use litefs_py_base::durable;
 use litefs_py_base::{DatabaseName, EntryId, Incarnation, Position};
 
@@ -48,8 +49,8 @@ pub(super) enum DecodeError {
     Version(u32),
     #[error("its checksum is wrong: it is damaged")]
     Checksum,
-    #[error(transparent)]
-    Encoding(#[from] postcard::Error),
+    #[error("it is cut off or damaged: {0:?}")]
+    Encoding(#[from] binary::DecodeError),
     #[error("it says {pages} pages of {page_size} bytes")]
     Size { pages: u32, page_size: u32 },
 }
@@ -68,11 +69,11 @@ impl Record {
         }
     }
 
-    pub(super) fn encode(&self) -> Result<Vec<u8>, postcard::Error> {
+    pub(super) fn encode(&self) -> Result<Vec<u8>, binary::EncodeError> {
         let mut bytes = vec![0; HEAD];
         bytes[..8].copy_from_slice(&MAGIC);
         bytes[8..12].copy_from_slice(&VERSION.to_be_bytes());
-        let mut bytes = postcard::to_extend(self, bytes)?;
+        let mut bytes = postcard::serialize_with_flavor(self, bytes)?;
         let crc = crc(&bytes[HEAD..]);
         bytes[12..16].copy_from_slice(&crc.to_be_bytes());
         Ok(bytes)

@@ -12,10 +12,10 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime};
 
 use fuser::{
-    BackgroundSession, BsdFileFlags, Config, Errno, FileAttr, FileHandle, FileType, FopenFlags,
-    Generation, INodeNo, KernelConfig, LockOwner, MountOption, OpenFlags, RenameFlags, ReplyAttr,
-    ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs,
-    ReplyWrite, Request, SessionACL, TimeOrNow, WriteFlags,
+    BackgroundSession, Config, Errno, FallocateFlags, FileAttr, FileHandle, FileType, FopenFlags,
+    Generation, INodeNo, KernelConfig, LockOwner, Mode, MountOption, OpenFlags, Owner, RenameFlags,
+    ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen,
+    ReplyStatfs, ReplyWrite, Request, SecurityContext, SessionACL, SetAttr, WriteFlags,
 };
 use rustix::mount::{MountPropagationFlags, UnmountFlags, mount_change, unmount};
 use tempfile::TempDir;
@@ -392,29 +392,30 @@ impl fuser::Filesystem for Files {
         &self,
         _: &Request,
         ino: INodeNo,
-        _: Option<u32>,
-        _: Option<u32>,
-        _: Option<u32>,
-        size: Option<u64>,
-        _: Option<TimeOrNow>,
-        _: Option<TimeOrNow>,
-        _: Option<SystemTime>,
+        changes: SetAttr,
         _: Option<FileHandle>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<BsdFileFlags>,
+        _: bool,
         reply: ReplyAttr,
     ) {
         let cut = |size| {
             let len = len(size)?;
             self.change(ino, |file| Op::Length { file, len })
         };
-        let result = size.map_or(Ok(()), cut).and_then(|()| self.attributes(ino));
+        let result = changes.size.map_or(Ok(()), cut).and_then(|()| self.attributes(ino));
         answer!(reply, result, |reply: ReplyAttr, found| reply.attr(&TTL, &found));
     }
 
-    fn mkdir(&self, _: &Request, parent: INodeNo, name: &OsStr, _: u32, _: u32, reply: ReplyEntry) {
+    fn mkdir(
+        &self,
+        _: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        _: Mode,
+        _: Mode,
+        _: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
         answer!(reply, self.make(parent, name, true), entry);
     }
 
@@ -434,6 +435,7 @@ impl fuser::Filesystem for Files {
         to: INodeNo,
         to_name: &OsStr,
         flags: RenameFlags,
+        _: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         let result = || {
@@ -449,7 +451,7 @@ impl fuser::Filesystem for Files {
         answer!(reply, result(), done);
     }
 
-    fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
         reply.opened(FileHandle(0), FopenFlags::empty());
     }
 
@@ -458,9 +460,12 @@ impl fuser::Filesystem for Files {
         _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        _: u32,
-        _: u32,
-        _: i32,
+        _: Mode,
+        _: Mode,
+        _: OpenFlags,
+        _: bool,
+        _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         answer!(reply, self.make(parent, name, false), |reply: ReplyCreate, found| reply.created(
@@ -560,14 +565,14 @@ impl fuser::Filesystem for Files {
         _: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
         let result = || {
             let (shelf, _, file) = self.find(ino)?;
             let end = len(offset + length)?;
             let now = shelf.read(|disk| Ok(disk.file_len(file)))?;
-            match mode {
+            match mode.bits() {
                 // These disks never run out of space.
                 libc::FALLOC_FL_KEEP_SIZE => Ok(()),
                 0 if end > now => shelf.change(Op::Length { file, len: end }),

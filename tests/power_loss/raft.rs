@@ -172,7 +172,7 @@ impl Life<'_> {
         let databases = self.replica.databases();
         notes(Note::Durable(databases.clone()));
         self.node.compact().await.unwrap();
-        assert!(self.replica.databases() == databases);
+        assert_eq!(self.replica.databases(), databases);
     }
 }
 

@@ -14,7 +14,7 @@
 #     nextest  cargo-nextest in target/tools
 #     web     nginx and Chromium, for the page and the examples of python/
 #     restic  Debian's package, for the tests that copy databases
-#     go      Go and its LTX module, for the test that exchanges LTX files with it
+#     go      Go's LTX module, for the test that exchanges LTX files with it
 #     litefs  LiteFS in target/tools, built by Go, for the packages and the tests of that engine
 #     s3      MinIO in target/tools/minio, for the tests of the backup; needs micromamba
 #     ntfy    its server in target/tools, for the tests of the messages; needs micromamba
@@ -45,6 +45,7 @@ CACHE=${XDG_CACHE_HOME:-~/.cache}/litefs-py
 # The scripts that fill these directories of target put versions or hashes into the names of their entries.
 KEPT=(debian dependencies django earlier litestream pythons sqlite-programs tools/litefs)
 
+UV=0.14.1
 CARGO_DENY=0.19.0
 NEXTEST=0.9.132
 MINIO_SERVER=2025.01.20.14.49.07
@@ -149,7 +150,7 @@ has() { command -v "$1" >/dev/null; }
 
 # rustup reads rust-toolchain.toml and installs what is missing when a tool is first called.
 setup_rust() {
-    has cargo || fail "no cargo. Install Rust by rustup, or your system's package of Rust 1.95 or later."
+    has cargo || fail "no cargo. Install Rust by rustup, or your system's package of Rust 1.100 or later."
 }
 
 setup_lints() {
@@ -171,7 +172,7 @@ require() {
 
 # The next three functions each print a line for each thing that the machine lacks.
 lacking_to_build() {
-    has cargo || echo "Rust 1.95 or later (https://rustup.rs)"
+    has cargo || echo "Rust 1.100 or later (https://rustup.rs)"
     has "${CC:-cc}" || echo "a C compiler"
 }
 
@@ -249,31 +250,31 @@ cached_venv() {
     cached "$1" "$(python_version)-$(sha256sum <"$2" | cut -c1-12)" pip_into -r "$2"
 }
 
+# uv takes the Python of .python-version from this machine, or downloads it.
+run_uv() {
+    if has uv; then
+        uv "$@"
+    else
+        cached uv "$UV" pip_into "uv==$UV" >&2 && target/tools/uv/bin/uv "$@"
+    fi
+}
+
 setup_python() {
     local wanted
-    wanted=$(sha256sum <tests/requirements.txt)
+    wanted=$(cat .python-version tests/requirements.txt | sha256sum)
     [[ -x .venv/bin/python && $(cat .venv/.requirements 2>/dev/null) == "$wanted" ]] && return
     say "making .venv with tests/requirements.txt"
-    if has uv; then
-        uv venv --quiet --allow-existing .venv
-        uv pip install --quiet --python .venv/bin/python -r tests/requirements.txt
-    else
-        pip_into -r tests/requirements.txt .venv
-    fi
+    run_uv venv --quiet --clear .venv
+    run_uv pip install --quiet --python .venv/bin/python -r tests/requirements.txt
     printf '%s\n' "$wanted" >.venv/.requirements
 }
 
 setup_uv() {
-    local uv wanted
-    wanted=$(cat python/uv.lock python/pyproject.toml python/*/pyproject.toml | sha256sum)
+    local wanted
+    wanted=$(cat .python-version python/uv.lock python/pyproject.toml python/*/pyproject.toml | sha256sum)
     [[ -x python/.venv/bin/python && $(cat python/.venv/.locked 2>/dev/null) == "$wanted" ]] && return
-    uv=$(command -v uv || true)
-    if [[ -z $uv ]]; then
-        cached uv "$(python_version)" pip_into uv
-        uv=target/tools/uv/bin/uv
-    fi
     say "making python/.venv of python/uv.lock"
-    "$uv" sync --quiet --locked --project python
+    run_uv sync --quiet --locked --project python --python "$(<.python-version)"
     printf '%s\n' "$wanted" >python/.venv/.locked
 }
 
@@ -289,21 +290,17 @@ setup_restic() {
 }
 
 setup_go() {
-    command -v go >/dev/null || optional golang-go
     # The test itself has no network.
-    if command -v go >/dev/null; then
-        (cd tests/ltx_go && GOTOOLCHAIN=local go mod download)
-    fi
+    (cd tests/ltx_go && GOTOOLCHAIN=local go mod download) || say "missing: Go 1.27 or later (https://go.dev/dl)"
 }
 
 # The tests run the same LiteFS as the packages contain.
 setup_litefs() {
     local built
-    command -v go >/dev/null || optional golang-go
     if built=$(python3 python/litefs-py/build_litefs.py); then
         ln -sfn "$built" target/tools/bin/litefs
     else
-        say "missing: LiteFS. Install Go 1.21 or later, or put litefs on PATH."
+        say "missing: LiteFS. Install Go 1.27 or later, or put litefs on PATH."
     fi
 }
 
@@ -446,10 +443,8 @@ unpack_nix() {
 }
 
 locked_packages_into() {
-    local uv
-    uv=$(command -v uv || echo target/tools/uv/bin/uv)
-    "$uv" export --quiet --locked --project python --no-emit-workspace --no-hashes |
-        "$uv" pip install --quiet --python target/tools/nix-python/bin/python --prefix "$1" \
+    run_uv export --quiet --locked --project python --no-emit-workspace --no-hashes |
+        run_uv pip install --quiet --python target/tools/nix-python/bin/python --prefix "$1" \
             -r - -r tests/packaging/sandbox/requirements.txt
 }
 
@@ -470,7 +465,6 @@ setup_actions() {
     if has micromamba; then
         cached_program actionlint "$ACTIONLINT" conda_into "actionlint=$ACTIONLINT"
     else
-        has go || optional golang-go
         cached_program actionlint "$ACTIONLINT" build_actionlint
     fi
 }
@@ -507,7 +501,6 @@ install_gitea() {
 }
 
 setup_real() {
-    command -v go >/dev/null || optional golang-go
     install_gitea
     cached_venv wagtail tests/bench/requirements.txt
     cached pocketbase "$POCKETBASE" build_pocketbase || say "missing: PocketBase, which needs a recent Go."
@@ -518,7 +511,6 @@ build_pocketbase() {
 }
 
 setup_applications() {
-    command -v go >/dev/null || optional golang-go
     install_gitea
     cached_venv chromadb tests/applications/requirements.txt
     prometheus_program prometheus

@@ -8,7 +8,7 @@ TOP_LEVEL = {
     "Cargo.lock", "Cargo.toml", "flake.lock", "flake.nix",
     # Tools look for these at the top.
     ".cargo", ".ci", ".config", ".github", ".gitignore", ".pre-commit-config.yaml",
-    "clippy.toml", "rust-toolchain.toml", "rustfmt.toml",
+    ".python-version", "clippy.toml", "rust-toolchain.toml", "rustfmt.toml",
 }  # fmt: skip
 
 

@@ -29,7 +29,7 @@ def lacking(done):
 
 
 def test_make_test_asks_for_rust_a_c_compiler_and_python(tmp_path):
-    wanted = ["Rust 1.95 or later (https://rustup.rs)", "a C compiler", "Python 3.11 or later"]
+    wanted = ["Rust 1.100 or later (https://rustup.rs)", "a C compiler", "Python 3.11 or later"]
     assert lacking(make("test", tmp_path)) == wanted
 
 

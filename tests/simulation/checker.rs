@@ -244,7 +244,7 @@ impl Ledger {
             self.broken("one-history", &format!("n{node} went from {last} to {}", id.index));
         }
         self.nodes[node].applied = last.max(id.index);
-        let bytes = postcard::to_allocvec(&command).unwrap_or_default();
+        let bytes = postcard::to_vec(&command).unwrap_or_default();
         let hash = hash_of(&bytes) ^ hash_of(&format!("{effect:?}"));
         machine().note(hash ^ id.index);
         self.nodes[node].history.insert(id.index, (id, hash));

@@ -119,7 +119,7 @@ impl Guard {
     /// Returns the application when this node has applied the step.
     fn take(&self, base: u64, step: Step) -> Option<Application> {
         let change = ApplicationChange::Step { name: NAME.into(), base, step };
-        let request = postcard::to_allocvec(&change).unwrap();
+        let request = postcard::to_vec(&change).unwrap();
         let up = self.up.clone();
         let links = NetLinks { net: self.sim.net.clone(), me: self.up.life };
         let commit = async move {

@@ -175,7 +175,7 @@ fn local_pages_are_compared_while_a_commit_keeps_readers_out() {
         let meanwhile = second_page();
         cluster.log.heal();
         assert_eq!(writer.join().unwrap(), Ok(String::new()));
-        assert!(meanwhile == Some(committed));
+        assert_eq!(meanwhile, Some(committed));
     });
 }
 

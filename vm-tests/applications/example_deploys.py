@@ -86,7 +86,7 @@ for engine, other in (("embedded", "litefs"), ("litefs", "embedded")):
         in_example(n1, "docker compose stop n1 n2 n3")
         for number in range(3):
             options = f"--name squatter-{number} --network notes_default"
-            n1.succeed(f"docker run --detach {options} python:3.13-slim sleep infinity")
+            n1.succeed(f"docker run --detach {options} python:3.15-slim sleep infinity")
         in_example(n1, "docker compose up --wait")
         t.assertEqual([old for old, new in zip(before, addresses(), strict=True) if old == new], [])
         n1.succeed("docker rm --force squatter-0 squatter-1 squatter-2")

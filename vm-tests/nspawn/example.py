@@ -14,7 +14,7 @@ from . import debian
 EXAMPLE = "python/examples/compose"
 PAGE = "docs/applications/django-in-compose.md"
 PYTHON = debian.ROOT / "python/.venv/bin/python"
-PYTHON_OF_IMAGE = "3.13"
+PYTHON_OF_STAND_IN = "3.13"
 PIP_SETTINGS = """[global]
 no-index = true
 find-links = /wheelhouse
@@ -35,7 +35,7 @@ def base_image():
     (added / "etc").mkdir(parents=True)
     (added / "etc/pip.conf").write_text(PIP_SETTINGS)
     download = [PYTHON, "-m", "pip", "download", "--quiet", "--only-binary=:all:"]
-    download += [f"--python-version={PYTHON_OF_IMAGE}", f"--dest={added / 'wheelhouse'}"]
+    download += [f"--python-version={PYTHON_OF_STAND_IN}", f"--dest={added / 'wheelhouse'}"]
     subprocess.run([*download, f"--requirement={requirements}"], check=True)
     pack = ["tar", "--create", f"--file={added / 'image.tar'}", "--exclude=./etc/apt/sources.list*"]
     pack += ["--exclude=./usr/share/doc", "--exclude=./usr/share/locale", "--exclude=./dev/*"]

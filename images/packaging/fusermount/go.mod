@@ -1,3 +1,3 @@
 module fusermount3
 
-go 1.21
+go 1.27.0

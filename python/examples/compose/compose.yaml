@@ -52,7 +52,7 @@ services:
 
   # It stores SECRET, or else a random one, and exits.
   secrets:
-    image: python:3.13-slim
+    image: python:3.15-slim
     command: [python, /store_secrets.py]
     environment:
       SECRET: ${SECRET:-}

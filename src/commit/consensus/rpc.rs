@@ -115,7 +115,8 @@ mod tests {
             boot: litefs_py_base::Boot(2),
             sequence: 3,
         };
-        let abandon = postcard::to_extend(&Command::Abandon { id }, vec![1, 0, 7]).unwrap();
+        let abandon =
+            postcard::serialize_with_flavor(&Command::Abandon { id }, vec![1, 0, 7]).unwrap();
         ProposeCall::assert_wire(64, &abandon, done);
         for answer in [&[1, 1, 9][..], &[1, 2], &[1, 3]] {
             LockCall::assert_wire(64, b"\x01\x01\x07\x01a\x02\x09", answer);

@@ -12,6 +12,7 @@ use super::handles::Opened;
 use super::storage::Storage;
 use crate::file_api::{Handle, Owner};
 use crate::old_formats;
+use litefs_py_base::binary::{DecodeError, EncodeError};
 use litefs_py_base::{ClusterVersion, Position, TransactionId};
 use litefs_py_logic::gate::{ClusterLock, FileLocks, Hold};
 use litefs_py_store::{self as store, Inherited};
@@ -84,8 +85,8 @@ impl Change {
 
 #[derive(Debug, thiserror::Error)]
 pub enum RecordError {
-    #[error("the record of its open files cannot be read: {0}")]
-    Encoding(#[from] postcard::Error),
+    #[error("the record of its open files is cut off or damaged: {0:?}")]
+    Encoding(#[from] DecodeError),
     #[error("the record of its open files has locks that exclude each other")]
     Conflict,
 }
@@ -128,7 +129,7 @@ impl RestartState {
         storage: &Storage,
         users: &Users<'_>,
         changed: Changed,
-    ) -> postcard::Result<()> {
+    ) -> Result<(), EncodeError> {
         let file = storage.store().restart_state();
         // Until the cluster's version is raised, the next daemon may be of the release before, which reads no changes.
         if !users.open.is_empty() && storage.shared().group.cluster_version() >= ClusterVersion::V5
@@ -149,11 +150,11 @@ impl RestartState {
     }
 }
 
-fn encode(value: &impl Serialize) -> postcard::Result<Vec<u8>> {
-    postcard::to_extend(value, Vec::with_capacity(USUAL_BYTES))
+fn encode(value: &impl Serialize) -> Result<Vec<u8>, EncodeError> {
+    postcard::serialize_with_flavor(value, Vec::with_capacity(USUAL_BYTES))
 }
 
-fn read_whole(bytes: &[u8]) -> postcard::Result<Users<'static>> {
+fn read_whole(bytes: &[u8]) -> Result<Users<'static>, DecodeError> {
     if bytes.is_empty() {
         return Ok(Users::default());
     }
@@ -173,7 +174,7 @@ pub type Proposal = (TransactionId, Position);
 
 pub fn record_proposal(store: &store::Database, id: TransactionId, new: Position) {
     let proposal: Proposal = (id, new);
-    if let Ok(proposal) = postcard::to_allocvec(&proposal) {
+    if let Ok(proposal) = postcard::to_vec(&proposal) {
         store.restart_state().save_proposal(&proposal);
     }
 }
@@ -261,13 +262,12 @@ mod tests {
     #[test]
     fn the_record_of_the_release_before_is_read_and_is_the_beginning_of_this_one() {
         // The owner 7 has locked through the fenced handle 3 of a WAL, and the wal-index has the backing id 9.
-        let idle =
-            postcard::to_allocvec(&(FileLocks::default(), [0_u8; 2], ClusterLock::default()));
+        let idle = postcard::to_vec(&(FileLocks::default(), [0_u8; 2], ClusterLock::default()));
         let released = [&idle.unwrap()[..], &[1, 3, 2, 1, 7, 0, 0, 1, 9, 0, 0, 1, 3]].concat();
         let users = read_whole(&released).unwrap();
         assert_eq!((users.open[&Handle(3)].kind, users.backing_id), (FileKind::Wal, Some(9)));
         assert_eq!(*users.fenced, [Handle(3)].into());
-        let written = postcard::to_allocvec(&Users { version: VERSION, ..users }).unwrap();
+        let written = postcard::to_vec(&Users { version: VERSION, ..users }).unwrap();
         assert_eq!(written, [&released[..], &[VERSION]].concat());
         assert!(read_whole(&released[..released.len() - 6]).is_err());
     }

@@ -66,7 +66,7 @@ impl Entry {
     /// Only entries with the same key can be the same incident.
     fn key(&self) -> (Option<u64>, &str, Option<IncidentKind>) {
         let Incident { kind, subject, .. } = &self.incident;
-        (self.index, subject, Some(*kind).filter(|_| self.index.is_none()))
+        (self.index, subject, self.index.is_none().then_some(*kind))
     }
 
     /// Whether an entry that begins no earlier is a copy of this one, or another node's note of the same incident.

@@ -100,7 +100,7 @@ mod tests {
             raise(&sql).unwrap();
             raise(&sql).unwrap();
             assert_eq!((format_of(&sql).unwrap(), tables_of(&sql)), (FORMAT, tables_of(&tree())));
-            assert!(read() == before);
+            assert_eq!(read(), before);
         }
     }
 

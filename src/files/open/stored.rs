@@ -33,7 +33,7 @@ pub fn encode(state: &DraftState) -> io::Result<Vec<u8>> {
         version: VERSION,
         sharing,
     };
-    postcard::to_allocvec(&stored).map_err(io::Error::other)
+    postcard::to_vec(&stored).map_err(io::Error::other)
 }
 
 pub fn decode(bytes: &[u8]) -> Option<DraftState> {

@@ -66,8 +66,8 @@ impl Journal {
     }
 
     pub fn append(&mut self, record: &OwnRecord) -> io::Result<()> {
-        let mut frame =
-            postcard::to_extend(record, vec![0; HEADER_BYTES]).map_err(io::Error::other)?;
+        let mut frame = postcard::serialize_with_flavor(record, vec![0; HEADER_BYTES])
+            .map_err(io::Error::other)?;
         frame.extend(record.follows_commit.then_some(1));
         let (header, body) = frame.split_at_mut(HEADER_BYTES);
         let crc = crc_of(self.last_crc, body);

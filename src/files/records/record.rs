@@ -18,7 +18,7 @@ pub struct Record {
 
 impl Record {
     pub fn encode(&self) -> io::Result<Bytes> {
-        postcard::to_allocvec(self).map(Bytes::from).map_err(io::Error::other)
+        postcard::to_vec(self).map(Bytes::from).map_err(io::Error::other)
     }
 
     /// Decodes records that follow each other, as they do in a batch.

@@ -206,7 +206,7 @@ impl<'a> Pieces<'a> {
     }
 
     pub(super) fn insert_patch(&self, id: PieceId, base: PieceId, patch: &Patch) -> Result<()> {
-        let bytes = postcard::to_allocvec(patch).map_err(std::io::Error::other)?;
+        let bytes = postcard::to_vec(patch).map_err(std::io::Error::other)?;
         self.transaction
             .run("INSERT INTO pieces VALUES (?, NULL, 0, ?)", [id, self.expires_ns()])?;
         self.transaction

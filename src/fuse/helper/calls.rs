@@ -119,7 +119,7 @@ impl Helper {
         file: BorrowedFd<'_>,
         devices: &[Device],
     ) -> io::Result<()> {
-        let packet = postcard::to_allocvec(&call).map_err(io::Error::other)?;
+        let packet = postcard::to_vec(&call).map_err(io::Error::other)?;
         let descriptors: Vec<_> =
             [file].into_iter().chain(devices.iter().map(AsFd::as_fd)).collect();
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];

@@ -438,7 +438,7 @@ impl Adoption {
         let data = self.settings.data();
         self.payload.create_directory(&data).map_err(failed("create", &data))?;
         let marker =
-            Some(self.settings.node.as_str()).filter(|_| self.is_new && !self.places.is_empty());
+            (self.is_new && !self.places.is_empty()).then_some(self.settings.node.as_str());
         let transfer = Transfer::begin(&data, &self.copies(), marker, progress)?;
         // The numbers in a container's files are the container's own.
         if let Some(observed) = definition.observed.as_mut().filter(|_| self.capture.is_none()) {

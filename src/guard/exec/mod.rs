@@ -42,7 +42,7 @@ pub(crate) async fn serve(
     listener: Option<UnixListener>,
     running: impl Fn() -> Running,
 ) -> Infallible {
-    let Some(listener) = listener else { return std::future::pending().await };
+    let Some(listener) = listener else { match std::future::pending::<Infallible>().await {} };
     loop {
         // The client sees its connection end.
         if start_session(&listener, &running).await.is_err() {

@@ -41,7 +41,7 @@ impl State {
         let encoded = if self.version < ClusterVersion::V5 {
             old_formats::encode_format_6(self, header(FORMAT_6))
         } else {
-            postcard::to_extend(self, header(FORMAT))
+            postcard::serialize_with_flavor(self, header(FORMAT))
         };
         // Encoding into memory cannot fail, because every map knows its length. If it did, `decode` would refuse the
         // empty result.
@@ -78,7 +78,7 @@ impl State {
             FORMAT => postcard::take_from_bytes::<Self>(body),
             old => old_formats::decode(old, body),
         };
-        let (state, rest) = decoded.map_err(|error| DecodeError::Content(error.to_string()))?;
+        let (state, rest) = decoded.map_err(|error| DecodeError::Content(format!("{error:?}")))?;
         if !rest.is_empty() {
             return Err(DecodeError::Content(format!("{} bytes are left over", rest.len())));
         }

@@ -5,20 +5,21 @@ use serde::de::DeserializeOwned;
 use super::applications::{ApplicationChange, Step};
 use super::{Change, Command, Imported, State};
 use litefs_py_base::ClusterVersion;
+use litefs_py_base::binary::{DecodeError, EncodeError};
 
 /// The format of the state in a cluster of version 4.
 pub(super) const FORMAT_6: u32 = 6;
 
-pub(super) fn encode_format_6(state: &State, header: Vec<u8>) -> postcard::Result<Vec<u8>> {
+pub(super) fn encode_format_6(state: &State, header: Vec<u8>) -> Result<Vec<u8>, EncodeError> {
     let State {
         databases, verdicts, applied, registry, lease, applications, witness, batches, ..
     } = state;
     let parts = (databases, verdicts, applied, registry, lease, applications, witness, batches);
-    postcard::to_extend(&parts, header)
+    postcard::serialize_with_flavor(&parts, header)
 }
 
 /// Reads the formats 1 to 6, each of which has added a part at the end. Also returns the bytes that are left.
-pub(super) fn decode(format: u32, body: &[u8]) -> postcard::Result<(State, &[u8])> {
+pub(super) fn decode(format: u32, body: &[u8]) -> Result<(State, &[u8]), DecodeError> {
     let mut parts = Parts { format, rest: body };
     let state = State {
         databases: parts.since(1)?,
@@ -40,7 +41,7 @@ struct Parts<'a> {
 }
 
 impl Parts<'_> {
-    fn since<T: DeserializeOwned + Default>(&mut self, format: u32) -> postcard::Result<T> {
+    fn since<T: DeserializeOwned + Default>(&mut self, format: u32) -> Result<T, DecodeError> {
         if self.format < format {
             return Ok(T::default());
         }

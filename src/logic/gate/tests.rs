@@ -93,7 +93,7 @@ fn the_gate_survives_serialisation() {
     let other = write_lock(2, Mode::Wal, LockKind::Exclusive);
     gate.step(&at(Mode::Wal), Event::Lock { id: RequestId(2), request: other });
     gate.step(&at(Mode::Wal), queued(2));
-    let written = postcard::to_stdvec(&gate).unwrap();
+    let written = postcard::to_vec(&gate).unwrap();
     assert_eq!(postcard::from_bytes::<Gate>(&written).unwrap(), gate);
 }
 

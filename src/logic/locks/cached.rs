@@ -44,7 +44,7 @@ impl CachedLock<'_> {
             IDLE => Some(TAKEN),
             _ => None,
         };
-        matches!(self.0.fetch_update(SeqCst, SeqCst, next), Ok(IDLE) | Err(TAKEN))
+        matches!(self.0.try_update(SeqCst, SeqCst, next), Ok(IDLE) | Err(TAKEN))
     }
 
     pub fn clear(self) {

@@ -148,8 +148,8 @@ pub fn closed() -> Vec<u8> {
 /// The checksum of the words that it covers, in the machine's own byte order.
 fn words_checksum(words: &[u32; HEADER_WORDS]) -> Checksum {
     let mut bytes = [0; CHECKED_WORDS * 4];
-    for (to, word) in bytes.chunks_exact_mut(4).zip(words) {
-        to.copy_from_slice(&word.to_ne_bytes());
+    for (to, word) in bytes.as_chunks_mut::<4>().0.iter_mut().zip(words) {
+        *to = word.to_ne_bytes();
     }
     checksum(&bytes, (0, 0), cfg!(target_endian = "big"))
 }

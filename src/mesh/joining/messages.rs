@@ -86,7 +86,7 @@ pub struct Member {
 pub fn encode<T: Serialize>(message: &T) -> Bytes {
     // This cannot fail, because it writes to memory. The receiver would refuse an incomplete
     // message.
-    postcard::to_extend(message, vec![VERSION]).unwrap_or_default().into()
+    postcard::serialize_with_flavor(message, vec![VERSION]).unwrap_or_default().into()
 }
 
 /// Postcard has no optional fields, so a missing `engine` is added as the byte of `None`.

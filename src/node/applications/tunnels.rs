@@ -81,8 +81,8 @@ async fn ask(
     wishes: Wishes,
     client: Option<IpAddr>,
 ) -> Result<(Connection, Bytes)> {
-    let request = postcard::to_allocvec(&(name, epoch, wishes, client))
-        .map_err(|error| unavailable(&error))?;
+    let request =
+        postcard::to_vec(&(name, epoch, wishes, client)).map_err(|error| unavailable(&error))?;
     connection.sender.send(request.into()).await.map_err(|error| unavailable(&error))?;
     match connection.receiver.recv().await {
         Ok(Some(answer)) if answer == WISHES_MET || wishes.port == 0 => Ok((connection, answer)),

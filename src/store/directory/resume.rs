@@ -5,6 +5,8 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use litefs_py_base::binary::DecodeError;
+
 use crate::changed_pages::PageWatches;
 use crate::checksum_file::{self, ChecksumFile};
 use crate::checksums::{Changes, ChecksumTable};
@@ -55,7 +57,7 @@ pub fn has_tail(directory: &Path) -> bool {
 }
 
 /// The progress, whether the database file was being written, and the tail. The release before saves no tail.
-fn decode(progress: &[u8]) -> postcard::Result<(AppliedState, bool, Option<WalTail>)> {
+fn decode(progress: &[u8]) -> Result<(AppliedState, bool, Option<WalTail>), DecodeError> {
     let ((applied, file_changes), rest) = postcard::take_from_bytes(progress)?;
     let tail = if rest.is_empty() { None } else { postcard::from_bytes(rest)? };
     Ok((applied, file_changes, tail))

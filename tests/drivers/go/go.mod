@@ -1,9 +1,9 @@
 module drivers
 
-go 1.26.0
+go 1.27.0
 
 require (
-	github.com/mattn/go-sqlite3 v1.14.55
+	github.com/mattn/go-sqlite3 v1.14.58
 	modernc.org/sqlite v1.64.0
 )
 

@@ -124,6 +124,6 @@ fn rule_135_a_snapshot_has_the_batches_until_they_are_folded() {
 #[test]
 fn the_encoding_of_a_batch_is_unchanged() {
     let id = TransactionId { node: NodeId(1), boot: Boot(2), sequence: 3 };
-    let encoded = postcard::to_allocvec(&Command::Records { id, batch: batch(7, 9) }).unwrap();
+    let encoded = postcard::to_vec(&Command::Records { id, batch: batch(7, 9) }).unwrap();
     assert_eq!(encoded, [4, 1, 2, 3, 3, b'w', b'e', b'b', 7, 18, 1, b'r']);
 }

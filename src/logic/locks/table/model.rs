@@ -151,8 +151,8 @@ proptest! {
                 prop_assert!(changed.contains(&owner) || own(&before) == now);
             }
         }
-        let stored = postcard::to_stdvec(&table).unwrap();
-        prop_assert_eq!(&stored, &postcard::to_stdvec(&model.locks()).unwrap());
+        let stored = postcard::to_vec(&table).unwrap();
+        prop_assert_eq!(&stored, &postcard::to_vec(&model.locks()).unwrap());
         prop_assert_eq!(postcard::from_bytes::<LockTable<usize>>(&stored).unwrap(), table);
     }
 }
