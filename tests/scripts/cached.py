@@ -35,23 +35,20 @@ def locked(path: Path) -> Iterator[None]:
 
 def copy_units(source: Path, target: Path, crates: set[str]) -> None:
     """Copies each compiled unit of these crates that is missing or older in `target`. Cargo compares the files' times."""
-    for fingerprint in sorted(source.glob(".fingerprint/*")):
-        crate, _, unit = fingerprint.name.rpartition("-")
-        stamp = Path(".fingerprint", fingerprint.name, "invoked.timestamp")
-        if not (source / stamp).exists():
-            stamp = Path("build", fingerprint.name, "invoked.timestamp")
-        if crate not in crates or modified(source / stamp) <= modified(target / stamp):
-            continue
-        # Without its fingerprint, Cargo compiles a unit again whose copy was interrupted.
-        shutil.rmtree(target / ".fingerprint" / fingerprint.name, ignore_errors=True)
-        outputs = [*source.glob(f"deps/*-{unit}.*"), *source.glob(f"build/*-{unit}")]
-        for path in [*outputs, fingerprint]:
-            copy = target / path.relative_to(source)
-            copy.parent.mkdir(parents=True, exist_ok=True)
-            if path.is_dir():
-                shutil.copytree(path, copy, dirs_exist_ok=True)
-            else:
-                shutil.copy2(path, copy)
+    for unit in sorted(unit for crate in crates for unit in source.glob(f"build/{crate}/*")):
+        copy = target / unit.relative_to(source)
+        if invoked(unit) > invoked(copy):
+            # The fingerprint comes last. Without it, Cargo compiles a unit again whose copy was interrupted.
+            shutil.rmtree(copy, ignore_errors=True)
+            shutil.copytree(unit, copy, ignore=shutil.ignore_patterns("fingerprint"))
+            shutil.copytree(unit / "fingerprint", copy / "fingerprint")
+
+
+def invoked(unit: Path) -> int:
+    """When the unit was compiled, or its build script ran. It is 0 for an incomplete copy."""
+    if not (unit / "fingerprint").exists():
+        return 0
+    return max(modified(unit / part / "invoked.timestamp") for part in ("fingerprint", "run"))
 
 
 def modified(path: Path) -> int:
@@ -63,9 +60,9 @@ def synchronize(profile: str, kept: Path, crates: set[str], *, is_saving: bool) 
     built = ROOT / "target"
     source, target = (built, kept) if is_saving else (kept, built)
     with locked(kept.with_name("lock")):
-        for found in [*source.glob(f"{profile}/deps"), *source.glob(f"*-linux-*/{profile}/deps")]:
+        for found in [*source.glob(f"{profile}/build"), *source.glob(f"*-linux-*/{profile}/build")]:
             directory = found.parent.relative_to(source)
-            with locked(built / directory / ".cargo-lock"):
+            with locked(built / directory / ".cargo-build-lock"):
                 copy_units(source / directory, target / directory, crates)
 
 

@@ -49,6 +49,8 @@ def main() -> None:
     kept.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=kept.parent.resolve()) as source:
         subprocess.run(["tar", "-x", "-C", source], input=archive.stdout, check=True)
+        # setup.sh installs the static target only for our own toolchain.
+        shutil.copy(ROOT / "rust-toolchain.toml", source)
         shutil.move(builders[name](Path(source)), kept)
 
 

@@ -226,16 +226,10 @@ def copy_tree() -> None:
 
 
 def copy_dependencies() -> None:
-    """Copies the dependencies that are already built. Test programs have no dot in their names."""
-
-    def own(directory: str, names: list[str]) -> list[str]:
-        pattern = r"(lib)?litefs[-_]py" + r"|[^.]*$" * directory.endswith("deps")
-        return [name for name in names if re.match(pattern, name)]
-
-    built, here = ROOT / "target" / "debug", PLACE / "target" / "debug"
+    """Copies the dependencies that are already built."""
+    built, here = ROOT / "target/debug/build", PLACE / "target/debug/build"
     if built.is_dir() and not here.exists():
-        for part in ("deps", "build", ".fingerprint"):
-            shutil.copytree(built / part, here / part, symlinks=True, ignore=own)
+        shutil.copytree(built, here, symlinks=True, ignore=shutil.ignore_patterns("litefs-py*"))
 
 
 def try_all(mutants: list[Mutant]) -> Counter[str]:

@@ -7,7 +7,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use super::Chances;
 use super::context::{self, Context};
@@ -129,20 +128,6 @@ pub fn begin(seed: u64) {
     // SAFETY: nothing of the simulation runs yet.
     unsafe { MACHINE = Some(machine) };
     ON.store(true, Ordering::SeqCst);
-    stop_fairness_timers();
-}
-
-/// Keeps addresses from affecting the order of threads. Each thread calls this first.
-///
-/// `parking_lot` hashes the address of a lock to a bucket, and hands the lock over to a waiter if that bucket's timer has
-/// run out. A timer is set to the present when its bucket is made, and buckets are only made when a thread parks for the
-/// first time (`FairTimeout` and `ThreadData::new` in `parking_lot_core` 0.9.12). So the thread parks once, in the far
-/// future.
-fn stop_fairness_timers() {
-    let now = std::mem::replace(&mut machine().now, u64::MAX / 2);
-    let mutex = parking_lot::Mutex::new(());
-    parking_lot::Condvar::new().wait_for(&mut mutex.lock(), Duration::ZERO);
-    machine().now = now;
 }
 
 fn me() -> usize {
@@ -329,7 +314,6 @@ pub fn spawn(handle: usize, context: Context, work: Box<dyn FnOnce()>) {
 /// The life of a new thread.
 pub extern "C" fn run_thread() -> ! {
     let mine = me();
-    stop_fairness_timers();
     machine().threads[mine].work.take().unwrap()();
     machine().threads[mine].state = State::Done;
     wake(join_address(mine), usize::MAX);
