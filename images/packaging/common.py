@@ -109,8 +109,11 @@ def library_files(program: Path) -> dict[str, tuple[bytes, int]]:
     if not dynamic_libraries(program):
         return {}
     listed = subprocess.run(["ldd", program], capture_output=True, text=True, check=True).stdout
-    paths = re.findall(r"(/\S+) \(0x", listed)
-    return {path.lstrip("/"): (Path(path).read_bytes(), 0o755) for path in paths}
+    # Without this machine's ld.so.cache, the loader finds a library only in its own directories, such as /usr/lib.
+    return {
+        f"usr/lib/{name}" if name else path.lstrip("/"): (Path(path).read_bytes(), 0o755)
+        for name, path in re.findall(r"(?:(\S+) => )?(/\S+) \(0x", listed)
+    }
 
 
 @contextmanager

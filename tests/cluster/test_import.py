@@ -278,10 +278,9 @@ def test_an_import_reports_a_full_disk_and_resumes(cluster, db, tmp_path):
         upload = f"/databases/{db}/import/{begun['upload']}"
         assert api(node, "PUT", f"{upload}?offset=0", content[:1000])[0] == 200
         filler = disk / "filler"
-        with open(filler, "wb") as file, pytest.raises(OSError):
+        with open(filler, "wb", buffering=0) as file, pytest.raises(OSError):
             while True:
                 file.write(bytes(1 << 16))
-                file.flush()
         code, body = api(node, "PUT", f"{upload}?offset=1000", content[1000:])
         assert code == 507 and "full" in body["error"], body
         filler.unlink()

@@ -43,7 +43,6 @@ DATABASES = {{
 LITEFS = {{"MOUNT": {mount!r}, "API": {api!r}, "BUSY_TIMEOUT": 20.0}}
 SECRET_KEY = "django_tests_secret_key"
 PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
-DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
 USE_TZ = False
 
 import sys

@@ -2,8 +2,6 @@
 
 import os
 
-import django
-
 IMMEDIATE = (
     "Transactions begin IMMEDIATE here, with the write lock; the tests look for a plain BEGIN."
 )
@@ -11,9 +9,13 @@ SKIPPED: dict[str, set[str]] = {
     IMMEDIATE: {
         "backends.base.test_base.DatabaseWrapperLoggingTests.test_commit_debug_log",
         "backends.base.test_base.DatabaseWrapperLoggingTests.test_rollback_debug_log",
+        "backends.sqlite.tests.TestTransactionMode.test_default_transaction_mode",
     },
     "The relative name of a test database is one on the mount.": {
         "backends.sqlite.test_creation.TestDbSignatureTests.test_custom_test_name",
+    },
+    "A process of the parallel runner stays on its clone on the mount, and does not copy it into memory.": {
+        "backends.sqlite.test_creation.TestDbSignatureTests.test_setup_worker_connection_respects_test_database_name",
     },
     "They make the test databases once more, and Django asks before it overwrites one in a file: in parallel with plain "
     "SQLite and a TEST NAME, too.": {
@@ -21,11 +23,6 @@ SKIPPED: dict[str, set[str]] = {
         for name in ("output_normal", "output_verbose", "setupclass_exception")
     },
 }
-if django.VERSION >= (5, 1):
-    # Since there are modes.
-    SKIPPED[IMMEDIATE].add(
-        "backends.sqlite.tests.TestTransactionMode.test_default_transaction_mode"
-    )
 if os.geteuid() == 0:
     SKIPPED["Root is refused nothing because of a file's mode: with plain SQLite, too."] = {
         "file_uploads.tests.DirectoryCreationTests.test_readonly_root",

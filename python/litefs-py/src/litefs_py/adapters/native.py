@@ -14,6 +14,8 @@ from litefs_py.adapters.binary import find_program
 from litefs_py.domain.errors import BinaryNotFound
 
 _PROGRAM_SECONDS = 5.0
+# From <linux/memfd.h>.
+_MFD_CLOEXEC = 1
 # The first thread acquires this lock and never releases it. Other threads continue, and get the library a moment later.
 _FIRST = threading.Lock()
 
@@ -42,9 +44,21 @@ def _library() -> str:
     """
     command = [str(find_program()), "native", "--to", "-"]
     done = subprocess.run(command, capture_output=True, check=True, timeout=_PROGRAM_SECONDS)
-    file = os.memfd_create("litefs-py-native")
+    file = _memory_file("litefs-py-native")
     os.write(file, done.stdout)
     return f"/proc/self/fd/{file}"
+
+
+def _memory_file(name: str) -> int:
+    """A Python that was built for a glibc before 2.27, such as conda-forge's, lacks `os.memfd_create`."""
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create(name)
+    import ctypes
+
+    file: int = ctypes.CDLL(None, use_errno=True).memfd_create(name.encode(), _MFD_CLOEXEC)
+    if file < 0:
+        raise OSError(ctypes.get_errno(), "memfd_create has failed")
+    return file
 
 
 def _install(library: str) -> None:

@@ -7,6 +7,7 @@ import sqlite3
 from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
+from django.db.backends.base.creation import BaseDatabaseCreation
 from django.db.backends.sqlite3 import creation
 
 if TYPE_CHECKING:
@@ -35,3 +36,13 @@ class DatabaseCreation(creation.DatabaseCreation):
             os.remove(target)
         with closing(sqlite3.connect(source)) as before, closing(sqlite3.connect(target)) as after:
             before.backup(after)
+
+    def setup_worker_connection(self, _worker_id: int) -> None:
+        """Keeps a process of the parallel runner on its clone.
+
+        Django's backend copies the clone into memory unless the process was forked, and Python 3.14 does not fork.
+        """
+        if self.is_in_memory_db(self.connection.settings_dict["NAME"]):
+            super().setup_worker_connection(_worker_id)
+        else:
+            BaseDatabaseCreation.setup_worker_connection(self, _worker_id)
