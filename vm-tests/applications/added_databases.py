@@ -26,7 +26,9 @@ n = 0
 while not stops:
     commit(n := n + 1)
     time.sleep(0.02)
-os.system(f"cat /litefs/{name}/host{path}-pos > /var/log/{name}.position")
+# A child process could get the SIGTERM too, which systemd sends to the whole control group.
+with open(f"/litefs/{name}/host{path}-pos") as position, open(f"/var/log/{name}.position", "w") as kept:
+    kept.write(position.read())
 commit(n + 1)
 if ending == "shrinks":
     database.executescript("delete from ballast where rowid > 1000; vacuum; create index i on commits(n)")

@@ -466,8 +466,10 @@ impl World {
                     }
                     continue;
                 }
+                // A paused node notices the silence when it goes on, as `watch_peers` does.
+                let is_awake = !self.is_paused(a);
                 let due = self.out_of_reach.entry((a, b)).or_insert(Some(now + SILENT));
-                if due.take_if(|due| now >= *due).is_none() {
+                if due.take_if(|due| is_awake && now >= *due).is_none() {
                     continue;
                 }
                 self.sim.net.inner().connections[a][b] = false;
