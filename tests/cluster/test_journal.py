@@ -2,7 +2,7 @@
 
 import sqlite3
 import sys
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pytest
 
@@ -185,6 +185,26 @@ def test_from_journal_to_wal_and_back(cluster, db):
     assert cluster.nodes[0].sql(db, "SELECT count(*) FROM t") == [[2]]
 
 
+@pytest.mark.parametrize("mode", ["truncate", "persist"])
+@pytest.mark.parametrize("then", ["PRAGMA journal_mode = persist", "UPDATE t SET x = 1", "VACUUM"])
+def test_a_connection_that_finds_a_wal_as_it_changes_modes_loses_nothing(cluster, db, mode, then):
+    """To delete its journal, SQLite takes RESERVED, and keeps it if it finds a WAL (`sqlite3PagerSetJournalMode`)."""
+    cluster.create(db, f"PRAGMA journal_mode = {mode}", "CREATE TABLE t(x)")
+    node, other = cluster.nodes[:2]
+    with client_on(node, db, mode) as client, client_on(other, db, "wal") as writer:
+        writer.run(FILL)
+        cluster.settle(db)
+        assert client.one("PRAGMA journal_mode = delete") == "wal"
+        for _ in range(2):
+            with suppress(SqlError):
+                client.run(then)
+        assert client.one("SELECT count(*) FROM t") == 60
+    cluster.settle(db)
+    for node in cluster.nodes:
+        assert node.sql(db, "PRAGMA integrity_check") == [["ok"]]
+        assert node.sql(db, "SELECT count(*) FROM t") == [[60]]
+
+
 def test_a_restored_copy_has_the_journal_mode_of_a_new_database(cluster, db, tmp_path):
     """The database is copied out of the mount, and restored under a new name."""
     node = cluster.followers()[0]
@@ -271,7 +291,9 @@ def test_the_page_size_changes_with_open_connections(cluster, db, way, tmp_path)
                     client.execute("VACUUM")
                 else:
                     copy = tmp_path / f"{size}.db"
-                    with closing(sqlite3.connect(copy, busy, isolation_level=None)) as source:
+                    with closing(
+                        sqlite3.connect(copy, timeout=busy, isolation_level=None)
+                    ) as source:
                         source.execute(f"PRAGMA page_size = {size}")
                         source.execute(f"ATTACH '{node.db(db)}' AS old")
                         source.execute("CREATE TABLE t AS SELECT * FROM old.t")

@@ -160,12 +160,16 @@ impl State {
 
     /// Suspends the WAL again for a connection that asks for the exclusive lock to write with a journal. Another
     /// connection of its process had opened the WAL after it asked to write, and has closed it without writing.
+    ///
+    /// A WAL with frames stays in use, because the file alone is stale. The same locks come from a connection that is about
+    /// to checkpoint it: `sqlite3PagerSetJournalMode` (pager.c) keeps RESERVED if it finds a WAL.
     pub fn suspend_wal_for_writer(&mut self, storage: &Storage, request: LockRequest) {
         let writer =
             self.gate.hold.as_ref().filter(|hold| hold.has_journal()).and_then(Hold::application);
         if storage.mode() == JournalMode::Wal
             && request.is_for_whole_database()
             && writer == Some(request.owner)
+            && storage.store().wal_tip().is_ok_and(|tip| tip.is_none())
             && let Err(error) = self.suspend_wal(storage, writer)
         {
             tracing::warn!(database = %storage.name(), %error, "the journal mode stays WAL");
