@@ -74,6 +74,8 @@ pub struct Ledger {
     seen: BTreeMap<(String, usize), u64>,
     /// Nodes that lost power after their disk had faked a sync. The invariants do not apply to them.
     pub damaged: BTreeSet<usize>,
+    /// The databases that a node reports as being of another history than its log (Rule 112), each with that node.
+    pub contradicting: BTreeSet<(String, usize)>,
     pub acknowledged: u64,
     pub refused: u64,
     pub unknown: u64,

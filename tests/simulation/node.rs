@@ -356,9 +356,13 @@ async fn compare_with_log(sim: Arc<Sim>, up: Up) {
         tokio::time::sleep(COMPARISON_INTERVAL).await;
         let node = up.clone();
         let compare = move || node.databases.contradicting(&node.raft.state());
-        if let Some(name) = tokio::task::spawn_blocking(compare).await.unwrap_or_default().first() {
+        let names = tokio::task::spawn_blocking(compare).await.unwrap_or_default();
+        let mut ledger = sim.ledger.lock().unwrap();
+        ledger.contradicting.retain(|(_, node)| *node != up.life.node);
+        for name in names {
             let why = format!("n{}: the files of {name} contradict its log", up.life.node);
-            return sim.ledger.lock().unwrap().forks("Rule 112", &why);
+            ledger.forks("Rule 112", &why);
+            ledger.contradicting.insert((name.to_string(), up.life.node));
         }
     }
 }

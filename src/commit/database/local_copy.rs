@@ -50,11 +50,15 @@ impl<'a> LocalCopy<'a> {
     /// been handed to the databases.
     pub(crate) fn contradicts(self, log: &cluster::State) -> bool {
         let state = self.state.lock();
-        let (EntryId { index, .. }, head) = self.storage.store().history().applied_and_head();
+        let (EntryId { term, index }, head) = self.storage.store().history().applied_and_head();
         let is_settled = state.gate.life == Life::Serving && !state.gate.is_applying();
         // An empty or a converted database has no entry yet.
-        if !is_settled || index == 0 || index > log.applied().index {
+        if !is_settled || index == 0 {
             return false;
+        }
+        if index > log.applied().index {
+            // Terms never fall along a log, so this one cannot reach the entry of the files any more.
+            return term < log.applied().term;
         }
         let Some(incarnation) = state.gate.incarnation else { return false };
         log.database(self.storage.name()).is_none_or(|at| {
@@ -65,6 +69,7 @@ impl<'a> LocalCopy<'a> {
 
 #[cfg(test)]
 mod tests {
+    use super::EntryId;
     use crate::testing::{TestNode, name};
 
     #[test]
@@ -89,6 +94,9 @@ mod tests {
         node.commit(&database.name, "INSERT INTO a VALUES (1)");
         let copy = database.local_copy();
         assert!(!copy.contradicts(&before), "the log is behind the files");
+        let (mut later, last) = (before.clone(), before.applied());
+        later.pass(EntryId { term: last.term + 1, ..last });
+        assert!(copy.contradicts(&later), "the log is behind the files, but in a later term");
         assert!(!copy.contradicts(&node.group.state.lock()));
 
         let (fork, _) = TestNode::with_database();

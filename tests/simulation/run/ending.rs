@@ -153,7 +153,9 @@ impl World {
                 }
             }
         }
-        let results = std::mem::take(&mut *results.lock().unwrap());
+        let mut results = std::mem::take(&mut *results.lock().unwrap());
+        // Only an operator can replace these.
+        results.retain(|copy, _| !self.sim.ledger.lock().unwrap().contradicting.contains(copy));
         let has_restored = self.sim.ledger.lock().unwrap().windows > 0;
         let mut lists: BTreeMap<String, (Vec<u64>, u64, usize)> = BTreeMap::new();
         for ((name, node), read) in results {
