@@ -50,7 +50,9 @@ impl<'a> LogEntries<'a> {
                 }
             }
             // After a restart, only some databases of a bundle may still have had its frames. Those have the entry now.
-            if !shared.proposer.decide(command.id(), verdict, entry) || commits.len() > 1 {
+            // A first transaction is accepted even if a deletion has taken its writer's database from this node meanwhile.
+            let may_be_missing = commits.len() > 1 || commits[0].incarnation.is_none();
+            if !shared.proposer.decide(command.id(), verdict, entry) || may_be_missing {
                 for commit in commits {
                     self.enqueue(entry, commit, commit.incarnation.unwrap_or(incarnation));
                 }
@@ -120,7 +122,8 @@ impl<'a> LogEntries<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::TestNode;
+    use crate::consensus::wait_limit::WaitLimit;
+    use crate::testing::{TIMEOUT, TestNode, until};
     use litefs_py_base::TransactionId;
 
     #[test]
@@ -131,6 +134,19 @@ mod tests {
         assert_eq!(node.databases.applied().borrow().index, 2);
         assert_eq!(node.databases.last_index(&database.name), 1);
         assert_eq!(database.state().behind(), 0);
+    }
+
+    #[test]
+    fn a_first_transaction_is_applied_although_its_writer_had_a_database_that_is_gone() {
+        let (origin, database) = TestNode::with_database();
+        let Command::Commit(first) = origin.group.proposed.lock()[0].clone() else { panic!() };
+        let node = TestNode::serving();
+        let make = move |id| Command::Commit(Commit { id, ..first });
+        let limit = WaitLimit::after(TIMEOUT);
+        node.databases.shared().proposer.submit(None, make, limit, Box::new(|_, _| {}));
+        until("the transaction", || {
+            node.databases.position_of(&database.name) == database.store().position()
+        });
     }
 
     #[test]
