@@ -285,7 +285,9 @@ def test_the_page_size_changes_with_open_connections(cluster, db, way, tmp_path)
             node.barrier()
             assert reader.one("SELECT count(*) FROM t") == rows
             assert node.sql(db, "PRAGMA journal_mode = delete") == [["delete"]]
-            with closing(sqlite3.connect(node.db(db), busy, isolation_level=None)) as client:
+            with closing(
+                sqlite3.connect(node.db(db), timeout=busy, isolation_level=None)
+            ) as client:
                 if way == "VACUUM":
                     client.execute(f"PRAGMA page_size = {size}")
                     client.execute("VACUUM")
