@@ -12,6 +12,7 @@ import sys
 from pathlib import Path
 
 from harness import wait_for
+from harness.certificates import Authority
 from harness.processes import TIMEOUT_FACTOR
 
 HERE = Path(__file__).resolve().parent
@@ -91,10 +92,10 @@ def configure(place):
     path.write_text(text)
 
 
-def found(places, options=""):
-    """Creates the cluster with only n1. The options are those of `init`."""
+def found(places):
+    """Creates the cluster with only n1."""
     n1 = places["n1"]
-    n1.sh(f"litefs-py init --cluster released --name n1 --address 10.0.0.1:4321 {options}")
+    n1.sh("litefs-py init --cluster released --name n1 --address 10.0.0.1:4321")
     path = n1.directory / "etc/litefs-py/config.yml"
     text = path.read_text()
     assert "  tls:\n" in text, text
@@ -208,6 +209,7 @@ def pack(places, archive, directories=DIRECTORIES):
     parts = [f"{name}/{directory}" for name in places for directory in directories]
     above = places["n1"].directory.parent
     command = ["tar", "--sparse", "--owner=0", "--group=0", "--exclude=lock", "--exclude=spare-*"]
+    command += ["--exclude=*.sock"]
     # A higher level takes minutes for what repeats itself, and gains little.
     command += ["--use-compress-program=xz -3", "-cf", archive, "-C", above]
     subprocess.run([*command, *parts], check=True)
@@ -216,3 +218,33 @@ def pack(places, archive, directories=DIRECTORIES):
 def unpack(archive, places):
     above = places["n1"].directory.parent
     subprocess.run(["tar", "--no-same-owner", "-xf", archive, "-C", above], check=True)
+
+
+def renew_certificate(place):
+    """Renews a certificate that has expired, as it does after two years. The CA beside it lasts for ten."""
+    tls = place.directory / "etc/litefs-py/tls"
+    lasts = ["openssl", "x509", "-noout", "-checkend", "86400", "-in", tls / "node.crt"]
+    if subprocess.run(lasts, capture_output=True).returncode:
+        authority = Authority(place.directory.parent / "n1/etc/litefs-py/tls")
+        made = authority.issue(
+            place.directory / "renewed", f"{place.name}.released.litefs.internal"
+        )
+        for name in ("node.crt", "node.key"):
+            (tls / name).write_bytes((made / name).read_bytes())
+
+
+def install(archive, places):
+    """Replaces the machines' data with that of a release."""
+    for place in places.values():
+        place.renew()
+    unpack(archive, places)
+    for place in places.values():
+        # A witness has none.
+        if (place.directory / "etc/litefs-py/tls").exists():
+            renew_certificate(place)
+
+
+def start_all(places):
+    for place in places.values():
+        place.spawn()
+    wait_for(lambda: all(place.serves() for place in places.values()), 60, "all nodes")

@@ -15,9 +15,7 @@ from harness import PROGRAM, run, wait_for
 from harness.witness import Witness, wait_until_vote_is_free, witness_of
 
 # Each instance of the application records its epoch.
-ADD = """
-litefs-py app add notes --yes --lease 1m {} -- sh -c 'echo $LITEFS_PY_APP_EPOCH >>/litefs/notes/epochs; exec sleep 600'
-"""
+COMMAND = "sh -c 'echo $LITEFS_PY_APP_EPOCH >>/litefs/notes/epochs; exec sleep 600'"
 ROWS = 200
 DESCRIPTION = """
 cluster: released
@@ -70,11 +68,11 @@ def rows(place):
 
 
 @contextmanager
-def added(place, options=""):
+def added(place, options="", command=COMMAND):
     """Adds the application with these options, and runs it during the block."""
     systemctl = place.directory / "bin" / "systemctl"
     systemctl.symlink_to(shutil.which("true"))
-    adding = place.begin(ADD.format(options))
+    adding = place.begin(f"litefs-py app add notes --yes --lease 1m {options} -- {command}")
     with guarded(place):
         assert adding.wait(60) == 0, place.log()
         wait_for(lambda: epochs(place), 60, "an instance of the application")

@@ -3,7 +3,7 @@
 
     cargo build-for-tests && .venv/bin/python tests/released/record.py [VERSION]
 
-Needs root, /dev/fuse and python/.venv (`make setup`); two minutes. VERSION is Cargo.toml's unless it is named.
+Needs root, /dev/fuse and python/.venv (`make setup`); five minutes. VERSION is Cargo.toml's unless it is named.
 What is there stays as it is: it is what people have.
 """
 
@@ -18,10 +18,11 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "images" / "packagi
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import backups
-import flat
+import deployed
 import nodes
 import pair
 import unfinished
+import unraised
 from common import version
 from offer import ROOT, offers
 from releases import RELEASED, write
@@ -72,7 +73,7 @@ def main():
     isolation.enter_network_and_mounts()
     offered(directory)
     left_on_disk(directory)
-    for cluster in (pair, flat, unfinished):
+    for cluster in (pair, unfinished, deployed, unraised):
         with tempfile.TemporaryDirectory() as place, three_places(Path(place)) as places:
             cluster.record(places, directory)
     for path in sorted(directory.iterdir()):

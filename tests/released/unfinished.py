@@ -20,7 +20,7 @@ cd /var/lib/app
 mkdir data && seq 30000 >data/patched && echo old >data/renamed && echo old >data/removed
 echo 'colour: blue' >settings.yml && chown -R daemon:daemon data
 """
-OPTIONS = "--replicate /var/lib/app/data --replicate /var/lib/app/settings.yml --write-behind --keep-running"
+OPTIONS = "--replicate /var/lib/app/data --replicate /var/lib/app/settings.yml --user root --write-behind --keep-running"
 DATA = "/litefs/notes/host/var/lib/app/data"
 PUBLISHED = """
 mkdir /litefs/drafts && cd /litefs/drafts
@@ -65,7 +65,7 @@ STORED_IN = {
     **dict.fromkeys(("edited", "appended", "rewritten", "open"), ("n1", "files/draft")),
 }
 # src/logic/cluster/encoding.rs
-STATE_WITH_BATCHES = b"LFSPYCST" + (6).to_bytes(4, "big")
+STATE_WITH_BATCHES = b"LFSPYCST" + (7).to_bytes(4, "big")
 
 
 def python(place, code):
@@ -131,7 +131,7 @@ def record(places, directory):
     n1.sh(ORIGINALS + PUBLISHED)
     with pair.added(n1, OPTIONS):
         stored = definition(n1)
-        assert stored["format"] == 2 and stored["observed"]["files"], stored
+        assert stored["format"] == 3 and stored["observed"]["files"], stored
         store_state_with_batches(n1)
         # A lock is a transaction of the tree, and so folds all earlier records.
         n1.sh("flock /litefs/drafts/open true")
