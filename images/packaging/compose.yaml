@@ -3,7 +3,7 @@ name: litefs-py
 
 services:
   node:
-    image: litefs-py:0.5.0
+    image: litefs-py:0.6.0
     network_mode: host
     # The node tells the programs on its mount apart by their process ids.
     pid: host
@@ -24,7 +24,7 @@ services:
     build:
       dockerfile_inline: |
         FROM vaultwarden/server:1.34.3
-        COPY --from=litefs-py:0.5.0 /usr/bin/litefs-py /usr/bin/litefs-py
+        COPY --from=litefs-py:0.6.0 /usr/bin/litefs-py /usr/bin/litefs-py
     # The guard is the container's first process. It starts the command only on the machine that has the grant.
     entrypoint:
       - /usr/bin/litefs-py

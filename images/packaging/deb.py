@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Makes the Debian package of the static program, by dpkg-deb: target/packages/litefs-py_VERSION_ARCH.deb.
 
-    images/packaging/deb.py [--version 0.5.0] [--revision 1]     wants dpkg-deb, readelf
+    images/packaging/deb.py [--version 0.6.0] [--revision 1]     wants dpkg-deb, readelf
     LITEFS_PY_STATIC=/path images/packaging/deb.py               of another program than `make static` builds
     LITEFS_PY_ARCH=aarch64 images/packaging/deb.py               for another architecture; wants qemu-user
 

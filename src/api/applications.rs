@@ -43,15 +43,12 @@ pub struct TunnelRequest {
     pub epoch: u64,
     /// The position among the application's ports, from 0.
     pub port: usize,
-    /// The guard understands [`CHUNKED_TUNNEL`].
-    pub has_chunks: bool,
     pub client: Option<std::net::IpAddr>,
 }
 
 /// A connection to an instance on another machine.
 pub struct Tunnel {
     pub stream: Box<dyn ByteStream>,
-    pub has_chunks: bool,
     /// It counts towards the node's limit until this is dropped.
     pub place: OwnedSemaphorePermit,
 }
@@ -363,18 +360,15 @@ pub(super) async fn connect(
     QueryParams(query): QueryParams<ConnectQuery>,
     request: Request,
 ) -> Result<Response, Rejection> {
-    let Some(offered) = request.headers().get(header::UPGRADE) else {
-        return Err(Rejection(
-            StatusCode::BAD_REQUEST,
-            "this needs the header \"Upgrade: tcp\"".to_owned(),
-        ));
-    };
-    let has_chunks =
-        offered.to_str().is_ok_and(|all| all.split(',').any(|one| one.trim() == CHUNKED_TUNNEL));
+    let offered = request.headers().get(header::UPGRADE).and_then(|all| all.to_str().ok());
+    if !offered.is_some_and(|all| all.split(',').any(|one| one.trim() == CHUNKED_TUNNEL)) {
+        let why = format!("this needs the header \"Upgrade: {CHUNKED_TUNNEL}\"");
+        return Err(Rejection(StatusCode::BAD_REQUEST, why));
+    }
     let client = request.headers().get(TUNNEL_CLIENT).and_then(|it| it.to_str().ok()?.parse().ok());
-    let wanted = TunnelRequest { epoch: query.epoch, port: query.port, has_chunks, client };
-    let Tunnel { stream, has_chunks, place } = supported(service)?.connect(&name, wanted).await?;
-    Ok(upgrade(request, if has_chunks { CHUNKED_TUNNEL } else { "tcp" }, stream, place))
+    let wanted = TunnelRequest { epoch: query.epoch, port: query.port, client };
+    let Tunnel { stream, place } = supported(service)?.connect(&name, wanted).await?;
+    Ok(upgrade(request, CHUNKED_TUNNEL, stream, place))
 }
 
 #[derive(Deserialize)]

@@ -101,9 +101,6 @@ pub trait Cluster: Send + Sync {
 
     /// The blocks that the files of a restored tree use, each with the number of its publication.
     fn blocks_of(&self, tree: &Path) -> std::io::Result<Vec<(i64, Block)>>;
-
-    /// Whether every later leader knows kept states. One that does not would remove their blocks.
-    fn may_keep_states(&self) -> bool;
 }
 
 pub trait Watch: Send {

@@ -123,8 +123,6 @@ pub enum BackupError {
     NameTaken(String),
     #[error("there is no restore point named {0:?}; litefs-py backup list shows them")]
     NoName(String),
-    #[error("restore points can be named when all members have been upgraded")]
-    NotUpgraded,
 }
 
 /// Why the state that the backup has for a time is not the one that the cluster had then.

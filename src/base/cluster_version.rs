@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 pub struct ClusterVersion(pub u32);
 
 impl ClusterVersion {
-    /// That of release 0.4.0, and of a log in which no entry has raised it.
+    /// That of a log in which no entry has raised it. Such a cluster keeps some of its state in files beside the log.
     pub const V4: Self = Self(4);
     /// That of release 0.5.0.
     pub const V5: Self = Self(5);
@@ -20,7 +20,7 @@ impl ClusterVersion {
     /// The newest version that this program knows.
     pub const NEWEST: Self = Self::V5;
     /// This program shares a cluster only with releases that know at least this version.
-    pub const OLDEST: Self = Self::V4;
+    pub const OLDEST: Self = Self::V5;
 
     /// Checks that a cluster of this version has a feature, such as "litefs-py app rollback".
     pub fn require(self, needed: Self, feature: &str) -> Result<(), UpgradeUnfinished> {

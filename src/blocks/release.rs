@@ -17,8 +17,8 @@ impl Blocks {
         *self.released.lock() = rows.into_iter().take(ROWS_MAX).collect();
     }
 
-    /// Rule 200: what this node and each of `others` have released. One that does not answer has released nothing. Only a
-    /// cluster of version 5 may be asked. Works with any executor.
+    /// Rule 200: what this node and each of `others` have released. One that does not answer has released nothing. Works
+    /// with any executor.
     pub async fn released_by(self: &Arc<Self>, others: Vec<NodeId>) -> Released {
         let ask = |node| {
             let peer = self.peer(node);

@@ -27,7 +27,7 @@ pub enum Request {
     Get(Block),
     /// Up to which number of publication do you have all blocks?
     Progress,
-    /// Which replaced content do you no longer need? Release 0.4.0 does not know this request.
+    /// Which replaced content do you no longer need?
     Released,
 }
 

@@ -147,18 +147,17 @@ impl Client {
         Ok(head.headers)
     }
 
-    /// Asks the node to turn a new connection into this protocol, or else into a plain stream of bytes. Returns whether
-    /// it knows the protocol, too.
+    /// Asks the node to turn a new connection into this protocol.
     pub async fn upgrade(
         &self,
         path: &str,
         protocol: &str,
         forwarded_for: Option<IpAddr>,
-    ) -> Result<(impl ByteStream + use<>, bool), Failure> {
+    ) -> Result<impl ByteStream + use<>, Failure> {
         let request = self
             .request(Method::POST, path)
             .header(CONNECTION, "upgrade")
-            .header(UPGRADE, format!("{protocol}, tcp"));
+            .header(UPGRADE, protocol);
         let request = forwarded_for
             .iter()
             .fold(request, |request, ip| request.header(TUNNEL_CLIENT, ip.to_string()));
@@ -169,9 +168,8 @@ impl Client {
                 .await?
                 .refusal(&self.address));
         }
-        let is_known = response.headers().get(UPGRADE).is_some_and(|chosen| chosen == protocol);
         let stream = hyper::upgrade::on(response).await.map_err(|error| self.broken(&error))?;
-        Ok((TokioIo::new(stream), is_known))
+        Ok(TokioIo::new(stream))
     }
 
     /// Sends a request and returns the answer, whatever its status code.

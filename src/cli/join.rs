@@ -210,17 +210,16 @@ pub fn enter(
         name: member.name.clone(),
         address: member.address.clone(),
     });
-    let engine = request.engine.or(setup.engine);
+    let Some(engine) = request.engine else {
+        let why = format!(
+            "the cluster has not finished its upgrade to 0.5.0, and has not named its engine; run litefs-py member remove {} \
+             there, finish the upgrade, and join again",
+            setup.name
+        );
+        return Err(Failure::new(Exit::Config, why));
+    };
     let mut config =
-        setup.begin(&admission.cluster, admission.node.0, members.collect(), engine)?;
-    if request.engine.is_none() {
-        tell(&format!(
-            "the cluster is not fully upgraded, and has not named its engine; this node gets engine: {}",
-            config.engine
-        ));
-    }
-    // The cluster may still go back to the release before, which needs this.
-    config.mount.files = Some(true);
+        setup.begin(&admission.cluster, admission.node.0, members.collect(), Some(engine))?;
     let tls = config.mesh.tls.clone();
     setup.write(
         &mut config,
@@ -286,7 +285,7 @@ async fn ask_all(
     for _ in 0..ATTEMPTS_MAX {
         for server in servers {
             match ask_to_join(server, token, request).await {
-                Ok(JoinAnswer::Admitted(admission) | JoinAnswer::AdmittedFlat(admission)) => {
+                Ok(JoinAnswer::Admitted(admission)) => {
                     return Ok(Decision::Admitted(admission));
                 }
                 Ok(JoinAnswer::Engine(engine)) => return Ok(Decision::Engine(engine)),

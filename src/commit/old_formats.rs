@@ -1,11 +1,11 @@
-//! What the daemon of the release before records for a restart. No other module knows that.
+//! What the daemon of release 0.4.0 records for a restart. No other module knows that.
 
 /// Turns version 1 of the users of a database, which has all of today's fields but no number, into a whole record.
 pub fn users(bytes: &[u8]) -> Vec<u8> {
     [bytes, &[1]].concat()
 }
 
-/// For serde: a field that follows a byte without any meaning, which that daemon writes and expects.
+/// For serde: a field that follows a byte without any meaning, which is part of the stored format.
 pub mod after_unused_byte {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 

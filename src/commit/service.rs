@@ -12,9 +12,9 @@ use super::announcements::Announced;
 use super::consensus::arbiter::{Arbiter, Holder};
 use super::consensus::group::{GroupError, SharedGroup};
 use super::consensus::rpc::{
-    AnnounceCall, AnnounceRecordsCall, CommitTimeCall, HeldCall, Hold, KnowsBlocksCall,
-    KnowsRecordsCall, KnowsResizeCall, LockCall, Program, Progress, ProposeCall, RecallCall,
-    StageCall, UnlockCall, UsageCall, WRITE_METHOD, WaitedForCall, Writer, WriterCall,
+    AnnounceCall, AnnounceRecordsCall, CommitTimeCall, HeldCall, Hold, LockCall, Program, Progress,
+    ProposeCall, RecallCall, StageCall, UnlockCall, UsageCall, WRITE_METHOD, WaitedForCall, Writer,
+    WriterCall,
 };
 use super::database::local_holder;
 use super::databases::AllDatabases;
@@ -78,9 +78,6 @@ impl Service {
                 let leads = self.arbiter.was_waited_for(term, &database, leader);
                 WaitedForCall::write_answer(&if leads { Progress::Done } else { Progress::Waiting })
             }
-            KnowsResizeCall::TAG => KnowsResizeCall::write_answer(&()),
-            KnowsBlocksCall::TAG => KnowsBlocksCall::write_answer(&()),
-            KnowsRecordsCall::TAG => KnowsRecordsCall::write_answer(&()),
             UsageCall::TAG => {
                 let database = UsageCall::read_request(request)?;
                 let usage = self.on_blocking(move |all| all.ordinary_files().usage_here(&database));

@@ -14,7 +14,6 @@ use super::open_files::OpenFiles;
 use super::queue::{CommitQueue, Kind};
 use super::tables::{ExpiryTimers, PieceId, Tables, UnusedRow, in_block, row_of};
 use super::tree::Tree;
-use litefs_py_base::ClusterVersion;
 use litefs_py_blocks::Released;
 
 /// How many expired rows one transaction deletes.
@@ -52,10 +51,7 @@ impl Expirer {
             released.retain(|row| row.content().is_some_and(|(id, _)| !needed.contains(&id)));
         }
         tree.blocks.release(released.iter().filter_map(UnusedRow::content).collect());
-        if tree.leads()
-            && !released.is_empty()
-            && *tree.cluster_version.lock() >= ClusterVersion::V5
-        {
+        if tree.leads() && !released.is_empty() {
             let by_all = block_on(tree.blocks.released_by(tree.databases.cluster().others()));
             expired.extend(among(released, &by_all));
         }

@@ -15,8 +15,7 @@ use super::start::Start;
 use super::tables::{FileId, Locker};
 use litefs_py_base::clock::since_boot;
 
-/// The files of the holders, and of those that have lost their locks. They and the next one stay apart,
-/// because a daemon of the release before must find all locks if the node goes back to it.
+/// The files of the holders, and of those that have lost their locks.
 const HOLDERS_FILE: &str = "locks";
 const LOST_FILE: &str = "lost-locks";
 /// The parents of both kinds of holders.

@@ -39,7 +39,7 @@ use super::tree::Tree;
 use super::verdict_wait::VerdictWait;
 use super::writeback::Writeback;
 use super::xattrs::ExtendedAttributes;
-use litefs_py_base::{ClusterVersion, durable};
+use litefs_py_base::durable;
 use litefs_py_blocks::Blocks;
 use litefs_py_commit::AllDatabases;
 use litefs_py_logic::cluster::State;
@@ -290,10 +290,6 @@ impl Files {
 
     pub fn set_size_limit(&self, limit: Option<SizeLimit>) {
         *self.tree.size_limit.lock() = limit;
-    }
-
-    pub fn set_cluster_version(&self, version: ClusterVersion) {
-        *self.tree.cluster_version.lock() = version;
     }
 
     /// Whether `lost+found` has a file.

@@ -22,7 +22,7 @@ use super::revision::Revision;
 use super::space::{CONTENT_RESERVE_BYTES, SizeLimit, check_reserve};
 use super::tables::{Entry, Permissions, Tables, Transaction, now_ns, schema};
 use litefs_py_base::transfer::TransferError;
-use litefs_py_base::{ClusterVersion, DatabaseName, Position};
+use litefs_py_base::{DatabaseName, Position};
 use litefs_py_blocks::{Block, Blocks};
 use litefs_py_commit::{AllDatabases, OwnOutcome, WriteReservation};
 use litefs_py_logic::cluster::Marks;
@@ -75,7 +75,6 @@ pub struct Tree {
     /// The directory for drafts and locks, which is on the disk of the data directory.
     pub directory: PathBuf,
     pub size_limit: Mutex<Option<SizeLimit>>,
-    pub(super) cluster_version: Mutex<ClusterVersion>,
     pub holds: Holds,
     pub pace: Pace,
     /// The permissions from the settings, for entries that no program has created.
@@ -106,7 +105,6 @@ impl Tree {
             name: DatabaseName::of_tree(),
             directory,
             size_limit: Mutex::default(),
-            cluster_version: Mutex::new(ClusterVersion::V4),
             holds: Holds::default(),
             pace: Pace::default(),
             idle: Mutex::default(),

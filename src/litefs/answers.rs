@@ -11,8 +11,8 @@ use tokio::task::JoinError;
 use super::client::ClientError;
 use super::data::litefs_checksum_at;
 use super::messages::{
-    ChangeCall, Check, CheckCall, CompareCall, HandOverCall, Handover, HelloCall, LITEFS_METHOD,
-    RemoteError, RenewCall, StatusCall,
+    ChangeCall, Check, CheckCall, CompareCall, HandOverCall, Handover, LITEFS_METHOD, RemoteError,
+    RenewCall, StatusCall,
 };
 use super::node::Litefs;
 use super::positions::{Comparison, Positions, compare};
@@ -43,7 +43,6 @@ impl Litefs {
     /// Answers another node.
     async fn answer(self: &Arc<Self>, from: NodeId, request: &[u8]) -> Result<Bytes, HandlerError> {
         match Json::tag(request) {
-            HelloCall::TAG => HelloCall::write_answer(&()),
             ChangeCall::TAG => {
                 let change = ChangeCall::read_request(request)?;
                 if let LeaseChange::Acquire { node, .. } | LeaseChange::End { node, .. } = &change

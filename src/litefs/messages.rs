@@ -11,11 +11,9 @@ use litefs_py_logic::cluster::{LeaseChange, Refused};
 use litefs_py_mesh::{Call, calls};
 
 /// The number that all calls of this crate share.
-pub const LITEFS_METHOD: u8 = HelloCall::NUMBER;
+pub const LITEFS_METHOD: u8 = ChangeCall::NUMBER;
 
 calls! {
-    /// Is LiteFS your engine? Only the release before asks this.
-    pub HelloCall = 90: Json<()> as "Hello" => Json<()>;
     /// To the leader: change the lease.
     pub ChangeCall = 90: Json<LeaseChange> as "Change" => Json<Result<(), Refused>>;
     /// To the leader: does this session still hold the lease?
@@ -61,7 +59,6 @@ mod tests {
 
     #[test]
     fn the_wire_format_is_unchanged() {
-        HelloCall::assert_wire(90, br#""Hello""#, b"null");
         let change = br#"{"Change":{"Identify":{"cluster_id":"c"}}}"#;
         ChangeCall::assert_wire(90, change, br#"{"Err":"LeaseHeld"}"#);
         RenewCall::assert_wire(90, br#"{"Renew":{"session":"s"}}"#, b"true");

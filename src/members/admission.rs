@@ -52,7 +52,6 @@ impl Membership {
     }
 
     async fn let_in(&self, request: &JoinRequest) -> Result<JoinAnswer, MemberRefusal> {
-        let engine = self.engine_to_confirm().await;
         let _one_change = self.busy.lock().await;
         let refused = |why: &dyn std::fmt::Display| MemberRefusal::Refused(why.to_string());
         let state = self.raft.state();
@@ -62,7 +61,8 @@ impl Membership {
             return Err(MemberRefusal::Refused("the token's secret is wrong".into()));
         }
         litefs_py_base::config::check_member(&request.name, &request.address)?;
-        if let Some(engine) = engine?.filter(|engine| request.engine != Some(*engine)) {
+        let engine = self.engine_to_confirm()?;
+        if request.engine != Some(engine) {
             return Ok(JoinAnswer::Engine(engine));
         }
         let authority = self.authority().await?;

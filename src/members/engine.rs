@@ -12,10 +12,10 @@ use tokio::time::timeout;
 use super::endpoints::EngineCall;
 use super::membership::{ANSWER_TIMEOUT, Membership};
 use super::other_engine::OtherEngine;
+use litefs_py_base::NodeId;
 use litefs_py_base::config::EngineKind;
 use litefs_py_base::engine::{ProblemKind, SafetyProblem};
 use litefs_py_base::members::MemberRefusal;
-use litefs_py_base::{ClusterVersion, NodeId};
 use litefs_py_logic::cluster::{Change, ClusterEngine};
 use litefs_py_mesh::Call;
 
@@ -89,7 +89,6 @@ impl Membership {
     /// Whether it is up to this node to make its engine that of the cluster.
     async fn may_record(&self, engine: ClusterEngine) -> bool {
         match engine {
-            _ if self.raft.cluster_version() < ClusterVersion::V5 => false,
             ClusterEngine::Open => self.config.bootstrap,
             ClusterEngine::Observed(_) => self.leads(),
             ClusterEngine::Disputed if self.leads() => {
@@ -102,11 +101,8 @@ impl Membership {
         }
     }
 
-    /// Why another member is not known to run this node's engine. The release before cannot be asked.
+    /// Why another member is not known to run this node's engine.
     pub(super) async fn engine_obstacle(&self, node: NodeId) -> Option<String> {
-        if self.raft.cluster_version() < ClusterVersion::V5 {
-            return None;
-        }
         let own = self.config.engine;
         match EngineCall::call(&self.mesh, node, &(), ANSWER_TIMEOUT).await {
             Ok(engine) if engine == own => None,
@@ -115,17 +111,11 @@ impl Membership {
         }
     }
 
-    /// The engine that a new node has to confirm. `None`: it may be of the release before, which runs the embedded one.
-    pub(super) async fn engine_to_confirm(&self) -> Result<Option<EngineKind>, MemberRefusal> {
+    /// The engine that a new node has to confirm.
+    pub(super) fn engine_to_confirm(&self) -> Result<EngineKind, MemberRefusal> {
         if let Some(problem) = self.engine_dispute() {
             return Err(MemberRefusal::Refused(problem.to_string()));
         }
-        let engine = self.raft.state().engine().known().unwrap_or(self.config.engine);
-        let feature = "joining a cluster with engine: litefs";
-        match self.peers.require(ClusterVersion::V5, feature).await {
-            Ok(()) => Ok(Some(engine)),
-            Err(_) if engine == EngineKind::Embedded => Ok(None),
-            Err(why) => Err(MemberRefusal::Refused(why.to_string())),
-        }
+        Ok(self.raft.state().engine().known().unwrap_or(self.config.engine))
     }
 }

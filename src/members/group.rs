@@ -16,7 +16,7 @@ use super::raft_port::{RaftPort, leadership_of};
 use super::roster::Roster;
 use super::tasks::Tasks;
 use litefs_py_base::config::Config;
-use litefs_py_base::{ClusterVersion, DatabaseName, Incarnation, NodeId, QuorumSet};
+use litefs_py_base::{DatabaseName, Incarnation, NodeId, QuorumSet};
 use litefs_py_commit::WRITE_METHOD;
 use litefs_py_commit::peers::{Group, GroupError, Leadership};
 use litefs_py_logic::cluster::Command;
@@ -218,10 +218,6 @@ impl Group for NodeGroup {
 
     fn sync_latency(&self) -> Duration {
         self.raft.get().map_or(Duration::ZERO, |raft| raft.sync_timer().latency())
-    }
-
-    fn cluster_version(&self) -> ClusterVersion {
-        self.raft.get().map_or(ClusterVersion::OLDEST, |raft| raft.cluster_version())
     }
 
     fn leadership(&self) -> watch::Receiver<Leadership> {

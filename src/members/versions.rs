@@ -7,7 +7,7 @@ use tokio::time::timeout;
 use super::peers::Peers;
 use litefs_py_base::{ClusterVersion, NodeId, UpgradeUnfinished};
 
-/// How long a feature waits for a version that is about to be raised, as in the first moments of a new cluster.
+/// How long a feature waits for a version that is being raised, or whose entry this node has yet to apply.
 const RAISE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Peers {
@@ -22,6 +22,9 @@ impl Peers {
         needed: ClusterVersion,
         feature: &str,
     ) -> Result<(), UpgradeUnfinished> {
+        if self.cluster_version() >= needed {
+            return Ok(());
+        }
         let mut changes = self.raft.changes();
         let is_older = |node| self.mesh.release_of(node).is_some_and(|it| it.ok() < Some(needed));
         if !self.others().into_iter().any(is_older) {

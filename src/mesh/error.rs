@@ -28,7 +28,7 @@ pub enum Rejection {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Outdated {
     #[error(
-        "runs a release before 0.4.0, which cannot share a cluster with this one; stop all nodes, upgrade them, and \
+        "runs a release before 0.5.0, which cannot share a cluster with this one; stop all nodes, upgrade them, and \
          start them again"
     )]
     TooOld,

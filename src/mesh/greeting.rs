@@ -68,13 +68,10 @@ impl Process {
         bytes.into()
     }
 
-    /// A node of [`ClusterVersion::V4`] names no version.
+    /// Returns `None` for a release before 0.5.0, which names no version.
     fn decode(mut bytes: &[u8]) -> Option<Self> {
         let number = bytes.try_get_u64().ok()?;
-        Some(Self {
-            number,
-            newest: bytes.try_get_u32().map_or(ClusterVersion::V4, ClusterVersion),
-        })
+        Some(Self { number, newest: ClusterVersion(bytes.try_get_u32().ok()?) })
     }
 }
 
@@ -149,21 +146,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_release_before_sends_the_same_without_a_version() {
+    fn the_wire_format_is_unchanged_and_needs_a_version() {
         let process = Process { number: 7, newest: ClusterVersion::V5 };
-        let before = Process { newest: ClusterVersion::V4, ..process };
         let hello = Hello { from: NodeId(1), to: NodeId(2), listed: Some(8), process };
         let bytes =
             [&[1][..], &[1_u64, 2, 9, 7].map(u64::to_be_bytes).concat(), &[0, 0, 0, 5]].concat();
         assert_eq!(hello.encode(), bytes);
         assert_eq!(Hello::decode(&bytes), Some(hello));
-        assert_eq!(Hello::decode(&bytes[..33]), Some(Hello { process: before, ..hello }));
-        assert_eq!(Hello::decode(&bytes[..25]), None);
+        assert_eq!(Hello::decode(&bytes[..33]), None);
 
         let answer = Answer { verdict: Err(Rejection::Removed), process };
         let bytes = [1, 1, 1, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 5];
         assert_eq!(answer.encode(), bytes[..]);
         assert_eq!(Answer::decode(&bytes), Some(answer));
-        assert_eq!(Answer::decode(&bytes[..11]), Some(Answer { process: before, ..answer }));
+        assert_eq!(Answer::decode(&bytes[..11]), None);
     }
 }

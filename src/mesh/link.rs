@@ -148,7 +148,7 @@ impl Reconnector {
                     self.change(State::Up(caller, process.newest));
                     let reason = tokio::select! {
                         reason = driver.run() => reason,
-                        () = self.shared.until_outdated(self.peer.id, process) => "its release is refused".into(),
+                        () = self.shared.until_outdated(process) => "its release is refused".into(),
                     };
                     drop(answering);
                     tracing::debug!(node = %self.peer.id, reason, "the connection to a node broke");

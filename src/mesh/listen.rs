@@ -13,7 +13,7 @@ use super::calls::server;
 use super::connection::handshake::{Admitted, Listener, NotAdmitted, admit};
 use super::joining::exchange;
 use super::shared::Shared;
-use super::{Handlers, LogThrottle, MeshError, Outdated, Purpose, open_port};
+use super::{Handlers, LogThrottle, MeshError, Purpose, open_port};
 use litefs_py_base::panics;
 
 /// The most handshakes that run at the same time. Further connections are refused at once, so that strangers cannot
@@ -146,14 +146,10 @@ async fn serve_connection(
             if let NotAdmitted::Rejected { stranger: Some(stranger), .. } = &reason {
                 shared.stranger.send_replace(Some(stranger.clone()));
             }
-            if let NotAdmitted::Outdated { why: Outdated::TooOld, member: Some(id), .. } = reason {
-                shared.too_old.send_if_modified(|all| all.insert(id));
-            }
             return refuse(&shared, address, &reason);
         }
     };
     drop(handshaking);
-    shared.too_old.send_if_modified(|all| all.remove(&from));
     // The peer is up, so the task that reconnects to it need not wait before its next attempt.
     let _ = shared.arrivals.send(from);
     let handled = async {
@@ -171,7 +167,7 @@ async fn serve_connection(
         biased;
         // It has connected before this node reached the original.
         () = shared.until_clone(from, process.number) => {}
-        () = shared.until_outdated(from, process) => {}
+        () = shared.until_outdated(process) => {}
         () = handled => {}
         // A removed member is disconnected at once.
         _ = members.wait_for(|members| members.get(from).is_none()) => {}

@@ -75,7 +75,6 @@ impl Mesh {
             refusals: LogThrottle::default(),
             process: rand::random(),
             answering: watch::Sender::default(),
-            too_old: watch::Sender::default(),
             log: watch::Sender::default(),
             first_contacts: watch::Sender::default(),
             arrivals: broadcast::Sender::new(EVENTS_MAX),

@@ -7,8 +7,7 @@ use litefs_py_base::ClusterVersion;
 /// The ALPN protocol of nodes that want to join (RFC 7301).
 pub const JOIN_ALPN: &[u8] = b"litefs-py/1 join";
 
-/// A node that wants to join offers this too, followed by its newest version. A node of version 4 would refuse a request with
-/// a further field, but it ignores a further protocol.
+/// A node that wants to join offers this too, followed by its newest version. One of version 4 does not.
 const VERSION_ALPN: &[u8] = b"litefs-py/1 version ";
 
 pub fn version_alpn() -> Vec<u8> {

@@ -43,8 +43,6 @@ pub enum Side {
     /// The connection to an instance with write-behind.
     Gated(Gated<TcpStream>),
     Tunnel(Box<dyn Stream>),
-    /// A tunnel to or from version 0.2, which has no chunks.
-    PlainTunnel(Box<dyn Stream>),
 }
 
 /// What has happened to a side.
@@ -75,12 +73,8 @@ impl Side {
         }
     }
 
-    pub fn tunnel(stream: impl Stream + 'static, has_chunks: bool) -> Self {
-        if has_chunks {
-            Self::Tunnel(Box::new(BufReader::new(stream)))
-        } else {
-            Self::PlainTunnel(Box::new(stream))
-        }
+    pub fn tunnel(stream: impl Stream + 'static) -> Self {
+        Self::Tunnel(Box::new(BufReader::new(stream)))
     }
 
     /// Sends a line ahead of the bytes of the other side.
@@ -95,7 +89,6 @@ impl Side {
             Self::Tcp(stream) => (stream, false),
             Self::Gated(stream) => (stream, false),
             Self::Tunnel(stream) => (stream, true),
-            Self::PlainTunnel(stream) => (stream, false),
         };
         let (reader, writer) = tokio::io::split(stream);
         (Half { io: reader, has_chunks, marks }, Half { io: writer, has_chunks, marks })
@@ -113,7 +106,7 @@ impl Side {
                 let mut sink = tokio::io::sink();
                 let _ = tokio::join!(writer.shutdown(), tokio::io::copy(&mut reader, &mut sink));
             }
-            Self::Tcp(_) | Self::Gated(_) | Self::PlainTunnel(_) => {}
+            Self::Tcp(_) | Self::Gated(_) => {}
         }
     }
 }

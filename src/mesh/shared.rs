@@ -1,6 +1,6 @@
 //! What the mesh and its tasks share.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::RwLock;
@@ -26,8 +26,6 @@ pub struct Shared {
     pub process: u64,
     /// The process at the address of each peer, while this node is connected to it.
     pub answering: watch::Sender<BTreeMap<NodeId, u64>>,
-    /// The peers whose last hello was that of a release that is too old. Their answers do not show that.
-    pub too_old: watch::Sender<BTreeSet<NodeId>>,
     pub log: watch::Sender<LogMembers>,
     /// Other addresses at which the peers may be, besides those in the log.
     pub first_contacts: watch::Sender<BTreeMap<NodeId, String>>,
@@ -53,23 +51,16 @@ impl Shared {
         }
     }
 
-    pub fn check_release(&self, peer: NodeId, process: Process) -> Result<(), Outdated> {
-        if process.newest < litefs_py_base::ClusterVersion::NEWEST
-            && self.too_old.borrow().contains(&peer)
-        {
-            return Err(Outdated::TooOld);
-        }
+    pub fn check_release(&self, process: Process) -> Result<(), Outdated> {
         self.log.borrow().check_release(process.newest)
     }
 
     /// Returns as soon as [`Self::check_release`] fails.
-    pub async fn until_outdated(&self, peer: NodeId, process: Process) {
-        let (mut log, mut too_old) = (self.log.subscribe(), self.too_old.subscribe());
-        while self.check_release(peer, process).is_ok() {
-            tokio::select! {
-                _ = log.changed() => {}
-                _ = too_old.changed() => {}
-            }
+    pub async fn until_outdated(&self, process: Process) {
+        let mut log = self.log.subscribe();
+        while self.check_release(process).is_ok() {
+            // This cannot fail, because `self` has the sender.
+            let _ = log.changed().await;
         }
     }
 

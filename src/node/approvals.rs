@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 
 use crate::parts::Parts;
-use crate::upgrade::{Files, Upgrade};
+use crate::upgrade::FILES_IMPORTED;
 use litefs_py_base::applications::ApplicationError;
 use litefs_py_base::approvals::{self, Approvals, Request};
 use litefs_py_logic::cluster::Change;
@@ -22,7 +22,6 @@ pub struct ApprovalDesk {
     data_dir: PathBuf,
     peers: Peers,
     raft: Arc<RaftNode>,
-    upgrade: Arc<Upgrade>,
     /// Held from taking the requests until their verdicts, so that no command gets an answer before that on its own.
     taking: Mutex<()>,
     /// Held while the copy is written, so that an older one never replaces a newer one.
@@ -30,12 +29,11 @@ pub struct ApprovalDesk {
 }
 
 impl ApprovalDesk {
-    pub fn new(parts: &Parts, upgrade: &Arc<Upgrade>) -> Arc<Self> {
+    pub fn new(parts: &Parts) -> Arc<Self> {
         Arc::new(Self {
             data_dir: parts.config.data_dir.clone(),
             peers: parts.peers.clone(),
             raft: Arc::clone(&parts.raft),
-            upgrade: Arc::clone(upgrade),
             taking: Mutex::default(),
             copying: Arc::default(),
         })
@@ -43,18 +41,13 @@ impl ApprovalDesk {
 
     /// The present approvals, after the verdicts on root's requests. The copy has them when this returns.
     pub async fn present(&self) -> Result<Approvals, ApplicationError> {
-        let exchanged = self.upgrade.exchange(Files::default()).await;
-        if let Some(files) =
-            exchanged.map_err(|why| ApplicationError::Unavailable(why.to_string()))?
-        {
-            return Ok(files.approvals);
-        }
         let caught_up = tokio::time::timeout(QUORUM_TIMEOUT, self.raft.catch_up()).await;
         caught_up.map_err(|_| {
             ApplicationError::Unavailable(
                 "no quorum confirms the approvals; are the nodes up?".into(),
             )
         })?;
+        self.peers.require(FILES_IMPORTED, "an added application").await?;
         let _taking = self.taking.lock().await;
         for Request { name, approval } in self.on_disk(Request::take_all).await? {
             let change = Change::Approve { name, approval };

@@ -14,7 +14,7 @@ use serde_json::Value;
 use crate::parts::Parts;
 use crate::runtime_config::RuntimeConfig;
 use litefs_py_base::config::{ChangeError, LIVE, flat, is_shared, patch_of};
-use litefs_py_base::{ClusterVersion, NodeId, durable};
+use litefs_py_base::{NodeId, durable};
 use litefs_py_logic::cluster::Change;
 use litefs_py_members::{ChangeFailure, Peers};
 use litefs_py_mesh::{Call, calls};
@@ -111,22 +111,6 @@ impl ClusterSettings {
             })
         })
         .await
-    }
-
-    /// Until the cluster's version is raised: applies what another member has heard of and this one has not.
-    pub async fn learn(self: &Arc<Self>, theirs: &AppliedSettings) -> Result<(), ChangeError> {
-        let news = |this: &Self, applied: &AppliedSettings, mut theirs: AppliedSettings| {
-            let is_raised = this.raft.cluster_version() >= ClusterVersion::V5;
-            theirs.retain(|key, their| {
-                !is_raised && applied.get(key).is_none_or(|own| own.version < their.version)
-            });
-            theirs
-        };
-        let theirs = news(self, &self.applied(), theirs.clone());
-        if theirs.is_empty() {
-            return Ok(());
-        }
-        self.blocking(move |this| this.apply(|applied| news(this, applied, theirs))).await
     }
 
     /// `news` finds the changes that this node lacks. Blocks.

@@ -13,14 +13,16 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use litefs_py_base::Boot;
+use litefs_py_base::ClusterVersion;
 use litefs_py_base::clock::unix_seconds;
 use litefs_py_base::durable;
 use litefs_py_base::procfs::Stat;
 
 /// The version of the directory's layout.
 const FORMAT: u32 = 1;
-/// The same layout, in a cluster whose version is raised. Release 0.4.0 refuses it before it touches anything.
-const RAISED_FORMAT: u32 = 2;
+/// The same layout, in a cluster of the newest version: 2 for version 5, and one more for each later one. A release that does
+/// not know that version refuses the directory before it touches anything.
+const RAISED_FORMAT: u32 = ClusterVersion::NEWEST.0 - 3;
 
 /// The parts of the directory that belong to one history.
 const HISTORY: [&str; 14] = [
@@ -228,7 +230,7 @@ impl DataDirectory {
     /// Rule 152: keeps the release before from starting on this directory.
     pub(crate) fn mark_as_raised(path: &Path) -> Result<(), DataDirectoryError> {
         let found = read_json::<Identity>(path, "identity")?;
-        let Some(found) = found.filter(|found| found.format == FORMAT) else { return Ok(()) };
+        let Some(found) = found.filter(|found| found.format < RAISED_FORMAT) else { return Ok(()) };
         write_identity(path, &Identity { format: RAISED_FORMAT, ..found }).map_err(|source| {
             DataDirectoryError::Io { what: "write the identity of", path: path.into(), source }
         })
@@ -295,7 +297,7 @@ fn remove(path: &Path, name: &str) -> io::Result<()> {
 fn read_identity(path: &Path) -> Result<Option<Identity>, DataDirectoryError> {
     let found: Option<Identity> = read_json(path, "identity")?;
     Ok(found.map(|found| match found.format {
-        RAISED_FORMAT => Identity { format: FORMAT, ..found },
+        FORMAT..=RAISED_FORMAT => Identity { format: FORMAT, ..found },
         _ => found,
     }))
 }

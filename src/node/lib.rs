@@ -251,7 +251,7 @@ async fn start(
     let address = listening_address(config.mesh.listen, config.own_address());
     let listening = mesh.listen_on(&address.to_string(), handlers).await?;
     parts.membership.check_for_duplicate().await?;
-    witness::start(&parts, &services);
+    witness::start(&parts);
     spawn_tasks(&parts, mesh, &services.scrubber, time_left.is_some(), &failure);
     Ok((parts, services, listening))
 }

@@ -16,30 +16,29 @@ use super::parts::Parts;
 use super::scrub::{CheckCall, PageCall};
 use super::services::Services;
 use super::standing::StandingCall;
-use super::upgrade::{ApprovalsCall, ClaimsCall, CursorsCall};
+use super::upgrade::FilesCall;
 use litefs_py_base::NodeId;
 use litefs_py_commit::{Service, WRITE_METHOD};
 use litefs_py_litefs::{LITEFS_METHOD, Litefs};
 use litefs_py_members::Membership;
 use litefs_py_mesh::{
-    Call, HandlerError, Handlers, JoinAnswer, JoinHandler, JoinRequest, Json, NoStreams,
-    RpcHandler, unknown_method,
+    Call, HandlerError, Handlers, JoinAnswer, JoinHandler, JoinRequest, NoStreams, RpcHandler,
+    unknown_method,
 };
 use litefs_py_raft::RaftHandlers;
 
 /// The numbers of the calls that [`answer`] answers.
-const METHODS: [u8; 17] = [
+const METHODS: [u8; 16] = [
     CheckCall::NUMBER,
     PageCall::NUMBER,
     BACKUP_METHOD,
     EventsCall::NUMBER,
-    CursorsCall::NUMBER,
     ReportCall::NUMBER,
     StandingCall::NUMBER,
     APPLICATIONS_METHOD,
     OperateCall::NUMBER,
     SettingsCall::NUMBER,
-    ApprovalsCall::NUMBER,
+    FilesCall::NUMBER,
     LogCall::NUMBER,
     RestartCall::NUMBER,
     IncidentsCall::NUMBER,
@@ -102,9 +101,6 @@ async fn answer(
             let wanted = PageCall::read_request(request)?;
             PageCall::write_answer(&services.scrubber.read_page(wanted).await?)
         }
-        BACKUP_METHOD if Json::tag(request) == ClaimsCall::TAG => {
-            services.upgrade.files.answer(method, request).await
-        }
         BACKUP_METHOD => services.backups.answer(request).await,
         EventsCall::NUMBER => {
             let id = u64::from_be_bytes(EventsCall::read_request(request)?);
@@ -119,7 +115,7 @@ async fn answer(
         }
         StandingCall::NUMBER => {
             let theirs = StandingCall::read_request(request)?;
-            services.exchange.hear_message(from, &theirs).await;
+            services.exchange.hear_message(from, &theirs);
             StandingCall::write_answer(&own.message())
         }
         APPLICATIONS_METHOD => services.applications.answer(request).await,
@@ -127,8 +123,9 @@ async fn answer(
             let request = OperateCall::read_request(request)?;
             OperateCall::write_answer(&services.applications.operate_as_leader(&request).await)
         }
-        ApprovalsCall::NUMBER | CursorsCall::NUMBER => {
-            services.upgrade.files.answer(method, request).await
+        FilesCall::NUMBER => {
+            let files = services.upgrade.own_files().await;
+            FilesCall::write_answer(&files.map_err(HandlerError::failed)?)
         }
         LogCall::NUMBER => LogCall::write_answer(&LogCall::read_request(request)?.answer().await),
         RestartCall::NUMBER => {
@@ -193,20 +190,15 @@ mod tests {
         CheckCall::assert_wire(66, b"\x04a.db\xf4\x03", br#"{"state":"missing"}"#);
         PageCall::assert_wire(72, br#"{"name":"a.db","incarnation":3,"pgno":2}"#, &[0, 255, 7]);
         EventsCall::assert_wire(83, &[0, 0, 0, 0, 0, 0, 1, 2], &[1, 5, 6, 0]);
-        CursorsCall::assert_wire(84, br#"{"url":{"term":2,"id":9}}"#, b"{}");
         ReportCall::assert_wire(85, b"", REPORT.as_bytes());
-        let earlier = REPORT.replace(r#""cluster_version":4,"unfinished_upgrade":[],"#, "");
-        assert_eq!(
-            ReportCall::write_answer(&serde_json::from_str(&earlier).unwrap()).unwrap(),
-            REPORT
-        );
-        let standing = br#"{"standing":null,"settings":{"a":{"value":1,"version":[5,2]}}}"#;
+        let standing = br#"{"standing":null,"settings":{}}"#;
         StandingCall::assert_wire(86, standing, standing);
-        let claims =
-            br#"{"known":[{"term":1,"random":2}],"abandoned":[],"forked":[],"inherited":null}"#;
-        ClaimsCall::assert_wire(82, &[br#"{"Claims":"#, &claims[..], b"}"].concat(), claims);
-        let approvals = br#"{"web":{"revision":2,"definition":"ab"}}"#;
-        ApprovalsCall::assert_wire(89, approvals, br#"{"Ok":{}}"#);
+        let files = concat!(
+            r#"{"approvals":{"web":{"revision":2,"definition":"ab"}},"#,
+            r#""claims":{"known":[{"term":1,"random":2}],"abandoned":[],"forked":[],"inherited":null},"#,
+            r#""cursors":{"url":{"term":2,"id":9}},"settings":{"a":{"value":1,"version":[5,2]}}}"#,
+        );
+        FilesCall::assert_wire(102, b"null", files.as_bytes());
         let log = br#"{"Ok":{"lines":[{"time_ms":1,"text":"up"}],"cursor":"c","is_kept":true}}"#;
         LogCall::assert_wire(91, br#"{"name":"web","request":{"after":null,"lines":5}}"#, log);
         let restart = br#"{"name":"web","epoch":7,"time":{"secs":1,"nanos":0}}"#;

@@ -14,7 +14,7 @@ use super::incidents::IncidentService;
 use super::parts::Parts;
 use super::runtime_config::RuntimeConfig;
 use super::scrub::Scrubber;
-use super::upgrade::Upgrade;
+use super::upgrade::{FILES_IMPORTED, Upgrade};
 use litefs_py_raft::RaftNode;
 
 /// The pause after the disk has refused a setting or the approvals.
@@ -43,8 +43,8 @@ impl Services {
     ) -> Self {
         let settings = ClusterSettings::open(parts, &runtime_config);
         let upgrade = Upgrade::start(parts, &settings);
-        let approvals = ApprovalDesk::new(parts, &upgrade);
-        let bookmarks = Bookmarks::new(parts, &upgrade);
+        let approvals = ApprovalDesk::new(parts);
+        let bookmarks = Bookmarks::new(parts);
         parts.tasks.spawn(follow_log(
             Arc::clone(&parts.raft),
             Arc::clone(&upgrade),
@@ -55,7 +55,7 @@ impl Services {
         let incidents = IncidentService::start(parts, &health, &runtime_config, &recorder);
         let events = EventSource::new(parts, recorder);
         let applications = ApplicationService::start(parts, &health, &approvals);
-        let own = OwnHealth::new(parts, &health, &runtime_config, &settings, &applications);
+        let own = OwnHealth::new(parts, &health, &runtime_config, &applications);
         Self {
             exchange: HealthExchange::start(parts, &health, own, &settings),
             backups: Backups::new(parts, &health, &bookmarks),
@@ -79,7 +79,7 @@ async fn follow_log(
     settings: Arc<ClusterSettings>,
     approvals: Arc<ApprovalDesk>,
 ) {
-    upgrade.until_finished().await;
+    upgrade.until_version(FILES_IMPORTED).await;
     // After a crash, the state may be older than what this machine has.
     let index = raft.catch_up().await;
     let mut changes = raft.changes();

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster_settings::AppliedSettings;
 use litefs_py_base::engine::DiskCondition;
 use litefs_py_mesh::calls;
 
@@ -15,10 +14,11 @@ calls! {
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Message {
-    /// `None`: the node only asks, or only spreads settings.
+    /// `None`: the node only asks.
     pub standing: Option<Standing>,
-    /// It is empty once the cluster's version is raised.
-    pub settings: AppliedSettings,
+    /// It is always empty. Release 0.5.0 requires the field.
+    #[serde(default)]
+    pub settings: serde_json::Map<String, serde_json::Value>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

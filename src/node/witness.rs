@@ -6,18 +6,15 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::parts::Parts;
-use super::services::Services;
-use super::upgrade::Files;
 use litefs_py_base::engine::WitnessStatus;
 use litefs_py_files::content_reserve_bytes;
 use litefs_py_members::{LateFiles, Peers};
 use litefs_py_raft::{CheckRoom, RaftNode, WitnessReport};
 
-pub fn start(parts: &Parts, services: &Services) {
+pub fn start(parts: &Parts) {
     let raft = Arc::clone(&parts.raft);
     let files = Arc::clone(&parts.files);
-    let services = services.clone();
-    parts.tasks.spawn(async move { raft.manage_loan(|| share(&services, &files)).await });
+    parts.tasks.spawn(async move { raft.manage_loan(|| share(&files)).await });
 }
 
 /// Rule 101: a node whose disk is full must not borrow the vote, and so lock the healthy one out. A disk that is merely
@@ -37,14 +34,11 @@ pub fn check_room(data_dir: &Path) -> CheckRoom {
     })
 }
 
-/// The proxy is stopped, so each of these exchanges needs the partner.
-async fn share(services: &Services, files: &LateFiles) -> bool {
-    // Rule 99: the partner may be the next one to work alone, and would refuse its own backup without this node's
-    // claims, while those are not in the log.
-    let is_shared = services.upgrade.exchange(Files::default()).await.is_ok();
+/// Gives the partner the blocks that it lacks. The proxy is stopped, so this needs the partner itself.
+async fn share(files: &LateFiles) -> bool {
     match files.get() {
-        Some(files) if is_shared => files.retention.outdate_sent_blocks().await.is_ok(),
-        _ => is_shared,
+        Some(files) => files.retention.outdate_sent_blocks().await.is_ok(),
+        None => true,
     }
 }
 

@@ -105,6 +105,8 @@ pub(crate) struct Inner {
     compactor: Arc<Compactor>,
     /// The first members, until the group is founded with them.
     first_members: Mutex<Option<Members>>,
+    /// This process has started without a log and without a state.
+    began_empty: bool,
     leadership: Receiver<Leadership>,
     membership: Receiver<Membership>,
     stopping: Arc<AtomicBool>,
@@ -246,6 +248,7 @@ impl RaftNode {
             staged,
             compactor,
             first_members: Mutex::new(first_members),
+            began_empty: empty,
             leadership,
             membership,
             stopping,
@@ -355,12 +358,14 @@ impl RaftNode {
     }
 
     /// Rule 151: no entry gets into the log that a member could not read.
-    fn check_version(&self, needed: ClusterVersion) -> Result<(), ProposeError> {
-        // No cluster is older, so the usual commit takes no lock here.
-        if needed > ClusterVersion::OLDEST {
-            self.cluster_version().require(needed, "this change")?;
-        }
-        Ok(())
+    fn check_version(&self, change: &Change) -> Result<(), ProposeError> {
+        Ok(self.cluster_version().require(change.needed_version(), "this change")?)
+    }
+
+    /// Whether this process is the cluster's first leader, given that it leads this term. A log begins with the members, and
+    /// the next entry is that leader's first one. A leader may keep its term across a restart, so the term alone is not enough.
+    pub fn is_first_leader(&self, term: u64) -> bool {
+        self.inner.began_empty && self.inner.log.id_at(1).is_some_and(|entry| entry.term == term)
     }
 
     pub fn fingerprint(&self) -> Fingerprint {
@@ -406,7 +411,7 @@ impl RaftNode {
         change: Change,
     ) -> BoxFuture<'_, Result<(), ProposeError>> {
         Box::pin(async move {
-            self.check_version(change.needed_version())?;
+            self.check_version(&change)?;
             self.submit_in_term(term, Proposal::Change(change)).await
         })
     }
@@ -421,7 +426,6 @@ impl RaftNode {
         if leader != self.inner.id {
             return Err(ProposeError::NotLeader { leader: self.leader() });
         }
-        self.check_version(command.needed_version())?;
         // Rule 19: without the staged file the entry could never be flushed.
         if let Some(name) = StagedName::of(command)
             && !self.inner.staged.has(name.sha256, name.len)
@@ -530,7 +534,7 @@ impl RaftNode {
         change: Change,
     ) -> BoxFuture<'_, Result<Result<(), Refused>, ProposeError>> {
         Box::pin(async move {
-            self.check_version(change.needed_version())?;
+            self.check_version(&change)?;
             members::change_registry(&self.inner.raft, change).await
         })
     }

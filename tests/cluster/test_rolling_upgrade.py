@@ -1,6 +1,7 @@
 """A rolling upgrade from the release before, under load.
 
 LITEFS_PY_EARLIER=/path/to/that/litefs-py    `make torture PART=upgrade` builds it from history
+LITEFS_PY_REFUSED=/path/to/litefs-py-0.4.0   and this one too
 """
 
 import json
@@ -14,14 +15,15 @@ from contextlib import ExitStack, closing
 import pytest
 
 from harness import LONG, PROGRAM, DevCluster, Machine, Writer, run, taken_down, wait_for
-from harness.backups import Target, back_up, moment, refusal
+from harness.backups import Target, back_up, moment
 from harness.event_stream import Receiver
 from harness.guards import LONG_LEASE, Guard, check_counts, status_of, wait_for_state
 from harness.machine import token
 from harness.witness import Witness, wait_until_vote_is_free, witness_of
 
 EARLIER = os.environ.get("LITEFS_PY_EARLIER")
-APPROVALS = {"shop": {"revision": 3, "definition": None}}
+REFUSED = os.environ.get("LITEFS_PY_REFUSED")
+APPROVALS = {"shop": {"revision": 1, "definition": None}}
 
 pytestmark = [
     pytest.mark.slow,
@@ -59,10 +61,11 @@ def backup_setting(node, key):
 
 
 def set_up_with_the_release_before(node, target):
-    """A backup and an approval, which that release keeps in files beside the log."""
+    """A backup, and an approval as root hands it in."""
     node.ask_cli("config", "set", "backup.drill_interval", "0s")
     node.ask_cli("config", "set", "backup.targets", target.url)
-    (node.data / "approvals.json").write_text(json.dumps(APPROVALS))
+    request = {"name": "shop", "approval": APPROVALS["shop"]}
+    (node.data / "approval-request-1").write_text(json.dumps(request))
     assert node.by_socket("/approvals") == (200, APPROVALS)
 
 
@@ -76,12 +79,11 @@ def lead_and_back_up(node):
 
 def wait_until_raised(nodes):
     def has_finished(node):
-        is_marked = json.loads((node.data / "identity").read_text())["format"] == 2
-        return is_marked and not (node.data / "backup-claims").exists()
+        """The format of the data directory is 2 for version 5, and rises with it."""
+        told, identity = status(node), json.loads((node.data / "identity").read_text())
+        return not told["unfinished_upgrade"] and identity["format"] == told["cluster_version"] - 3
 
-    wait_for(lambda: all(map(has_finished, nodes)), LONG, "the new version")
-    for node in nodes:
-        assert (status(node)["cluster_version"], status(node)["unfinished_upgrade"]) == (5, [])
+    wait_for(lambda: all(map(has_finished, nodes)), LONG, "the newest version")
 
 
 def store_the_state(node):
@@ -146,17 +148,15 @@ def test_a_rolling_upgrade_and_the_way_back_lose_nothing(nodes, tmp_path):
             guard.start()
 
         install(n1, PROGRAM)
-        assert "finish the upgrade" in refusal(
-            n1.ask_cli("config", "set", "backup.keep", "9d", check=False)
-        )
+        n1.ask_cli("config", "set", "backup.keep", "8d")
+        assert backup_setting(n3, "keep") == "192h"
         n3.ask_cli("config", "set", "backup.exclude", "ballast.db")
         assert backup_setting(n1, "exclude") == ["ballast.db"]
         install(n2, PROGRAM)
-        assert "unfinished: n3 runs the release before" in n2.ask_cli("status").stdout
         store_the_state(n1)
         install(n1, EARLIER)
         install(n3, PROGRAM)
-        # The import must not undo a later change on one node.
+        # The last upgrade must not undo a later change on one node.
         n2.ask_cli("config", "set", "backup.exclude", "null", "--local")
         install(n1, PROGRAM)
 
@@ -174,30 +174,29 @@ def test_a_rolling_upgrade_and_the_way_back_lose_nothing(nodes, tmp_path):
         assert restored["position"] == n2.position("app.db")
 
 
-def test_the_release_before_is_refused_once_the_version_is_raised(nodes, tmp_path):
+@pytest.mark.skipif(not REFUSED, reason="needs LITEFS_PY_REFUSED (make torture PART=upgrade)")
+def test_a_release_before_the_one_before_is_refused(nodes, tmp_path):
     n1, n2, n3 = nodes
     n1.sql("app.db", "CREATE TABLE log(who TEXT, k INTEGER)")
     for node in nodes:
         assert node.stop() == 0
         node.program = PROGRAM
-    start_all([n1, n2])
-    assert status(n1)["unfinished_upgrade"] == ["n3 does not answer; start it, or remove it"]
-    n3.start()
+    start_all(nodes)
     wait_until_raised(nodes)
 
-    joined = Machine(tmp_path, "n4", EARLIER).join(token(n1), status(n1)["members"][0]["address"])
-    assert joined.returncode and "version has been raised; upgrade it" in joined.stderr
+    joined = Machine(tmp_path, "n4", REFUSED).join(token(n1), status(n1)["members"][0]["address"])
+    assert joined.returncode and "runs a release before 0.5.0" in joined.stderr
     assert len(n1.members()) == 3
 
     assert n3.stop() == 0
-    n3.spawn(EARLIER)
+    n3.spawn(REFUSED)
     assert n3.ends() != 0 and "upgrade the node" in n3.log()
     assert n3.start().sql("app.db", "SELECT count(*) FROM log") == [[0]]
 
     assert n3.stop() == 0
     shutil.rmtree(n3.data)
-    n3.spawn(EARLIER)
-    wait_for(lambda: "raised; upgrade it" in str(status(n1)["unfinished_upgrade"]), LONG, "why")
+    n3.spawn(REFUSED)
+    wait_for(lambda: "before 0.5.0" in str(status(n2)["unfinished_upgrade"]), LONG, "why")
     n3.wait_for_log("another version of the protocol")
     assert not n3.is_ready()
 
@@ -220,7 +219,7 @@ def test_what_one_node_did_with_the_vote_of_the_witness_survives_the_upgrade(tmp
         set_up_with_the_release_before(n1, target)
         lead_and_back_up(n1)
 
-        # Both releases work alone, and give their claims to the other before they return the vote.
+        # Both releases work alone, and each finds the claims of the other.
         n2.program = PROGRAM
         n2.start()
         lose(n1, n2)
@@ -232,7 +231,7 @@ def test_what_one_node_did_with_the_vote_of_the_witness_survives_the_upgrade(tmp
         lose(n2, n1)
         lead_and_back_up(n1)
 
-        # The version is raised before n1 has returned the vote, and n2 has none of its files.
+        # The last node is upgraded before it has returned the vote.
         n1.ask_cli("config", "set", "backup.keep", "9d")
         assert n1.stop() == 0
         n1.program = PROGRAM
@@ -245,7 +244,7 @@ def test_what_one_node_did_with_the_vote_of_the_witness_survives_the_upgrade(tmp
 
 
 def test_leaders_of_both_releases_take_turns_on_one_backup(nodes, tmp_path):
-    """Each release restores what the other has written, and kept states begin only when the version is raised."""
+    """Each release restores what the other has written, also its named restore points."""
     new, old, _ = nodes
     target, states = Target.in_directory(tmp_path / "backup"), []
     set_up_with_the_release_before(old, target)
@@ -272,12 +271,12 @@ def test_leaders_of_both_releases_take_turns_on_one_backup(nodes, tmp_path):
         (leader.mount / "large").write_bytes(large := os.urandom(200_000))
         lead_and_back_up(leader)
         states.append((moment(), large))
+        leader.ask_cli("backup", "keep", f"round-{len(states)}")
     check(PROGRAM, EARLIER)
-    assert "finish the upgrade" in refusal(new.ask_cli("backup", "keep", "early", check=False))
     for node in nodes[1:]:
         upgrade(node)
     wait_until_raised(nodes)
     old.ask_cli("backup", "keep", "upgraded")
     check(PROGRAM)
-    refused = run(EARLIER, "backup", "list", "--from", target.url, check=False)
-    assert "a later version" in refusal(refused)
+    kept = run(PROGRAM, "backup", "list", "--kept", "--from", target.url).stdout
+    assert all(name in kept for name in ("round-1", "round-2", "upgraded"))

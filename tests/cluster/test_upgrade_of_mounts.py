@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from harness import PROGRAM, DevCluster, run, wait_for
+from harness import PROGRAM, DevCluster, run
 from harness.applications import Program
 
 EARLIER = os.environ.get("LITEFS_PY_EARLIER")
@@ -21,13 +21,12 @@ pytestmark = [
 
 
 @contextmanager
-def earlier_cluster(tmp_path, monkeypatch, *options):
+def earlier_cluster(tmp_path, monkeypatch):
     """Yields the cluster, and a function that restarts a node with a program. The mount stays, as with systemd."""
     link = tmp_path / "litefs-py"
     link.symlink_to(Path(EARLIER).resolve())
     monkeypatch.setenv("LITEFS_PY_DEV_NODE_PROGRAM", str(link))
     cluster = DevCluster(tmp_path / "dev", program=EARLIER)
-    cluster.options += options
 
     def install(node, program):
         link.unlink()
@@ -60,25 +59,3 @@ def test_open_files_and_locks_outlive_the_upgrade_and_the_way_back(tmp_path, mon
         assert (other.mount / "file").read_text() == "012"
         assert other.sql("app.db", "SELECT x FROM t") == [[0], [1], [2]]
         assert "have to open them again" not in node.log()
-
-
-def test_a_flat_cluster_gets_files_node_by_node(tmp_path, monkeypatch):
-    with earlier_cluster(tmp_path, monkeypatch, "--flat") as (cluster, install):
-        cluster.create("app.db", "CREATE TABLE t(x)")
-        large = os.urandom(5 << 20)
-        for upgraded in cluster.nodes:
-            install(upgraded, PROGRAM)
-            assert "the previous daemon's mount was flat" in upgraded.log()
-            (upgraded.mount / upgraded.name).mkdir()
-            (upgraded.mount / upgraded.name / "large").write_bytes(large)
-            upgraded.sql(f"{upgraded.name}.db", "CREATE TABLE t(x)")
-            for node in cluster.nodes:
-                node.barrier()
-                for name in ("app.db", f"{upgraded.name}.db"):
-                    node.sql(name, "INSERT INTO t VALUES (1)")
-        for node in cluster.nodes:
-            node.barrier()
-            assert node.sql("app.db", "SELECT count(*) FROM t") == [[9]]
-            for other in cluster.nodes:
-                assert (node.mount / other.name / "large").read_bytes() == large
-        wait_for(lambda: not node.by_socket("/cluster")[1]["config_differences"], 30, "one mode")

@@ -57,7 +57,7 @@ class LitefsNode(Node):
         # A conversion changes the data directory.
         data = re.search(r"^data_dir: (.*)", self.config.read_text(), re.MULTILINE)[1]
         socket = self.directory / data.strip("\"'") / "litefs-daemon/litefs.sock"
-        if not socket.exists():  # 0.4.0 has none.
+        if not socket.exists():
             return litefs_json(self.port, path)
         code, body = try_request(UnixConnection(socket, 5.0), path, "GET")
         if code != 200:

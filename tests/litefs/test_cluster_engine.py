@@ -13,7 +13,7 @@ from harness.machine import Machine, taken_down, token
 from harness.notifications import Inbox
 from harness.processes import free_port
 
-EARLIER = os.environ.get("LITEFS_PY_EARLIER")
+REFUSED = os.environ.get("LITEFS_PY_REFUSED")
 
 
 @pytest.fixture
@@ -129,12 +129,12 @@ def test_the_safety_says_that_the_backup_was_not_checked(machines):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not EARLIER, reason="needs LITEFS_PY_EARLIER (make torture PART=upgrade)")
+@pytest.mark.skipif(not REFUSED, reason="needs LITEFS_PY_REFUSED (make torture PART=upgrade)")
 @pytest.mark.parametrize("chosen", ["litefs", "embedded"])
 def test_a_cluster_in_which_both_engines_have_written_keeps_both(machines, tmp_path, chosen):
-    """The release before lets that happen. Nobody writes until the operator has chosen."""
+    """Release 0.4.0 lets that happen. Nobody writes until the operator has chosen."""
     n1, n2 = machines
-    n1.program = n2.program = Path(EARLIER)
+    n1.program = n2.program = Path(REFUSED)
     set_engine(n1.init(), "litefs")
     n2.become_member(n1.start())
     own = {"litefs": n1, "embedded": n2}

@@ -3,17 +3,17 @@ configuration, certificates, logs, databases and files. Their backups are restor
 
 import json
 import signal
-import subprocess
 
 import backups
+import deployed
 import nodes
 import pair
 import pytest
 import unfinished
+import unraised
 from releases import RELEASED, read
 
 from harness import wait_for
-from harness.certificates import Authority
 from harness.places import three_places
 from harness.witness import wait_until_vote_is_free
 
@@ -22,6 +22,9 @@ BACKUPS = sorted(RELEASED.glob("*/backups.tar.xz"))
 PAIRS = sorted(RELEASED.glob("*/pair.tar.xz"))
 FLAT = sorted(RELEASED.glob("*/flat.tar.xz"))
 UNFINISHED = sorted(RELEASED.glob("*/unfinished.tar.xz"))
+DEPLOYED = sorted(RELEASED.glob("*/deployed.tar.xz"))
+UNRAISED = sorted(RELEASED.glob("*/unraised.tar.xz"))
+APPROVALS = "var/lib/litefs-py/approvals.json"
 WRITE = "INSERT INTO t(word) VALUES ('written by {}')"
 
 
@@ -29,36 +32,6 @@ WRITE = "INSERT INTO t(word) VALUES ('written by {}')"
 def places(tmp_path_factory):
     with three_places(tmp_path_factory.mktemp("released")) as places:
         yield places
-
-
-def renew_certificate(place):
-    """Renews a certificate that has expired, as it does after two years. The CA beside it lasts for ten."""
-    tls = place.directory / "etc/litefs-py/tls"
-    lasts = ["openssl", "x509", "-noout", "-checkend", "86400", "-in", tls / "node.crt"]
-    if subprocess.run(lasts, capture_output=True).returncode:
-        authority = Authority(place.directory.parent / "n1/etc/litefs-py/tls")
-        made = authority.issue(
-            place.directory / "renewed", f"{place.name}.released.litefs.internal"
-        )
-        for name in ("node.crt", "node.key"):
-            (tls / name).write_bytes((made / name).read_bytes())
-
-
-def install(archive, places):
-    """Replaces the machines' data with that of a release."""
-    for place in places.values():
-        place.renew()
-    nodes.unpack(archive, places)
-    for place in places.values():
-        # A witness has none.
-        if (place.directory / "etc/litefs-py/tls").exists():
-            renew_certificate(place)
-
-
-def start_all(places):
-    for place in places.values():
-        place.spawn()
-    wait_for(lambda: all(place.serves() for place in places.values()), 60, "all nodes")
 
 
 def check_shown(places, expected):
@@ -77,7 +50,7 @@ def check_new_writes(places, databases):
     for what in ("databases", "contents", "tree"):
         assert written["n1"][what] == written["n2"][what] == written["n3"][what], what
     nodes.kill(places)
-    start_all(places)
+    nodes.start_all(places)
     check_shown(places, written)
     return written
 
@@ -85,11 +58,11 @@ def check_new_writes(places, databases):
 @pytest.mark.parametrize("archive", RELEASES, ids=lambda path: path.parent.name)
 def test_the_nodes_of_a_release_start_with_their_data(places, archive):
     """no-lost-ack across versions: every row, pragma and position is there, and new writes persist."""
-    install(archive, places)
+    nodes.install(archive, places)
     has_backups = archive.with_name("backups.tar.xz") in BACKUPS
     if has_backups:
         backups.unpack(archive.with_name("backups.tar.xz"), places)
-    start_all(places)
+    nodes.start_all(places)
     expected = read(archive.with_name("nodes.json"))
     check_shown(places, expected)
     if expected["n1"].get("applications"):
@@ -109,7 +82,7 @@ def test_the_nodes_of_a_release_start_with_their_data(places, archive):
 @pytest.mark.parametrize("archive", PAIRS, ids=lambda path: path.parent.name)
 def test_a_pair_of_a_release_keeps_its_loan_and_its_added_application(places, archive):
     n1, n2, third = places.values()
-    install(archive, places)
+    nodes.install(archive, places)
     with pair.witness_on(third):
         n1.start()
         assert pair.rows(n1) == pair.ROWS
@@ -125,8 +98,8 @@ def test_a_pair_of_a_release_keeps_its_loan_and_its_added_application(places, ar
 
 @pytest.mark.parametrize("archive", FLAT, ids=lambda path: path.parent.name)
 def test_a_flat_cluster_of_a_release_gets_files_and_keeps_its_data(places, archive):
-    install(archive, places)
-    start_all(places)
+    nodes.install(archive, places)
+    nodes.start_all(places)
     expected = read(archive.with_name("flat.json"))
     check_shown(places, expected)
     places["n1"].sh("mkdir /litefs/directory; head -c 5M /dev/urandom >/litefs/directory/file")
@@ -138,8 +111,8 @@ def test_a_flat_cluster_of_a_release_gets_files_and_keeps_its_data(places, archi
 def test_the_unfinished_work_of_a_release_is_finished(places, archive):
     """nothing-discarded across versions: all nodes get the records and the drafts, and the observed definition runs."""
     n1, n2, _ = places.values()
-    install(archive, places)
-    start_all(places)
+    nodes.install(archive, places)
+    nodes.start_all(places)
     expected = read(archive.with_name("unfinished.json"))
     wait_for(lambda: unfinished.is_finished(n1), 60, "the end of the drafts and the records")
     for place in places.values():
@@ -152,6 +125,71 @@ def test_the_unfinished_work_of_a_release_is_finished(places, archive):
         assert n1.sh("cat /var/lib/app/settings.yml").stdout == "colour: blue\n"
 
 
+@pytest.mark.parametrize("archive", DEPLOYED, ids=lambda path: path.parent.name)
+def test_the_releases_of_an_application_come_back_with_their_data(places, archive):
+    """The bundles are replayed, the history is whole, and a named restore point and an earlier release are restored."""
+    n1 = places["n1"]
+    nodes.install(archive, places)
+    backups.unpack(archive.with_name("deployed-backup.tar.xz"), places)
+    nodes.start_all(places)
+    expected = read(archive.with_name("deployed.json"))
+    for place in places.values():
+        assert deployed.words(place).count("pending") == deployed.PENDING_COMMITS
+        assert deployed.versions(place) == expected["versions"]
+        assert nodes.tree(place) == expected["tree"]
+    releases = deployed.history(n1)["releases"]
+    for now, recorded in zip(releases, expected["history"]["releases"], strict=True):
+        assert now.items() >= recorded.items()
+    n1.sh(f"litefs-py restore notes /var/lib/app/kept --at {deployed.POINT}")
+    assert deployed.versions(n1, "/var/lib/app/kept") == ["v1", "v2"]
+    with pair.guarded(n1):
+        n1.sh("litefs-py app rollback notes 1 --yes", 180)
+        assert deployed.words(n1) == deployed.versions(n1) == ["v1", "v1"]
+
+
+@pytest.mark.parametrize("archive", UNRAISED, ids=lambda path: path.parent.name)
+def test_the_version_waits_for_every_member_and_imports_its_files(places, archive):
+    """Rules 150 and 153. n3 has missed the backup's claims, and would refuse the target without them."""
+    n1, n2, n3 = places.values()
+
+    def wait_until_it_waits_for(words):
+        def reasons():
+            return str([one.by_socket("/cluster")[1]["unfinished_upgrade"] for one in (n1, n2)])
+
+        wait_for(lambda: words in reasons(), 60, words)
+        assert n1.by_socket("/cluster")[1]["cluster_version"] == 4
+
+    nodes.install(archive, places)
+    backups.unpack(archive.with_name("unraised-backup.tar.xz"), places)
+    expected = read(archive.with_name("unraised.json"))
+    approvals = {name: place.directory / APPROVALS for name, place in places.items()}
+    imported = {**read(approvals["n1"]), "shop": {"revision": 3, "definition": None}}
+    nodes.start_all({"n1": n1, "n2": n2})
+    wait_until_it_waits_for("n3 does not answer")
+    check_shown({"n1": n1}, {"n1": expected})
+    assert "finish the upgrade" in n1.sh("! litefs-py config set backup.keep 9d").stderr
+    approvals["n3"].write_text("{")
+    n3.start()
+    wait_until_it_waits_for("cannot import the approvals, claims, cursors and settings of n3")
+    approvals["n3"].write_text(json.dumps({"shop": imported["shop"]}))
+    wait_for(lambda: not n3.by_socket("/cluster")[1]["unfinished_upgrade"], 60, "the version")
+    check_shown(places, dict.fromkeys(places, expected))
+
+    # From now on the file is only a copy, and a request that does not follow the present revision is refused.
+    approvals["n2"].write_text(json.dumps({"other": {"revision": 1, "definition": "ab"}}))
+    late = {"name": "shop", "approval": {"revision": 3, "definition": "ab"}}
+    approvals["n2"].with_name("approval-request-1").write_text(json.dumps(late))
+    assert n2.by_socket("/approvals") == (200, imported) == (200, read(approvals["n2"]))
+
+    n3.sh(f"litefs-py config set backup.exclude large.db; {unraised.SET_TARGET}")
+    wait_for(lambda: n3.sh("litefs-py switchover --to n3 || true") and n3.is_primary(), 60, "n3")
+    nodes.sql(n3, "wal.db", WRITE.format("n3"))
+    n3.sh("litefs-py backup now")
+    (recorded,) = pair.epochs(n3)
+    with pair.guarded(n1):
+        wait_for(lambda: pair.epochs(n3)[-1] > recorded, 120, "the application on n1")
+
+
 def tree_format(place):
     return json.loads(place.sh("litefs-py status --json || true").stdout)["blocks"]["format"]
 
@@ -160,16 +198,16 @@ def tree_format(place):
 def test_an_old_tree_is_raised_without_a_command_even_if_the_nodes_are_killed(places, release):
     """The nodes are killed at the first sight of the new format, and again while they pack the old files."""
     release = RELEASED / release
-    install(release / "nodes.tar.xz", places)
+    nodes.install(release / "nodes.tar.xz", places)
     backups.unpack(release / "backups.tar.xz", places)
     first, second, _ = places.values()
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("LITEFS_PY_DEV_EXPIRY_MS", "6000")
-        start_all(places)
+        nodes.start_all(places)
         wait_for(lambda: tree_format(first) == 3, 60, "the new format")
         for _ in range(2):
             nodes.kill(places)
-            start_all(places)
+            nodes.start_all(places)
             first.sh("timeout 1 litefs-py files upgrade || true")
         check_shown(places, read(release / "nodes.json"))
     before = nodes.told(first)

@@ -37,7 +37,7 @@ TREE = PLACE / "tree"
 JUNIT = PLACE / "junit.xml"
 TEST_SECONDS_MAX = 600
 BUILD_SECONDS_MAX = 1800
-PYTHON_SUITES = {"cluster", "files", "litefs", "security"}
+PYTHON_SUITES = {"cluster", "files", "litefs", "released", "security"}
 # A busy machine can fail a test of several nodes, so such a test has to fail twice.
 OF_SEVERAL_NODES = {"raft_cluster", "write_path", *PYTHON_SUITES}
 # How pytest reports `assert` and `pytest.raises`. The harness raises the last two if a statement that has to succeed

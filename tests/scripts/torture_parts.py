@@ -21,7 +21,9 @@ from steps import (
 
 SHIPPED = str(ROOT / f"target/{os.uname().machine}-unknown-linux-musl/dist/litefs-py")
 # The release that runs in one cluster with this one.
-PREVIOUS_RELEASE = "9a6b12a0"
+PREVIOUS_RELEASE = "861368cf"
+# Release 0.4.0, which cannot, and which let both engines write in one cluster.
+REFUSED_RELEASE = "9a6b12a0"
 # The simulation's seeds with a witness begin here.
 WITNESS_SEED = 1_000_000
 
@@ -176,7 +178,9 @@ def parts(seed: int, scale: int = 1) -> dict[str, Part]:
         "drivers": suite(20, "tests/drivers"),
         "posix": suite(10, "tests/posix").after([SETUP, "posix"]),
         "applications": suite(15, "tests/applications").after([SETUP, "applications"]),
-        "upgrade": beside(PREVIOUS_RELEASE, upgrade),
+        "upgrade": beside(
+            REFUSED_RELEASE, beside(PREVIOUS_RELEASE, upgrade), name="LITEFS_PY_REFUSED"
+        ),
         "backup-year": backup_year(),
         "power": cargo(30, "power_loss", "--show-output", "--ignored"),
         "power-cuts": cargo(15, "power_loss", "--skip=nodes::").after(POWER_LOSS_THOROUGH="1"),

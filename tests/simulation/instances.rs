@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures::executor::block_on;
 use litefs_py_base::applications::ApplicationOptions;
-use litefs_py_base::{ClusterVersion, DatabaseName, NodeId};
+use litefs_py_base::{DatabaseName, NodeId};
 use litefs_py_commit::file_api::Access;
 use litefs_py_files::{
     self as files, Entry, FileError, FileId, NewEntry, Opener, Permissions, ROOT, RequestId,
@@ -47,11 +47,6 @@ pub fn runs(node: usize) -> bool {
 }
 
 pub async fn answer(raft: &RaftNode, request: &[u8]) -> Result<bytes::Bytes, HandlerError> {
-    // The log takes bundles only from this version on.
-    if raft.cluster_version() < ClusterVersion::V5 {
-        let raise = Change::Raise { version: ClusterVersion::V5, imported: Box::default() };
-        let _ = raft.change_registry(raise).await.map_err(HandlerError::failed)?;
-    }
     let change = Change::Application(postcard::from_bytes(request).unwrap());
     let changed = raft.change_registry(change).await.map_err(HandlerError::failed)?;
     changed.map(|()| bytes::Bytes::new()).map_err(HandlerError::failed)

@@ -18,11 +18,10 @@ def spec(directory, workload):
     return {"workload": workload, "program": "files", "db": directory.name}
 
 
-def plan(nodes, directory, is_strict):
-    """`is_strict` says that all nodes promise newest-wins and lock-protects, which an earlier version does not."""
+def plan(nodes, directory):
     clients = [(node, spec(directory, "files")) for node in nodes]
     ranges = spec(directory, "ranges") | {"origin": time.monotonic(), "lanes": len(nodes)}
-    for lane, node in enumerate(nodes if is_strict else ()):
+    for lane, node in enumerate(nodes):
         clients += [(node, ranges | {"lane": lane}), (node, spec(directory, "flock"))]
     return clients
 
@@ -43,7 +42,7 @@ def shown(node, directory):
     return {"error": done.stderr} if done.returncode else json.loads(done.stdout)
 
 
-def judge(directory, nodes, events, is_strict, seconds):
+def judge(directory, nodes, events, seconds):
     """Returns the number of acknowledged operations of each kind, and the anomalies. A node shows a late draft until
     it has published it or put it aside, so the nodes have `seconds` to show the same."""
     seen = {}
@@ -58,17 +57,17 @@ def judge(directory, nodes, events, is_strict, seconds):
     operations = load(directory)
     files.end_with_machines(operations, events.times("machine-lost"))
     counts = Counter(op.op["f"] for op in files.acknowledged(operations))
-    for kind in ["file", "append", *(["range", "count"] if is_strict else [])]:
+    for kind in ["file", "append", "range", "count"]:
         if not counts[kind]:
             anomalies.append(Anomaly("no progress", f"no {kind} was acknowledged"))
     for name in seen if anomalies else [nodes[0].name]:
-        for anomaly in check(operations, seen[name], is_strict):
+        for anomaly in check(operations, seen[name]):
             anomaly.text += f" on {name}"
             anomalies.append(anomaly)
     return counts, anomalies
 
 
-def check(operations, final, is_strict):
+def check(operations, final):
     def of(kind):
         return [op for op in operations if op.op["f"] == kind]
 
@@ -77,7 +76,7 @@ def check(operations, final, is_strict):
     return [
         *files.check_files(of("file"), final["files"]),
         *files.check_appends(of("append"), final["log"]),
-        *(files.check_order(of("append"), final["log"]) if is_strict else ()),
+        *files.check_order(of("append"), final["log"]),
         *files.check_ranges(of("range"), final["ranges"]),
         *files.check_counter(of("count"), final["counter"]),
     ]

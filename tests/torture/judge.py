@@ -3,7 +3,6 @@
 One database at a time, so that a long run needs no more memory than its largest database.
 """
 
-import os
 from array import array
 from collections import Counter
 from pathlib import Path
@@ -29,10 +28,6 @@ EXPECTED = (
     "ended",
     "no such table",  # the bare directory beneath the mount, by a shell that was too early
 )
-# The release before has timeouts by default. Its errors are true only within this many seconds.
-HAS_TIMEOUTS = "LITEFS_PY_EARLIER" in os.environ
-COMMIT_TIMEOUT = 12
-UNLINK_TIMEOUT = 1.8
 # The end of a daemon is noticed within so many seconds.
 NOTICED = 0.5
 # An operation that takes longer than this many seconds counts as a stall.
@@ -91,18 +86,10 @@ def is_write(op):
     return op.op["f"] not in ("read", "long")
 
 
-def refused(op, lives, is_exclusive, has_timeouts=HAS_TIMEOUTS):
-    """Whether a failed COMMIT certainly did not happen. That is so if its daemon stayed alive and no timeout has
-    passed, because it then knew the verdict (docs/reference/databases.md, "A COMMIT that fails")."""
+def refused(op, lives):
+    """Whether a failed COMMIT certainly did not happen. That is so if its daemon stayed alive, because it then knew the
+    verdict (docs/reference/databases.md, "A COMMIT that fails")."""
     if op.status != "unknown" or op.end is None:
-        return False
-    # The end of a rollback journal is answered after `unlink_timeout`. In exclusive use, SQLite ends it by a write.
-    ends = ("IOERR_DELETE", "IOERR_TRUNCATE", *(["IOERR_WRITE"] if is_exclusive else []))
-    # The shell prints no extended result code, so its I/O error may be one of these.
-    is_shell_error = "disk I/O error" in op.error and "IOERR" not in op.error
-    may_have_journal = is_shell_error or any(name in op.error for name in ends)
-    limit = UNLINK_TIMEOUT if may_have_journal else COMMIT_TIMEOUT
-    if has_timeouts and op.end - op.begin > limit * 1e9:
         return False
     said = any(name in op.error for name in ("IOERR", "disk I/O error", "FULL", "disk is full"))
     return said and not lives.outlived(op, margin=NOTICED)
@@ -114,7 +101,7 @@ def load(directory, name, tally, lives):
     for path in sorted(directory.glob(f"{name}.*.jsonl")):
         _, workload, node, wid, _ = path.name.rsplit(".", 4)
         for op in read_history(path, int(wid), node):
-            if refused(op, lives, is_exclusive=name.startswith("alone-")):
+            if refused(op, lives):
                 op.status = "fail"
             tally.add(op, is_write(op), workload, lives.outlived(op))
             operations.append(op)

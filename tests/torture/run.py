@@ -150,7 +150,7 @@ class Run:
         names = sorted([*names, STILL])
         directory = self.directory / f"round-{number}"
         run("mkdir", self.daemons.nodes[0].mount / directory.name)
-        clients += file_judge.plan(self.daemons.nodes, directory, not EARLIER)
+        clients += file_judge.plan(self.daemons.nodes, directory)
         uploads = f"{directory.name}/{file_worker.UPLOADS}"
         restores_directory = self.settings["backup"]
         if restores_directory:
@@ -250,9 +250,7 @@ class Run:
 
     def look_at_files(self, directory):
         nodes = self.daemons.nodes
-        counts, anomalies = file_judge.judge(
-            directory, nodes, self.events, not EARLIER, CONVERGENCE
-        )
+        counts, anomalies = file_judge.judge(directory, nodes, self.events, CONVERGENCE)
         for anomaly in anomalies:
             self.problem(anomaly.kind, f"files: {anomaly}")
         self.say(f"acknowledged to the writers of files: {dict(counts)}")
@@ -364,8 +362,6 @@ def parse():
         name for name in FAULTS if options.nodes == 2 or name not in witness_faults.NAMES
     ]
     impossible = left_out()
-    if EARLIER:
-        impossible |= dict.fromkeys(file_faults.NAMES, "needs this version on all nodes")
     options.left_out = {name: why for name, why in impossible.items() if name in picked + first}
     options.first = [name for name in first if name not in impossible]
     options.faults = [name for name in picked if name not in [*without, *options.left_out]]
@@ -388,9 +384,7 @@ def main():
     for what, why in options.left_out.items():
         print(f"left out: {what}: {why}")
     isolation.enter()
-    # An earlier version would go on trusting locks that the others have ended.
-    if not EARLIER:
-        os.environ["LITEFS_PY_DEV_LEASE_MS"] = str(file_faults.LEASE_MS)
+    os.environ["LITEFS_PY_DEV_LEASE_MS"] = str(file_faults.LEASE_MS)
     torture = Run(options, directory)
     signal.signal(signal.SIGTERM, lambda *_: setattr(torture, "stopping", True))
     signal.signal(signal.SIGINT, lambda *_: setattr(torture, "stopping", True))

@@ -357,18 +357,15 @@ def test_a_connection_that_outlived_its_mount_is_recognised():
 # Failed commits
 
 
-@pytest.mark.parametrize("error,seconds,is_refused", [
-    ("commit:SQLITE_IOERR_WRITE", 2.1, True),
-    ("commit:SQLITE_IOERR_WRITE", 15, False),
-    ("commit:SQLITE_IOERR_DELETE", 0.1, True),
-    ("commit:SQLITE_IOERR_DELETE", 2.1, False),
-    ("Runtime error near line 68: disk I/O error (10)", 0.1, True),
-    ("Runtime error near line 68: disk I/O error (10)", 2.1, False),
+@pytest.mark.parametrize("error,is_refused", [
+    ("commit:SQLITE_IOERR_WRITE", True),
+    ("commit:SQLITE_IOERR_DELETE", True),
+    ("Runtime error near line 68: disk I/O error (10)", True),
+    ("Terminated", False),
 ])  # fmt: skip
-def test_a_commit_is_refused_only_before_its_timeout(error, seconds, is_refused):
-    op = Operation(1, "n1", {"n": 1}, begin=0, end=int(seconds * 1e9), error=error)
-    assert judge.refused(op, LIVES, is_exclusive=False, has_timeouts=True) == is_refused
-    assert judge.refused(op, LIVES, is_exclusive=False, has_timeouts=False)
+def test_a_commit_is_refused_if_its_daemon_says_so_however_late(error, is_refused):
+    op = Operation(1, "n1", {"n": 1}, begin=0, end=15 * 10**9, error=error)
+    assert judge.refused(op, LIVES) == is_refused
 
 
 @pytest.mark.parametrize(

@@ -119,7 +119,7 @@ fn for_guards() -> Vec<Route> {
             .body::<SettleRequest>()
             .answer::<Settled>(200, "A quorum has them."),
         Route::post("/applications/{name}/connections", applications::connect)
-            .named("connect_to_application", "For litefs-py run: with Upgrade: tcp, turn this connection into one to the instance")
+            .named("connect_to_application", "For litefs-py run: with Upgrade: litefs-py-chunks, turn this connection into one to the instance")
             .parameter(Parameter::number("epoch", "The epoch of the instance.").required())
             .parameter(Parameter::number("port", "The position among its ports, from 0."))
             .answer_with(101, "The instance has accepted the connection.", Content::Empty),

@@ -13,7 +13,7 @@ use crate::{
     BackupError, BlockList, Claim, Claims, Cluster, Committed, Image, Pause, Version, Watch,
     agreed_offset_ms,
 };
-use litefs_py_base::{Checksum, ClusterVersion, DatabaseName, Incarnation, Position, Txid};
+use litefs_py_base::{Checksum, DatabaseName, Incarnation, Position, Txid};
 use litefs_py_blocks::{Block, Content};
 use litefs_py_logic::ltx::page_checksum;
 use litefs_py_store::PageSet;
@@ -56,7 +56,6 @@ pub struct View {
     pub lacks_records: bool,
     pub claims: Claims,
     pub is_replaced: bool,
-    pub version: ClusterVersion,
     /// The blocks of each state that the tree has had, by its checksum.
     pub blocks_by_tree: BTreeMap<Checksum, Vec<Block>>,
     /// How wrong this leader's clock is, and those of the two other nodes.
@@ -195,10 +194,6 @@ impl Cluster for Node {
         let view = self.view.lock();
         let blocks = view.blocks_by_tree.get(&sums.fold(Checksum(0), Checksum::toggle));
         Ok(blocks.into_iter().flatten().map(|block| (block.id, *block)).collect())
-    }
-
-    fn may_keep_states(&self) -> bool {
-        self.view.lock().version >= ClusterVersion::V5
     }
 
     fn watch(&self, name: &DatabaseName) -> Result<Box<dyn Watch>, BackupError> {

@@ -13,7 +13,6 @@ use crate::{
     BackupError, BlockCheck, Catalog, Cluster, JointPlan, Plan, Shortfall, Target, Wanted, drill,
     read_block,
 };
-use litefs_py_base::ClusterVersion;
 
 const MINUTE_MS: i64 = 60_000;
 
@@ -73,9 +72,7 @@ type History = BTreeMap<Option<i64>, Positions>;
 fn small_backup() -> (Arc<World>, Leader, History) {
     let world = World::new();
     let states = States::default();
-    let mut view = View::default();
-    view.version = ClusterVersion::V5;
-    let mut leader = world.leader(view);
+    let mut leader = world.leader(View::default());
     let mut history = History::new();
     world.write(&leader, "gone", 2);
     for (step, ms) in

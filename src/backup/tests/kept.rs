@@ -19,7 +19,6 @@ use crate::layout::{Positions, stored_blocks};
 use crate::upload::job::Route;
 use crate::upload::tenure::Tenure;
 use crate::{BackupError, BlockCheck, Catalog, Findings, JointPlan, Shortfall, Target, drill};
-use litefs_py_base::ClusterVersion;
 use litefs_py_base::config::{BackupSettings, BackupTarget};
 use litefs_py_base::date::{parse_utc, utc};
 use litefs_py_base::engine::Naming;
@@ -27,9 +26,7 @@ use litefs_py_base::engine::Naming;
 /// The clock begins at noon on Sunday, 2026-11-29.
 fn begin(settings: BackupSettings) -> (Arc<World>, Leader) {
     let world = World::new();
-    let mut view = View::default();
-    view.version = ClusterVersion::V5;
-    let leader = Leader { settings, ..world.leader(view) };
+    let leader = Leader { settings, ..world.leader(View::default()) };
     (world, leader)
 }
 
@@ -258,25 +255,6 @@ fn clocks_that_jump_by_years_cost_the_states_of_two_days() {
     }
     idle(&world, &mut leader, 3000 * DAY_MS);
     assert_eq!(world.backup().1.summary.kept.len(), 4);
-}
-
-#[test]
-fn nothing_is_kept_while_a_leader_may_not_know_kept_states() {
-    let (world, mut leader) = begin(short(6));
-    let format = |world: &World| {
-        let state = world.storage.state.lock();
-        let (_, json) =
-            state.files.iter().rfind(|(path, _)| path.starts_with(".catalog/0")).unwrap();
-        serde_json::from_slice::<serde_json::Value>(json).unwrap()["format"].clone()
-    };
-    leader.node.view.lock().version = ClusterVersion::V4;
-    world.write(&leader, "a", 8);
-    end_day(&world, &mut leader);
-    assert!(matches!(change_name(&mut leader, Naming::Keep), Err(BackupError::NotUpgraded)));
-    assert_eq!(format(&world), 2);
-    leader.node.view.lock().version = ClusterVersion::V5;
-    back_up(&world, &mut leader);
-    assert_eq!(format(&world), 3);
 }
 
 #[test]

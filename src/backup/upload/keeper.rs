@@ -48,7 +48,7 @@ fn midnights(settings: &BackupSettings, now_ms: i64) -> BTreeSet<i64> {
 
 #[derive(Default)]
 pub struct Keeper {
-    /// `None` until the cluster may keep states.
+    /// `None` until the first plan.
     settings: Option<BackupSettings>,
     /// The last midnight whose state is wanted.
     midnight_ms: Option<i64>,
@@ -80,9 +80,6 @@ impl Keeper {
         catalog: &mut Catalog,
         settings: &BackupSettings,
     ) -> bool {
-        if !route.cluster.may_keep_states() {
-            return false;
-        }
         self.settings = Some(settings.clone());
         self.midnight_ms =
             midnights(settings, route.cluster.now_ms() - MIDNIGHT_DELAY_MS).pop_last();
@@ -185,9 +182,6 @@ impl Keeper {
         moment: &Moment,
         name: &str,
     ) -> Result<(), BackupError> {
-        if self.settings.is_none() {
-            return Err(BackupError::NotUpgraded);
-        }
         if catalog.named(name).is_some() {
             return Err(BackupError::NameTaken(name.to_owned()));
         }

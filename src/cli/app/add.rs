@@ -73,7 +73,6 @@ pub fn check_command(command: &[String]) -> Result<(), &'static str> {
 pub fn settings_here(cluster: &Cluster<'_>, definition: &Definition) -> Result<Settings, Failure> {
     let refuse =
         |why: String| Err(Failure::new(Exit::Usage, format!("cannot run {}: {why}", cluster.name)));
-    cluster.check_version()?;
     let mut settings = settings::of_options(
         cluster.name,
         &definition.given,
@@ -146,7 +145,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     cluster.check_service()?;
     operation::await_turn(&args.target, name)?;
     original::settle_earlier(&cluster)?;
-    let last = cluster.approval_to_change()?;
+    let last = cluster.approval()?;
     cluster.barrier()?;
     let mut given = args.given.0.clone();
     given.make_absolute(&cluster.config.mount.path);

@@ -10,7 +10,6 @@ use crate::output::show_progress;
 use crate::progress::Progress;
 use crate::target::Target;
 use crate::{Exit, Failure, block_on, dev, file_failure};
-use litefs_py_base::ClusterVersion;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::approvals::{self, Approval, Approvals};
 use litefs_py_base::config::Config;
@@ -87,11 +86,6 @@ impl<'a> Cluster<'a> {
         block_on(async { self.target.client().await?.get("/cluster").await })
     }
 
-    /// Fails while a machine may still go back to a release that cannot read a new definition.
-    pub fn check_version(&self) -> Result<(), Failure> {
-        Ok(self.status()?.cluster_version.require(ClusterVersion::V5, "a new definition")?)
-    }
-
     /// An `--app-version` is that of the machine on which it was `typed`.
     pub fn state_version(&self, typed: &Options) -> Result<(), Failure> {
         Ok(typed
@@ -118,17 +112,9 @@ impl<'a> Cluster<'a> {
         Ok(self.approvals()?.remove(self.name))
     }
 
-    /// The approval that a command is about to replace. Fails now if the cluster would refuse that.
-    pub fn approval_to_change(&self) -> Result<Option<Approval>, Failure> {
-        let approval = self.approval()?;
-        let feature = "adding, updating or removing an application";
-        self.status()?.cluster_version.require(ClusterVersion::V5, feature)?;
-        Ok(approval)
-    }
-
     /// The approval to change, and the definition's id. Fails if the application has no definition.
     pub fn defined(&self) -> Result<(Approval, String), Failure> {
-        if let Some(approval) = self.approval_to_change()?
+        if let Some(approval) = self.approval()?
             && let Some(id) = approval.definition.clone()
         {
             return Ok((approval, id));

@@ -159,7 +159,7 @@ impl Session<'_> {
         let Self { client, name, epoch } = self;
         let path =
             format!("/applications/{name}/commands?epoch={epoch}&ticket={}", ticket.secret());
-        let (stream, _) = client.upgrade(&path, "tcp", None).await?;
+        let stream = client.upgrade(&path, "tcp", None).await?;
         let (from, mut to) = tokio::io::split(stream);
         Frame::Request(request).write(&mut to).await.map_err(|_| self.broken())?;
         let wanted = Notify::new();

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::cluster::Cluster;
 use super::{original, settings};
@@ -22,9 +22,6 @@ use litefs_py_guard::{Departure, GuardError, Installed, Settings, Workload, norm
 
 /// The node's copy of the approvals is read this often.
 const READ_INTERVAL: Duration = Duration::from_millis(500);
-
-/// Until the cluster's version is raised, only a request brings the approvals that this node has missed.
-const EXCHANGE_INTERVAL: Duration = Duration::from_secs(10);
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const RETRY_DELAY_MAX: Duration = Duration::from_mins(1);
@@ -79,17 +76,17 @@ pub fn run(Args { target }: &Args) -> Result<(), Failure> {
     }
     // Each application has a thread, so that a slow pull delays no other one.
     let mut workers: BTreeMap<String, (Approval, mpsc::Sender<Approval>)> = BTreeMap::new();
-    let mut exchanged = None::<Instant>;
+    // The copy may be out of date until the node has answered once.
+    let mut is_copy_current = false;
     let mut trouble = None;
     loop {
-        let all: Result<Approvals, String> =
-            if exchanged.is_some_and(|at| at.elapsed() < EXCHANGE_INTERVAL) {
-                approvals::read(&config.data_dir).map_err(|error| error.to_string())
-            } else {
-                let all = block_on(async { target.client().await?.get("/approvals").await });
-                exchanged = all.is_ok().then(Instant::now);
-                all.map_err(|failure| failure.message)
-            };
+        let all: Result<Approvals, String> = if is_copy_current {
+            approvals::read(&config.data_dir).map_err(|error| error.to_string())
+        } else {
+            let all = block_on(async { target.client().await?.get("/approvals").await });
+            is_copy_current = all.is_ok();
+            all.map_err(|failure| failure.message)
+        };
         if let Some(why) = all.as_ref().err().filter(|why| trouble.as_ref() != Some(*why)) {
             tracing::warn!("cannot read the approvals: {why}");
         }

@@ -67,9 +67,6 @@ pub fn choose(
 ) -> Result<(String, Definition), Failure> {
     let stored = cluster.store().read(id)?;
     let definition = readdressed(&stored, choice, present)?;
-    if definition != stored {
-        cluster.check_version()?;
-    }
     let settings = settings::of_definition(cluster.name, &definition, &cluster.config)?;
     let ip_of = |it: &Definition| it.options.address.map(|address| address.ip);
     if ip_of(&definition) != present.and_then(ip_of) {

@@ -9,7 +9,6 @@ use crate::operation::{Operation, Start};
 use crate::output::tell;
 use crate::target::Target;
 use crate::{Exit, Failure, block_on};
-use litefs_py_base::ClusterVersion;
 use litefs_py_base::applications::ApplicationState;
 use litefs_py_base::engine::Status;
 use litefs_py_base::releases::{Before, OperationAction as Action, ReleaseKind};
@@ -32,16 +31,10 @@ impl<'a> Affected<'a> {
             if !Path::new(&directory).starts_with(root) && !root.starts_with(&directory) {
                 continue;
             }
-            let is_stopped = application.state == ApplicationState::Stopped;
-            if is_stopped {
+            if application.state == ApplicationState::Stopped {
                 tell(&format!(
                     "{name} is stopped, and stays so; litefs-py app start {name} starts it"
                 ));
-            }
-            let what = format!("a restore of {name}, unless you stop it first,");
-            match status.cluster_version.require(ClusterVersion::V5, &what) {
-                Err(_) if is_stopped => continue,
-                checked => checked?,
             }
             let operation =
                 Operation::begin((node, name), (ReleaseKind::Restore, None), "", revert)?;

@@ -80,7 +80,6 @@ impl From<BackupError> for Failure {
             E::Storage { .. }
             | E::Displaced { .. }
             | E::NoMajority(_)
-            | E::NotUpgraded
             | E::Busy(_)
             | E::Block(_) => Exit::Unavailable,
         };

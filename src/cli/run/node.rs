@@ -98,13 +98,11 @@ impl Node for ApiNode {
         client: IpAddr,
     ) -> BoxedFuture<'_, Result<Side, ApplicationError>> {
         Box::pin(async move {
-            // A node of version 0.2 refuses this parameter.
-            let port = if port == 0 { String::new() } else { format!("&port={port}") };
-            let path = format!("{}/connections?epoch={epoch}{port}", self.path);
+            let path = format!("{}/connections?epoch={epoch}&port={port}", self.path);
             let upgraded = self.client.upgrade(&path, CHUNKED_TUNNEL, Some(client)).await;
-            let (tunnel, has_chunks) =
+            let tunnel =
                 upgraded.map_err(|failure| ApplicationError::Unavailable(failure.message))?;
-            Ok(Side::tunnel(tunnel, has_chunks))
+            Ok(Side::tunnel(tunnel))
         })
     }
 }

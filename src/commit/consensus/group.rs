@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 
-use litefs_py_base::{ClusterVersion, DatabaseName, Incarnation, NodeId, QuorumSet};
+use litefs_py_base::{DatabaseName, Incarnation, NodeId, QuorumSet};
 use litefs_py_logic::cluster::Command;
 use litefs_py_mesh::{CodecError, Transport};
 use litefs_py_raft::{IncomingDatabase, ProposeError, RaftError};
@@ -92,11 +92,6 @@ pub trait Group: Send + Sync + 'static {
     /// How long a sync of the log takes at present.
     fn sync_latency(&self) -> Duration {
         Duration::ZERO
-    }
-
-    /// The version that this node has applied.
-    fn cluster_version(&self) -> ClusterVersion {
-        ClusterVersion::NEWEST
     }
 
     fn leadership(&self) -> watch::Receiver<Leadership>;

@@ -30,18 +30,12 @@ calls! {
     /// To the leader of this new term: I was waiting for this database's lock when this previous leader died. A node
     /// that does not lead yet answers `Waiting`.
     pub WaitedForCall = 64: Versioned<(u64, DatabaseName, NodeId)> as 7 => Versioned<Progress>;
-    /// Do you know that a page size can change? Only release 0.4.0 asks this and the other two questions of this kind.
-    pub KnowsResizeCall = 64: Versioned<()> as 8 => Versioned<()> as 0;
     /// What do programs on your node do with this path?
     pub UsageCall = 64: Versioned<DatabaseName> as 9 => Versioned<Usage> as 6;
     /// I am about to commit this transaction of the tree, which changes what these keys stand for (Rule 49).
     pub AnnounceCall = 64: Versioned<(u64, Vec<u64>)> as 10 => Versioned<()> as 0;
     /// When was this database last committed to?
     pub CommitTimeCall = 64: Versioned<DatabaseName> as 11 => Versioned<Option<CommitTime>> as 7;
-    /// Do you know format 2 of the tree, which has blocks?
-    pub KnowsBlocksCall = 64: Versioned<()> as 12 => Versioned<()> as 0;
-    /// Do you know format 3 of the tree, and records in the log?
-    pub KnowsRecordsCall = 64: Versioned<()> as 13 => Versioned<()> as 0;
     /// Like [`AnnounceCall`], for my records in this directory up to this number.
     pub AnnounceRecordsCall = 64: Versioned<(String, i64, Vec<u64>)> as 14 => Versioned<()> as 0;
 }
@@ -128,12 +122,9 @@ mod tests {
         StageCall::assert_wire(64, &[&[1, 5][..], &[8; 32], &[9]].concat(), &[1, 2]);
         WriterCall::assert_wire(64, b"\x01\x06\x01a", b"\x01\x05\x01\x02\x01\x01\x09\x01\x01p\x05");
         WaitedForCall::assert_wire(64, b"\x01\x07\x07\x01a\x02", done);
-        KnowsResizeCall::assert_wire(64, &[1, 8], done);
         UsageCall::assert_wire(64, b"\x01\x09\x01a", &[1, 6, 1, 0]);
         AnnounceCall::assert_wire(64, &[1, 10, 7, 2, 4, 5], done);
         CommitTimeCall::assert_wire(64, b"\x01\x0b\x01a", &[1, 7, 1, 9, 3, 4, 0]);
-        KnowsBlocksCall::assert_wire(64, &[1, 12], done);
-        KnowsRecordsCall::assert_wire(64, &[1, 13], done);
         AnnounceRecordsCall::assert_wire(64, b"\x01\x0e\x01d\x06\x01\x04", done);
     }
 }

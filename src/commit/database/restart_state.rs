@@ -13,7 +13,7 @@ use super::storage::Storage;
 use crate::file_api::{Handle, Owner};
 use crate::old_formats;
 use litefs_py_base::binary::{DecodeError, EncodeError};
-use litefs_py_base::{ClusterVersion, Position, TransactionId};
+use litefs_py_base::{Position, TransactionId};
 use litefs_py_logic::gate::{ClusterLock, FileLocks, Hold};
 use litefs_py_store::{self as store, Inherited};
 
@@ -22,8 +22,7 @@ pub const VERSION: u8 = 2;
 /// Room for the change of one connection.
 const USUAL_BYTES: usize = 256;
 
-/// The open files and locks of the applications, as postcard. A node may go back to the release before, which reads the
-/// fields before `version` and ignores the rest.
+/// The open files and locks of the applications, as postcard. The order of the fields is part of the format.
 #[derive(Default, Serialize, Deserialize)]
 pub struct Users<'a> {
     pub locks: Cow<'a, FileLocks>,
@@ -131,9 +130,7 @@ impl RestartState {
         changed: Changed,
     ) -> Result<(), EncodeError> {
         let file = storage.store().restart_state();
-        // Until the cluster's version is raised, the next daemon may be of the release before, which reads no changes.
-        if !users.open.is_empty() && storage.shared().group.cluster_version() >= ClusterVersion::V5
-        {
+        if !users.open.is_empty() {
             let bytes = encode(&Change::of(users, changed))?;
             let is_written = matches!(&self.written, Written::Change(last) if *last == bytes);
             if is_written || file.append_to_users(&bytes) {

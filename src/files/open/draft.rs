@@ -26,7 +26,6 @@ use crate::space::check_reserve;
 use crate::start::Start;
 use crate::tables::{Entry, HOLE, PIECE_BYTES, PieceId, block_of, check_size, is_patch, now_ns};
 use crate::tree::Tree;
-use litefs_py_base::ClusterVersion;
 use litefs_py_blocks::BLOCK_BYTES;
 
 /// A piece that is in the spool.
@@ -505,7 +504,7 @@ impl Draft {
     }
 
     /// Like [`Self::put`], but a small write into a large file copies no piece. A small file is copied, so that all of it can
-    /// go to `lost+found` however late that is. Release 0.4.0 would not find the overwrites of a spool.
+    /// go to `lost+found` however late that is.
     fn put_in_place(&mut self, tree: &Tree, offset: u64, bytes: &[u8]) -> Result<()> {
         let range = offset..offset.saturating_add(bytes.len() as u64);
         let is_small = |(index, part): (usize, Range<u64>)| {
@@ -517,8 +516,7 @@ impl Draft {
             && !range.is_empty()
             && self.state.stage == Stage::Live
             && !self.is_scattered()
-            && by_piece(range.clone()).all(is_small)
-            && *tree.cluster_version.lock() >= ClusterVersion::V5;
+            && by_piece(range.clone()).all(is_small);
         if !is_overwrite {
             return self.put(tree, offset, bytes);
         }

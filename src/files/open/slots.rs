@@ -26,7 +26,7 @@ pub struct SlotContent {
     pub file: FileId,
     pub number: u16,
     pub serial: u64,
-    /// It is always true. A daemon of the release before reads it.
+    /// It is always true, and only part of the stored format.
     pub has_blocks: bool,
     pub state: Vec<u8>,
     pub pieces: Vec<PieceId>,

@@ -8,7 +8,7 @@ use super::stage::{Failure, Stage};
 use super::state::{Change, Edits, Opener, Sharing};
 use crate::tables::Entry;
 
-/// As postcard. A node may go back to the release before, which reads the fields before `version` and ignores the rest.
+/// A draft's state, as postcard. Version 1 ends before the field `version`.
 #[derive(Serialize, Deserialize)]
 #[expect(clippy::struct_excessive_bools, reason = "it is a stored format")]
 pub struct StoredDraft {

@@ -4,9 +4,7 @@
 //! big-endian), and the state as postcard. A released format never changes. A new shape of the state gets a new
 //! format, and [`old_formats`] converts the earlier ones when they are read.
 
-use super::State;
-use super::old_formats::{self, FORMAT_6};
-use litefs_py_base::ClusterVersion;
+use super::{State, old_formats};
 
 /// "litefs-py cluster state".
 const MAGIC: [u8; 8] = *b"LFSPYCST";
@@ -34,15 +32,12 @@ pub enum DecodeError {
 }
 
 impl State {
-    /// Rule 151: until the cluster's version is raised, this is a format that the release before can read.
+    /// The state in the newest format. Rule 151: the release before has to know that format until the cluster's version is
+    /// raised.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let header = |format: u32| [&MAGIC[..], &format.to_be_bytes(), &[0; 4]].concat();
-        let encoded = if self.version < ClusterVersion::V5 {
-            old_formats::encode_format_6(self, header(FORMAT_6))
-        } else {
-            postcard::serialize_with_flavor(self, header(FORMAT))
-        };
+        let header = [&MAGIC[..], &FORMAT.to_be_bytes(), &[0; 4]].concat();
+        let encoded = postcard::serialize_with_flavor(self, header);
         // Encoding into memory cannot fail, because every map knows its length. If it did, `decode` would refuse the
         // empty result.
         let mut bytes = encoded.unwrap_or_default();
@@ -82,7 +77,7 @@ impl State {
         if !rest.is_empty() {
             return Err(DecodeError::Content(format!("{} bytes are left over", rest.len())));
         }
-        if !state.is_consistent() || (version == FORMAT) != (state.version >= ClusterVersion::V5) {
+        if !state.is_consistent() {
             return Err(DecodeError::Content("its parts contradict each other".into()));
         }
         Ok(state)
@@ -99,7 +94,8 @@ mod tests {
         Authority, Change, Command, Commit, End, LeaseChange, Node, Part, Payload, Root, Rotation,
     };
     use litefs_py_base::{
-        Boot, Checksum, DatabaseName, EntryId, NodeId, Position, TransactionId, Txid,
+        Boot, Checksum, ClusterVersion, DatabaseName, EntryId, NodeId, Position, TransactionId,
+        Txid,
     };
 
     fn state() -> State {
@@ -124,7 +120,7 @@ mod tests {
 
     /// Prepends a header with the correct checksum to any content.
     fn sealed(body: &[u8]) -> Vec<u8> {
-        sealed_as(FORMAT_6, body)
+        sealed_as(FORMAT, body)
     }
 
     fn sealed_as(version: u32, body: &[u8]) -> Vec<u8> {
@@ -246,22 +242,24 @@ mod tests {
             crate::cluster::Registration { id: 7, address: "w:1".into(), token: "t".into() };
         let without = state.clone();
         state.change(state.applied(), &Change::Witness(Some(witness))).unwrap();
-        let bytes = state.encode();
-        let format_5 = bytes[HEADER..].strip_suffix(&[0]).unwrap();
+        let State { databases, verdicts, applied, registry, lease, applications, .. } = &state;
+        let format_6 = (databases, verdicts, applied, registry, lease, applications);
+        let format_6 = postcard::to_vec(&(format_6, &state.witness, &state.batches)).unwrap();
+        let format_5 = format_6.strip_suffix(&[0]).unwrap();
         let format_4 = format_5.strip_suffix(b"\x01\x07\x03w:1\x01t").unwrap();
         assert_eq!(State::decode(&sealed_as(4, format_4)), Ok(without));
         assert_eq!(State::decode(&sealed_as(5, format_5)), Ok(state.clone()));
-        assert_eq!(State::decode(&bytes), Ok(state));
+        assert_eq!(State::decode(&sealed_as(6, &format_6)), Ok(state));
     }
 
     #[test]
-    fn rule_151_the_release_before_can_read_the_state_until_the_version_is_raised() {
+    fn the_version_is_stored_and_never_falls() {
         let mut state = state();
         let leaving = Change::Register { node: NodeId(2), record: Node::leaving("n".into()) };
         state.change(state.applied(), &leaving).unwrap();
         let registry = [1, 2, 1, b'n', 0, 0, 0, 0];
         let before = state.encode();
-        assert_eq!(before[11], 6);
+        assert_eq!((state.version(), before[11]), (ClusterVersion::V4, 7));
         assert!(before[HEADER..].starts_with(&[&VERSION_1[HEADER..], &registry].concat()));
         assert_eq!(State::decode(&before), Ok(state.clone()));
 

@@ -47,7 +47,7 @@ impl State {
         }
     }
 
-    /// Rule 183: whether the entries of this engine are refused. In version 4, all nodes have to decide as 0.4.0 does.
+    /// Rule 183: whether the entries of this engine are refused. A log of version 4 is replayed as it was decided.
     pub(super) fn refuses(&self, engine: EngineKind) -> bool {
         self.version >= ClusterVersion::V5 && !self.engine().admits(engine)
     }

@@ -1,4 +1,4 @@
-//! What the entry that raises the version brings into the log.
+//! What the entry that raises the version from 4 brings into the log.
 
 use serde::{Deserialize, Serialize};
 

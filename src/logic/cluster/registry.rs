@@ -145,6 +145,7 @@ pub enum Change {
     /// Rule 150: raises the cluster's version. It is proposed only while every member runs a release that knows it.
     Raise {
         version: ClusterVersion,
+        /// It counts only in a cluster of version 4.
         imported: Box<Imported>,
     },
     /// Changes settings on all nodes. It has their values as JSON, by their keys.
@@ -160,6 +161,32 @@ pub enum Change {
     },
     /// Records the cluster's engine. It is refused if the cluster has another one.
     Engine(EngineKind),
+}
+
+impl Change {
+    /// Rule 151: the version that the cluster must have before this enters its log. A cluster of version 4 has not imported
+    /// its files yet, and that would overwrite what these changes have set.
+    #[must_use]
+    pub fn needed_version(&self) -> ClusterVersion {
+        match self {
+            Self::Settings(_)
+            | Self::Cursors(_)
+            | Self::Claims(_)
+            | Self::Approve { .. }
+            | Self::Engine(_)
+            | Self::Application(ApplicationChange::Operation { .. }) => ClusterVersion::V5,
+            Self::CreateToken { .. }
+            | Self::RevokeToken { .. }
+            | Self::Admit { .. }
+            | Self::Register { .. }
+            | Self::Certify(_)
+            | Self::Lease(_)
+            | Self::Resize(_)
+            | Self::Application(ApplicationChange::Step { .. } | ApplicationChange::Drain { .. })
+            | Self::Witness(_)
+            | Self::Raise { .. } => ClusterVersion::V4,
+        }
+    }
 }
 
 /// Lets the page size of a database change with the transaction that is made on `base`.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::Imported;
 use super::applications::{ApplicationChange, Applications, with_histories};
 use super::batches::{Batches, LoggedBatch};
 use super::verdicts::NodeVerdicts;
@@ -78,7 +79,7 @@ impl Effect {
 /// - While an application has a grant, changes in its directory are accepted only from that node, and only if they
 ///   were made in the present epoch.
 /// - No database and no batch names an entry after [`Self::applied`], and the batches are in the order of the log.
-/// - The version never falls. The fields after it have their defaults until it is raised.
+/// - The version never falls. The fields after it have their defaults while it is 4.
 ///
 /// The order of the fields is part of the stored format.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -110,6 +111,14 @@ impl State {
     ) -> Option<Self> {
         let state = Self { databases, applied, version: ClusterVersion::NEWEST, ..Self::default() };
         state.is_consistent().then_some(state)
+    }
+
+    /// Replaces these parts. This is for a state that is being founded, or raised from version 4.
+    pub fn import(&mut self, Imported { settings, cursors, claims, approvals }: Imported) {
+        self.settings = settings.into();
+        self.cursors = cursors.into();
+        self.claims = claims.into();
+        self.approvals = approvals.into();
     }
 
     #[must_use]
@@ -213,10 +222,10 @@ impl State {
                 Ok(())
             }
             Change::Raise { version, imported } => {
-                if self.version < *version {
-                    self.version = *version;
+                if self.version < ClusterVersion::V5 {
                     self.import((**imported).clone());
                 }
+                self.version = self.version.max(*version);
                 Ok(())
             }
             Change::Settings(values) => {

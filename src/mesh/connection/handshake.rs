@@ -64,7 +64,7 @@ impl Dialer<'_> {
             address: peer.address.clone(),
             reason,
         })?;
-        let checked = self.0.check_release(peer.id, process);
+        let checked = self.0.check_release(process);
         checked.map_err(|why| MeshError::Outdated { name: peer.name.clone(), why })?;
         connection.admit(peer.id, purpose.max_frame(), purpose.window_bytes_min());
         Ok(Dialled { connection, process })
@@ -138,7 +138,7 @@ pub enum NotAdmitted {
     #[error("{name}: {reason}")]
     Rejected { name: String, reason: Rejection, stranger: Option<Stranger> },
     #[error("{name} {why}")]
-    Outdated { name: String, why: Outdated, member: Option<NodeId> },
+    Outdated { name: String, why: Outdated },
     /// This node, or a copy of it, asked which process answers here.
     #[error("it is this node itself")]
     Itself,
@@ -199,7 +199,7 @@ async fn check<M: Fn(&str) -> Option<NodeId>>(
     let rejected =
         |reason, stranger| NotAdmitted::Rejected { name: name.clone(), reason, stranger };
     let name = greeting::label(&name, cluster);
-    let outdated = |why| NotAdmitted::Outdated { name: name.clone(), why, member: known };
+    let outdated = |why| NotAdmitted::Outdated { name: name.clone(), why };
     let decided = match Hello::decode(&hello) {
         None => Err(outdated(Outdated::TooOld)),
         // The certificate decides who it is, not the hello.

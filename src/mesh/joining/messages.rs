@@ -40,7 +40,7 @@ pub struct JoinRequest {
     pub request_pem: String,
     /// Its clock: milliseconds since 1970.
     pub unix_ms: u64,
-    /// The engine that it will run, once the cluster has named it. A request without it is one that 0.4.0 can read.
+    /// The engine that it will run, once the cluster has named it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub engine: Option<EngineKind>,
 }
@@ -48,8 +48,6 @@ pub struct JoinRequest {
 /// The answer to a [`JoinRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JoinAnswer {
-    /// Only a flat leader of the release before answers this.
-    AdmittedFlat(Box<Admission>),
     /// The token, the name or the address is not accepted.
     Refused(String),
     /// The cluster has no leader or no quorum, so the new node should retry.

@@ -141,19 +141,20 @@ async fn the_handshake_reports_removals_and_unknown_members() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rule_152_the_release_before_is_admitted_until_the_version_is_raised() {
+async fn rule_152_a_release_is_admitted_until_the_version_is_raised_beyond_it() {
     let ca = ca();
     let two = node_two(&ca).await;
     let hello = async |len| {
         good(&ca, Purpose::Rpc).hello_of_length(&two.address(), len).await.expect("an answer")
     };
     assert_eq!(hello(25).await.1, 3, "0.3.0");
-    let (mut admitted, verdict) = hello(33).await;
-    assert_eq!(verdict, 0, "0.4.0");
+    assert_eq!(hello(33).await.1, 3, "0.4.0");
+    let (mut admitted, verdict) = hello(37).await;
+    assert_eq!(verdict, 0);
 
-    let version = litefs_py_base::ClusterVersion::V5;
+    let version = litefs_py_base::ClusterVersion(litefs_py_base::ClusterVersion::NEWEST.0 + 1);
     two.mesh.set_log_members(LogMembers { version, ..LogMembers::default() });
-    assert_eq!((hello(33).await.1, hello(37).await.1), (3, 0));
+    assert_eq!(hello(37).await.1, 3);
     let _ = soon("the end of its connection", admitted.read_to_end(&mut Vec::new())).await;
 }
 

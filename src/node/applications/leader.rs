@@ -10,8 +10,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::messages::{
-    APPLICATIONS_METHOD, Act, ActCall, Drain, DrainCall, GuardCall, Heard, IsSupportedCall, Logged,
-    Operate, OperateCall, keeps_changing, unavailable,
+    APPLICATIONS_METHOD, Act, ActCall, Drain, DrainCall, GuardCall, Heard, Logged, Operate,
+    OperateCall, keeps_changing, unavailable,
 };
 use crate::health::HealthView;
 use crate::parts::Parts;
@@ -173,9 +173,6 @@ impl Leader {
     /// Answers another node.
     pub async fn answer(&self, request: &[u8]) -> std::result::Result<Bytes, HandlerError> {
         match Json::tag(request) {
-            IsSupportedCall::TAG => {
-                IsSupportedCall::write_answer(&self.logged(async { Ok(()) }).await)
-            }
             GuardCall::TAG => {
                 GuardCall::write_answer(&self.hear(&GuardCall::read_request(request)?).await)
             }

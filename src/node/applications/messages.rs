@@ -12,8 +12,6 @@ use litefs_py_mesh::{Call, calls};
 pub const APPLICATIONS_METHOD: u8 = GuardCall::NUMBER;
 
 calls! {
-    /// A node of the release before asks this ahead of its first application.
-    pub IsSupportedCall = 87: Json<()> as "IsSupported" => Json<Result<Logged, ApplicationError>>;
     /// This is what my guard reports.
     pub GuardCall = 87: Json<Report> as "Report" => Json<Result<Heard, ApplicationError>>;
     /// Carry out an operator's request about an application.
@@ -74,7 +72,6 @@ mod tests {
     #[test]
     fn the_wire_format_is_unchanged() {
         let done = br#"{"Ok":{"Done":{"index":9}}}"#;
-        IsSupportedCall::assert_wire(87, br#""IsSupported""#, done);
         ActCall::assert_wire(87, br#"{"Act":{"name":"web","action":"Stop"}}"#, done);
         let drain = br#"{"Drain":{"node":2,"is_drained":true}}"#;
         DrainCall::assert_wire(87, drain, br#"{"Err":{"Unknown":"web"}}"#);

@@ -22,6 +22,7 @@ use crate::approvals::ApprovalDesk;
 use crate::health::HealthView;
 use crate::parts::Parts;
 use litefs_py_api::{self as api, ByteStream, Tunnel, TunnelRequest};
+use litefs_py_base::NodeId;
 use litefs_py_base::applications::{
     ApplicationAction, ApplicationError, ApplicationLog, ApplicationState, ApplicationStatus,
     GuardAnswer, GuardFindings, GuardReport, LogRequest, SettleRequest, Settled,
@@ -32,7 +33,6 @@ use litefs_py_base::exec_ticket::ExecTicket;
 use litefs_py_base::releases::{
     OperationAction, OperationRequest, OperationStatus, ReleaseHistory,
 };
-use litefs_py_base::{ClusterVersion, NodeId};
 use litefs_py_commit::AllDatabases;
 use litefs_py_files::Files;
 use litefs_py_logic::cluster::applications::{Application, Applications, Goal, Worker};
@@ -200,7 +200,6 @@ impl ApplicationService {
         time: Duration,
     ) -> Result<ReleaseHistory> {
         let OperationRequest { worker, action, ticket } = request;
-        self.peers.require(ClusterVersion::V5, &format!("a change of {name}")).await?;
         // Rule 80: access to the API is not enough to run code as root.
         if matches!(action, OperationAction::Offer(_))
             && !self.redeem(ticket.unwrap_or_default()).await
@@ -368,7 +367,6 @@ impl api::Applications for ApplicationService {
     ) -> BoxedFuture<'a, Result<ApplicationStatus>> {
         Box::pin(async move {
             let deadline = Instant::now() + time;
-            self.peers.require(ClusterVersion::V5, "litefs-py app restart").await?;
             let (request, node) = RestartRequest::new(&self.leader, name, time)?;
             if node == self.peers.me() {
                 self.restart_here(&request).await?;
@@ -393,7 +391,6 @@ impl api::Applications for ApplicationService {
                 let why = "only root on the machine of a node can run a command; use litefs-py app exec there";
                 return Err(ApplicationError::Refused(why.to_owned()));
             }
-            self.peers.require(ClusterVersion::V5, "litefs-py app exec").await?;
             exec::open(&self.leader, name, epoch).await
         })
     }

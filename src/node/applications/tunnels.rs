@@ -53,6 +53,7 @@ type Result<T> = std::result::Result<T, ApplicationError>;
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct Wishes {
     port: usize,
+    /// It is always true. Release 0.5.0 reads it.
     has_chunks: bool,
     /// The sender cannot reach the holder, and asks the receiver to pass the tunnel on.
     is_detour: bool,
@@ -85,7 +86,7 @@ async fn ask(
         postcard::to_vec(&(name, epoch, wishes, client)).map_err(|error| unavailable(&error))?;
     connection.sender.send(request.into()).await.map_err(|error| unavailable(&error))?;
     match connection.receiver.recv().await {
-        Ok(Some(answer)) if answer == WISHES_MET || wishes.port == 0 => Ok((connection, answer)),
+        Ok(Some(answer)) if answer == WISHES_MET => Ok((connection, answer)),
         _ => Err(unavailable("the instance does not accept connections")),
     }
 }
@@ -97,7 +98,7 @@ pub async fn open(
     name: &str,
     request: TunnelRequest,
 ) -> Result<Tunnel> {
-    let TunnelRequest { epoch, port, has_chunks, client } = request;
+    let TunnelRequest { epoch, port, client } = request;
     let holder = holder(leader, name, epoch)?;
     let place = take_place()?;
     let attempt = |node: NodeId, turn: u32| {
@@ -105,9 +106,9 @@ pub async fn open(
             if turn > 0 {
                 sleep(DETOUR_DELAY * turn).await;
             }
-            let wishes = Wishes { port, has_chunks, is_detour: node != holder };
-            // A spare connection may have ended with the other daemon, and version 0.2 closes one after 5 s. No byte of
-            // the client is sent before the answer, so the request can be repeated.
+            let wishes = Wishes { port, has_chunks: true, is_detour: node != holder };
+            // A spare connection may have ended with the other daemon. No byte of the client is sent before the
+            // answer, so the request can be repeated.
             if let Some(spare) = spares.take(node)
                 && let Ok(Ok(answer)) =
                     timeout(SPARE_TIMEOUT, ask(spare, name, epoch, wishes, client)).await
@@ -130,9 +131,8 @@ pub async fn open(
     }
     let first = timeout(OPEN_TIMEOUT, select_ok(attempts)).await;
     let (opened, _) = first.map_err(|_| unavailable("its machine did not answer in time"))??;
-    let (connection, answer) = opened?;
-    let has_chunks = has_chunks && answer == WISHES_MET;
-    Ok(Tunnel { stream: Box::new(connection.into_stream()), has_chunks, place })
+    let (connection, _) = opened?;
+    Ok(Tunnel { stream: Box::new(connection.into_stream()), place })
 }
 
 /// Serves a tunnel that another node has opened. Rule 60: it leads to the instance by one detour at most, never to
@@ -143,10 +143,8 @@ pub async fn serve(leader: &Leader, guards: &Guards, mut connection: Connection)
     if let Some(request) = request.strip_prefix(exec::MARK) {
         return exec::serve(leader, request, connection).await;
     }
-    let ((name, epoch, wishes), rest): ((&str, u64, Wishes), _) =
-        postcard::take_from_bytes(&request).ok()?;
-    // The frame of a node of the release before ends here.
-    let client: Option<IpAddr> = postcard::from_bytes(rest).unwrap_or_default();
+    let (name, epoch, wishes, client): (&str, u64, Wishes, Option<IpAddr>) =
+        postcard::from_bytes(&request).ok()?;
     if wishes.is_detour {
         let onward = async {
             let onward = dial(leader, holder(leader, name, epoch)?).await?;
@@ -168,7 +166,7 @@ pub async fn serve(leader: &Leader, guards: &Guards, mut connection: Connection)
         leader.until(|all| all.holder_in(name, epoch).is_none()).await;
         sleep(LINGER_TIME).await;
     };
-    let client = Side::tunnel(connection.into_stream(), wishes.has_chunks);
+    let client = Side::tunnel(connection.into_stream());
     relay(client, Side::instance(instance, gate), epoch_ends).await;
     Some(())
 }

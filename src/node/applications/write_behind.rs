@@ -6,7 +6,6 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::messages::unavailable;
-use litefs_py_base::ClusterVersion;
 use litefs_py_base::applications::{
     ApplicationError, GuardReport, InstanceReport, SettleRequest, Settled,
 };
@@ -49,8 +48,7 @@ impl WriteBehind {
         let gated =
             changes.filter(|it| it.gate_id().is_some_and(|id| Some(id) == report.output_gate));
         self.files.set_write_behind(&report.options.directory, gated.is_some());
-        let has_bundles = self.databases.shared().group.cluster_version() >= ClusterVersion::V5;
-        if let Some(changes) = gated.filter(|_| report.commits_behind && has_bundles) {
+        if let Some(changes) = gated.filter(|_| report.commits_behind) {
             changes.allow_commits();
         }
     }

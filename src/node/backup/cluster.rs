@@ -21,7 +21,7 @@ use litefs_py_backup::{
     agreed_offset_ms,
 };
 use litefs_py_base::clock::{signed_unix_ms, since_boot};
-use litefs_py_base::{ClusterVersion, DatabaseName, QuorumSet};
+use litefs_py_base::{DatabaseName, QuorumSet};
 use litefs_py_blocks::{Block, Blocks, Content};
 use litefs_py_commit::AllDatabases;
 use litefs_py_commit::peers::Group;
@@ -254,10 +254,6 @@ impl Cluster for LedCluster {
 
     fn blocks_of(&self, tree: &Path) -> std::io::Result<Vec<(i64, Block)>> {
         TreeCopy::used_blocks(tree)
-    }
-
-    fn may_keep_states(&self) -> bool {
-        self.peers.cluster_version() >= ClusterVersion::V5
     }
 }
 

@@ -26,7 +26,7 @@ calls! {
 /// The timeout of calls that another node can answer at once.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A target as the leader reports it to a follower. Only a node of cluster version 4 reads the claim.
+/// A target as the leader reports it to a follower. No node reads the claim, but release 0.5.0 expects a pair.
 pub type Report = (BackupStatus, Option<Claim>);
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -19,9 +19,9 @@ use crate::bookmarks::Bookmarks;
 use crate::health::HealthView;
 use crate::parts::Parts;
 use litefs_py_backup::{BackupError, Progress, Uploader, check_target};
+use litefs_py_base::NodeId;
 use litefs_py_base::config::{BackupSettings, BackupTarget, ChangeError};
 use litefs_py_base::engine::{BackupRefusal, BackupRequest, BackupStatus, Naming};
-use litefs_py_base::{ClusterVersion, NodeId};
 use litefs_py_commit::AllDatabases;
 use litefs_py_commit::peers::Group;
 use litefs_py_members::{Membership, NodeGroup, Peers};
@@ -235,10 +235,6 @@ impl Backups {
         request: BackupRequest,
         timeout: Duration,
     ) -> Result<Vec<BackupStatus>, BackupRefusal> {
-        if request.point.is_some() {
-            let upgraded = self.peers.require(ClusterVersion::V5, "a named restore point").await;
-            upgraded.map_err(|why| BackupRefusal::Failed(why.to_string()))?;
-        }
         let leader =
             self.membership.leader().map_err(|why| BackupRefusal::Unavailable(why.to_string()))?;
         if leader == self.peers.me() {
@@ -334,12 +330,6 @@ impl Backups {
         let refuse =
             |key: &str, why: String| ChangeError::Invalid(vec![format!("backup.{key}: {why}")]);
         let old = self.settings.borrow().clone();
-        let counts = |of: &BackupSettings| (of.keep_daily, of.keep_weekly, of.keep_monthly);
-        if counts(&new) != counts(&old) {
-            let upgraded =
-                self.peers.require(ClusterVersion::V5, "keeping states for months").await;
-            upgraded.map_err(|why| refuse("keep_*", why.to_string()))?;
-        }
         for target in new.targets.into_iter().filter(|target| !old.targets.contains(target)) {
             let url = target.url.clone();
             let check = tokio::task::spawn_blocking(move || check_target(&target));

@@ -171,13 +171,13 @@ impl HealthExchange {
             // It still answers, but it can finish no transaction, and so would never return its write locks.
             self.arbiter.node_lost(node);
         }
-        self.hear_message(node, &heard.message).await;
+        self.hear_message(node, &heard.message);
         if let Some(data) = heard.data {
             self.comparison.compare(node, data).await;
         }
     }
 
-    pub async fn hear_message(&self, node: NodeId, message: &Message) {
+    pub fn hear_message(&self, node: NodeId, message: &Message) {
         if let Some(standing) = &message.standing {
             let return_time = match standing.restart {
                 Restart::Impossible => Duration::ZERO,
@@ -185,9 +185,6 @@ impl HealthExchange {
                 Restart::Announced => RETURN_TIME,
             };
             self.arbiter.set_return_time(node, return_time);
-        }
-        if let Err(error) = self.settings.learn(&message.settings).await {
-            tracing::warn!(%error, "a setting of the cluster is not applied yet");
         }
     }
 

@@ -85,7 +85,7 @@ mod tests {
         };
         let mut condition = Condition::default();
         change(&mut standing, &mut condition);
-        let message = Message { standing: Some(standing), settings: BTreeMap::new() };
+        let message = Message { standing: Some(standing), ..Message::default() };
         Health { message, condition: Ok(condition) }.stamp()
     }
 

@@ -13,7 +13,6 @@ use super::room::{MemberRoom, RoomMeter, size_limit};
 use super::targets::{NO_ANSWER, TargetWatch};
 use super::view::HealthView;
 use crate::applications::ApplicationService;
-use crate::cluster_settings::{AppliedSettings, ClusterSettings};
 use crate::fd_store;
 use crate::parts::Parts;
 use crate::runtime_config::RuntimeConfig;
@@ -24,7 +23,7 @@ use litefs_py_base::config::shared_digests;
 use litefs_py_base::engine::{BlockStatus, Disk, Engine, ProblemKind, SafetyProblem};
 use litefs_py_base::not_added;
 use litefs_py_base::upgrade::UpgradeClaim;
-use litefs_py_base::{ClusterVersion, DatabaseName, NodeId};
+use litefs_py_base::{DatabaseName, NodeId};
 use litefs_py_commit::AllDatabases;
 use litefs_py_members::{LateFiles, Peers};
 use litefs_py_raft::RaftNode;
@@ -47,7 +46,6 @@ pub struct OwnHealth {
     data_dir: PathBuf,
     view: Arc<HealthView>,
     config: Arc<RuntimeConfig>,
-    settings: Arc<ClusterSettings>,
     applications: Arc<ApplicationService>,
     targets: Arc<TargetWatch>,
     /// The other nodes can ask before there is an engine.
@@ -63,7 +61,6 @@ impl OwnHealth {
         parts: &Parts,
         view: &Arc<HealthView>,
         config: &Arc<RuntimeConfig>,
-        settings: &Arc<ClusterSettings>,
         applications: &Arc<ApplicationService>,
     ) -> Arc<Self> {
         let can_restart = fd_store::is_available();
@@ -75,7 +72,6 @@ impl OwnHealth {
             data_dir: parts.config.data_dir.clone(),
             view: Arc::clone(view),
             config: Arc::clone(config),
-            settings: Arc::clone(settings),
             applications: Arc::clone(applications),
             targets: TargetWatch::new(parts, config),
             engine: OnceLock::new(),
@@ -147,9 +143,7 @@ impl OwnHealth {
             room: *self.room.lock(),
             disk: self.view.disk.condition(),
         };
-        let is_raised = self.raft.cluster_version() >= ClusterVersion::V5;
-        let settings = if is_raised { AppliedSettings::new() } else { self.settings.applied() };
-        Message { standing: Some(standing), settings }
+        Message { standing: Some(standing), ..Message::default() }
     }
 
     /// The condition as it was last measured, or as it is after an exercise.
@@ -218,7 +212,6 @@ impl OwnHealth {
             has_set_aside: has_set_aside.map_err(NoCondition::failed)?,
             guards: self.applications.findings(),
             problems,
-            warnings: Vec::new(),
             witness: status.witness,
             upgrade: claim.map(|claim| claim.stage),
             unreachable: unreachable.map(|member| member.name).collect(),
@@ -249,7 +242,6 @@ impl OwnHealth {
             room: self.view.last_room(*id),
         };
         let members: Vec<_> = known.members.keys().map(member).collect();
-        files.set_cluster_version(self.raft.cluster_version());
         files.set_size_limit(size_limit(&members, self.peers.witness_votes()));
     }
 }

@@ -47,8 +47,7 @@ impl Exchange {
         loop {
             news.mark_unchanged();
             match self.inform(node).await {
-                // A member of the release before keeps no incidents.
-                Ok(()) | Err(CallError::UnknownMethod { .. }) => tokio::select! {
+                Ok(()) => tokio::select! {
                     _ = news.changed() => {}
                     () = connection_change(&mut connections, node) => {}
                 },

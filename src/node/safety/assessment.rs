@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use super::condition::{Condition, Conditions, NoCondition};
+use super::condition::{Conditions, NoCondition};
 use super::{clocks, witness};
 use litefs_py_base::QuorumSet;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
@@ -148,7 +148,7 @@ fn applications(status: &Status, conditions: &Conditions) -> Vec<Problem> {
         found.extend(application(one, status, conditions));
         found.extend(separation(one, status));
     }
-    found.extend(conditions.all().flat_map(Condition::all_problems));
+    found.extend(conditions.all().flat_map(|condition| condition.problems.iter().cloned()));
     found
 }
 

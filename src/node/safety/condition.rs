@@ -8,8 +8,7 @@ use serde::{Deserialize, Serialize};
 use litefs_py_base::applications::GuardFindings;
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::engine::{
-    BlockStatus, DataDifference, DiskCondition, ProblemKind, SafetyProblem, UpgradeStage,
-    WitnessStatus,
+    BlockStatus, DataDifference, DiskCondition, SafetyProblem, UpgradeStage, WitnessStatus,
 };
 use litefs_py_base::report::size;
 use litefs_py_mesh::CallError;
@@ -31,9 +30,6 @@ pub struct Condition {
     /// The problems of applications that only its machine can see.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<SafetyProblem>,
-    /// The same from a member of the release before. Each sentence begins with the name of an application and a colon.
-    #[serde(default, skip_serializing)]
-    pub warnings: Vec<String>,
     /// Its machine has claimed the turn to be upgraded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upgrade: Option<UpgradeStage>,
@@ -51,14 +47,6 @@ pub struct Condition {
 }
 
 impl Condition {
-    pub fn all_problems(&self) -> impl Iterator<Item = SafetyProblem> {
-        let warnings = self.warnings.iter().map(|text| {
-            let application = text.split(": ").next().unwrap_or_default();
-            SafetyProblem::new(ProblemKind::Other, application, text)
-        });
-        self.problems.iter().cloned().chain(warnings)
-    }
-
     pub fn describe_missing(&self, name: &str) -> String {
         let BlockStatus { missing_bytes, bytes, .. } = self.blocks;
         format!("{name} lacks {} of {} in large files", size(missing_bytes), size(bytes))

@@ -9,8 +9,8 @@ use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::engine::SafetyArea::{Applications, Backup, Files, Quorum};
 use litefs_py_base::engine::SafetyLevel::{AtRisk, Failing, Safe, Unknown};
 use litefs_py_base::engine::{
-    BlockStatus, DataDifference, DiskCondition, MemberRole, SafetyLevel, Status, UpgradeStage,
-    WitnessStatus,
+    BlockStatus, DataDifference, DiskCondition, MemberRole, ProblemKind, SafetyLevel,
+    SafetyProblem, Status, UpgradeStage, WitnessStatus,
 };
 
 const KEEPS_DATA: bool = false;
@@ -119,7 +119,14 @@ fn each_fault_makes_the_cluster_unsafe() {
         worst(|c| c.status.applications[0].state = ApplicationState::Failed),
         (Failing, Applications)
     );
-    assert_eq!(worst(|c| c.member("n3").warnings.push("gap".into())), (AtRisk, Applications));
+    assert_eq!(
+        worst(|c| c.member("n3").problems.push(SafetyProblem::new(
+            ProblemKind::Other,
+            "web",
+            "gap"
+        ))),
+        (AtRisk, Applications)
+    );
     assert_eq!(worst(|c| c.status.backups.clear()), (AtRisk, Backup));
     assert_eq!(worst(|c| c.status.backups[0].behind_ms = 61_000), (AtRisk, Backup));
     assert_eq!(worst(|c| c.status.backups[0].failure = Some("403".into())), (AtRisk, Backup));

@@ -18,46 +18,49 @@ const MOUNT_MODE_FILE: &str = "mount-files";
 
 /// The cursor of the later term wins, even with a lower id, because `litefs-py recover` may have shortened the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct StoredCursor {
+struct StoredCursor {
     /// The term of the leader that moved the cursor.
-    pub term: u64,
-    pub id: u64,
+    term: u64,
+    id: u64,
 }
 
-pub type StoredCursors = BTreeMap<String, StoredCursor>;
-
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+/// What the files of one node have, or those of several.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Files {
-    pub approvals: Approvals,
-    pub claims: Claims,
-    pub cursors: StoredCursors,
-    /// [`crate::cluster_settings`] stores and merges these.
-    pub settings: AppliedSettings,
+    approvals: Approvals,
+    claims: Claims,
+    cursors: BTreeMap<String, StoredCursor>,
+    settings: AppliedSettings,
 }
 
 impl Files {
-    /// Merges this into the files of a data directory, and returns all that they have once that is durable. Blocks.
-    pub(super) fn store(self, data_dir: &Path) -> io::Result<Self> {
-        let mut approvals = approvals::read(data_dir)?;
-        keep_greater(&mut approvals, self.approvals);
-        approvals::write(data_dir, &approvals)?;
+    /// Reads the files of a data directory. [`crate::cluster_settings`] has read the settings already. Blocks.
+    pub(super) fn read(data_dir: &Path, settings: AppliedSettings) -> io::Result<Self> {
         Ok(Self {
-            approvals,
-            claims: update(data_dir, CLAIMS_FILE, |all: &mut Claims| all.merge(&self.claims))?,
-            cursors: update(data_dir, CURSORS_FILE, |all| keep_greater(all, self.cursors))?,
-            settings: self.settings,
+            approvals: approvals::read(data_dir)?,
+            claims: read_json(&data_dir.join(CLAIMS_FILE))?,
+            cursors: read_json(&data_dir.join(CURSORS_FILE))?,
+            settings,
         })
+    }
+
+    /// Keeps the newer one of each approval, cursor and setting, and the claims of both.
+    pub(super) fn merge(&mut self, other: Self) {
+        keep_newer(&mut self.approvals, other.approvals, Clone::clone);
+        keep_newer(&mut self.cursors, other.cursors, Clone::clone);
+        keep_newer(&mut self.settings, other.settings, |setting| setting.version);
+        self.claims.merge(&other.claims);
     }
 
     /// For `litefs-py recover`. The backup goes on, although it may have transactions that only the lost nodes had.
     pub fn abandon_claims(data_dir: &Path) -> io::Result<()> {
-        update(data_dir, CLAIMS_FILE, Claims::abandon_all).map(drop)
-    }
-
-    /// Release 0.4.0 takes a data directory without this file for that of a flat mount, and would hide all directories.
-    pub(super) fn note_full_mount(data_dir: &Path) -> io::Result<()> {
-        let path = data_dir.join(MOUNT_MODE_FILE);
-        if path.exists() { Ok(()) } else { durable::write(&path, b"true") }
+        let path = data_dir.join(CLAIMS_FILE);
+        if !path.try_exists()? {
+            return Ok(());
+        }
+        let mut claims: Claims = read_json(&path)?;
+        claims.abandon_all();
+        durable::write(&path, &serde_json::to_vec(&claims)?)
     }
 
     /// Removes the files that nothing reads once the version is raised.
@@ -79,56 +82,55 @@ impl From<Files> for Imported {
     }
 }
 
-fn keep_greater<T: Ord>(all: &mut BTreeMap<String, T>, offered: BTreeMap<String, T>) {
+fn keep_newer<T, K: Ord>(
+    all: &mut BTreeMap<String, T>,
+    offered: BTreeMap<String, T>,
+    version: impl Fn(&T) -> K,
+) {
     for (key, value) in offered {
-        if all.get(&key) < Some(&value) {
+        if all.get(&key).is_none_or(|present| version(present) < version(&value)) {
             all.insert(key, value);
         }
     }
 }
 
-/// Changes a file of JSON. A damaged one counts as empty, because the other nodes have the same.
-fn update<T>(data_dir: &Path, name: &str, change: impl FnOnce(&mut T)) -> io::Result<T>
-where
-    T: Clone + Default + PartialEq + Serialize + DeserializeOwned,
-{
-    let path = data_dir.join(name);
-    let old: T = match std::fs::read(&path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => T::default(),
-        bytes => serde_json::from_slice(&bytes?).unwrap_or_default(),
-    };
-    let mut new = old.clone();
-    change(&mut new);
-    if new != old {
-        durable::write(&path, &serde_json::to_vec(&new)?)?;
+/// Reads a file of JSON. A missing or damaged one counts as empty, because the other nodes have the same.
+fn read_json<T: Default + DeserializeOwned>(path: &Path) -> io::Result<T> {
+    match std::fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
+        bytes => Ok(serde_json::from_slice(&bytes?).unwrap_or_default()),
     }
-    Ok(new)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use litefs_py_base::approvals::Approval;
     use litefs_py_logic::cluster::Claim;
+    use serde_json::json;
 
+    /// Reads the files of a node that has last heard of this term and id.
     fn files(term: u64, id: u64) -> Files {
-        Files {
-            approvals: [("web".to_owned(), Approval { revision: term, definition: None })].into(),
-            claims: Claims::of(Claim { term, random: id }),
-            cursors: [("url".to_owned(), StoredCursor { term, id })].into(),
-            ..Files::default()
-        }
+        let directory = tempfile::tempdir().unwrap();
+        let write = |name, value: serde_json::Value| {
+            std::fs::write(directory.path().join(name), value.to_string()).unwrap();
+        };
+        write("approvals.json", json!({"web": {"revision": term, "definition": null}}));
+        write(CLAIMS_FILE, json!(Claims::of(Claim { term, random: id })));
+        write(CURSORS_FILE, json!({"url": {"term": term, "id": id}}));
+        let settings = json!({"backup.keep": {"value": id, "version": [term, id]}});
+        Files::read(directory.path(), serde_json::from_value(settings).unwrap()).unwrap()
     }
 
     #[test]
     fn the_newest_of_each_is_imported_in_any_order() {
         for order in [[(2, 60), (3, 20), (3, 10)], [(3, 10), (3, 20), (2, 60)]] {
-            let directory = tempfile::tempdir().unwrap();
+            let mut all = Files::default();
             for (term, id) in order {
-                files(term, id).store(directory.path()).unwrap();
+                all.merge(files(term, id));
             }
-            let all = Imported::from(Files::default().store(directory.path()).unwrap());
+            let all = Imported::from(all);
             assert_eq!((all.approvals["web"].revision, all.cursors["url"]), (3, 20));
+            assert_eq!(all.settings["backup.keep"].json, "20");
             assert!(order.iter().all(|&(term, random)| all.claims.knows(Claim { term, random })));
         }
     }

@@ -1,42 +1,57 @@
-//! Raises the cluster's version when all members run this release, and does until then what the release before expects.
+//! Raises the cluster's version when all members run a release that knows the newest one.
 //!
-//! A cluster of version 4 keeps its approvals, claims, cursors and settings in [`Files`] beside the log. The backup and the
-//! webhooks go on with those, whichever release leads. The entry that raises the version imports them into the log.
+//! The first leader of a new cluster raises it at once. A cluster of version 4 has its approvals, claims, cursors and settings
+//! in [`Files`] beside the log, and the entry that raises its version imports them. Whatever needs those waits for that entry.
 
-mod exchange;
 mod files;
 
+use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::try_join_all;
 use parking_lot::Mutex;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
-pub use exchange::{ApprovalsCall, ClaimsCall, CursorsCall, ExchangeError};
-use exchange::{FileExchange, Needed};
-pub use files::{Files, StoredCursor};
+pub use files::Files;
 
 use crate::cluster_settings::ClusterSettings;
 use crate::data_directory::DataDirectory;
 use crate::parts::Parts;
-use litefs_py_base::ClusterVersion;
-use litefs_py_logic::cluster::Change;
+use litefs_py_base::{ClusterVersion, NodeId};
+use litefs_py_logic::cluster::{Change, Imported};
 use litefs_py_members::{Membership, Peers, tell_mesh};
-use litefs_py_raft::{Leadership, RaftNode};
+use litefs_py_mesh::{Call, calls};
+use litefs_py_raft::{Leadership, ProposeError, RaftNode};
+
+calls! {
+    /// From the leader of a cluster of version 4: what do your files have?
+    pub FilesCall = 102: Json<()> => Json<Files>;
+}
+
+/// From this version on, the log has the approvals, claims, cursors and settings.
+pub const FILES_IMPORTED: ClusterVersion = ClusterVersion::V5;
 
 /// The leader also looks at the members this often. That ends when the version is raised.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long an exchange waits for a version that nothing keeps from being raised, as in a new cluster.
-const RAISE_TIMEOUT: Duration = Duration::from_secs(1);
-const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(8);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
+#[derive(Debug, thiserror::Error)]
+enum RaiseError {
+    #[error("cannot import the approvals, claims, cursors and settings of {node}: {why}")]
+    Files { node: String, why: String },
+    #[error(transparent)]
+    Propose(#[from] ProposeError),
+}
+
+/// The task that raises the version while this node leads.
 pub struct Upgrade {
+    data_dir: PathBuf,
     peers: Peers,
     raft: Arc<RaftNode>,
-    pub files: FileExchange,
-    /// Rule 153: held from reading the files until they are in the log, so that this leader adds nothing in between.
-    importing: tokio::sync::RwLock<()>,
+    settings: Arc<ClusterSettings>,
     /// Why this node has failed to raise the version.
     failure: Mutex<Option<String>>,
 }
@@ -44,34 +59,27 @@ pub struct Upgrade {
 impl Upgrade {
     pub fn start(parts: &Parts, settings: &Arc<ClusterSettings>) -> Arc<Self> {
         let upgrade = Arc::new(Self {
+            data_dir: parts.config.data_dir.clone(),
             peers: parts.peers.clone(),
             raft: Arc::clone(&parts.raft),
-            files: FileExchange {
-                data_dir: parts.config.data_dir.clone(),
-                peers: parts.peers.clone(),
-                settings: Arc::clone(settings),
-                storing: Arc::default(),
-            },
-            importing: tokio::sync::RwLock::default(),
+            settings: Arc::clone(settings),
             failure: Mutex::default(),
         });
-        if !upgrade.is_finished()
-            && let Err(error) = Files::note_full_mount(&parts.config.data_dir)
-        {
-            tracing::warn!(%error, "set mount.files to true before this machine goes back to 0.4.0");
-        }
         parts.tasks.spawn(Arc::clone(&upgrade).run(Arc::clone(&parts.membership)));
         upgrade
     }
 
-    pub fn is_finished(&self) -> bool {
+    fn is_finished(&self) -> bool {
         self.raft.cluster_version() >= ClusterVersion::NEWEST
     }
 
-    /// Returns when the version is raised, and nothing writes the files any more.
-    pub async fn until_finished(&self) {
-        let _stopped = self.raft.changes().wait_for(|()| self.is_finished()).await.is_err();
-        drop(self.files.storing.lock().await);
+    /// Returns when this node has applied the entry that gives the cluster this version, or a later one.
+    pub async fn until_version(&self, version: ClusterVersion) {
+        let mut changes = self.raft.changes();
+        if changes.wait_for(|()| self.raft.cluster_version() >= version).await.is_err() {
+            // Raft has stopped, and the node is about to end.
+            std::future::pending::<()>().await;
+        }
     }
 
     /// What an unfinished upgrade waits for, as sentences.
@@ -88,23 +96,10 @@ impl Upgrade {
         ]
     }
 
-    /// Gives a quorum these files and this node's own, and returns what they all have. It returns `None` if the version is
-    /// raised, so that the log counts. A leader that gets files has still led after they were stored, unless its leadership
-    /// says otherwise by now.
-    pub async fn exchange(&self, offered: Files) -> Result<Option<Files>, ExchangeError> {
-        if !self.is_finished() && self.peers.upgrade_obstacles().is_empty() {
-            let _late = timeout(RAISE_TIMEOUT, self.until_finished()).await.is_err();
-        }
-        if self.is_finished() {
-            return Ok(None);
-        }
-        let exchanged = timeout(EXCHANGE_TIMEOUT, async {
-            let _not_importing = self.importing.read().await;
-            let files = self.files.exchange(offered, Needed::Quorum).await;
-            self.raft.catch_up().await;
-            if self.is_finished() { Ok(None) } else { files.map(Some) }
-        });
-        exchanged.await.unwrap_or(Err(ExchangeError::TooFew))
+    /// Answers a [`FilesCall`].
+    pub async fn own_files(&self) -> io::Result<Files> {
+        let (data_dir, settings) = (self.data_dir.clone(), self.settings.applied());
+        tokio::task::spawn_blocking(move || Files::read(&data_dir, settings)).await?
     }
 
     async fn run(self: Arc<Self>, membership: Arc<Membership>) {
@@ -112,23 +107,19 @@ impl Upgrade {
         let mut connections = self.peers.events();
         while !self.is_finished() {
             let now = *leadership.borrow_and_update();
-            if now.me_leading
-                && now.first_entry_applied
-                && self.peers.upgrade_obstacles().is_empty()
-            {
+            if now.me_leading && now.first_entry_applied {
                 let failure = self.raise(now).await.err();
                 *self.failure.lock() = failure.map(|why| why.to_string());
             }
             tokio::select! {
                 Ok(()) = leadership.changed() => {}
                 Ok(_) = connections.recv() => {}
-                () = self.until_finished() => {}
+                () = self.until_version(ClusterVersion::NEWEST) => {}
                 () = sleep(POLL_INTERVAL) => {}
             }
         }
         tell_mesh(&membership);
-        self.until_finished().await;
-        let data_dir = self.files.data_dir.clone();
+        let data_dir = self.data_dir.clone();
         drop(tokio::task::spawn_blocking(move || {
             if let Err(error) = DataDirectory::mark_as_raised(&data_dir) {
                 tracing::warn!(%error, "the release before will call this node's data damaged, instead of newer");
@@ -137,23 +128,49 @@ impl Upgrade {
         }));
     }
 
-    /// Rule 153: it imports the files of all members, because during a witness's loan a single one is a quorum. The entry
-    /// enters the log in this term or never, since a later leader may add to the files.
-    async fn raise(&self, led: Leadership) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-        let _importing = self.importing.write().await;
-        let files = self.files.exchange(Files::default(), Needed::AllMembers).await?;
-        // Rule 150: a member may have gone back meanwhile.
-        if !self.peers.upgrade_obstacles().is_empty() {
-            return Ok(());
-        }
+    /// Raises the version, unless a member keeps it from that. The entry enters the log in this term or never.
+    async fn raise(&self, led: Leadership) -> Result<(), RaiseError> {
+        let Some(imported) = self.prepare(led).await? else { return Ok(()) };
         let version = ClusterVersion::NEWEST;
-        let change = Change::Raise { version, imported: Box::new(files.into()) };
+        let change = Change::Raise { version, imported: Box::new(imported) };
         self.raft.submit_change(led.term, change).await?;
         let mut leadership = self.raft.leadership();
         tokio::select! {
-            () = self.until_finished() => tracing::info!(%version, "the cluster's version is raised"),
+            () = self.until_version(version) => tracing::info!(%version, "the cluster's version is raised"),
             _ = leadership.wait_for(|now| *now != led) => {}
         }
         Ok(())
+    }
+
+    /// What the entry has to import. `None`: a member keeps the version from being raised.
+    async fn prepare(&self, led: Leadership) -> Result<Option<Imported>, RaiseError> {
+        let has_files = self.raft.cluster_version() < FILES_IMPORTED;
+        if has_files && self.raft.is_first_leader(led.term) {
+            // The cluster is new, so there is nothing to import and no release to go back to.
+            return Ok(Some(Imported::default()));
+        }
+        if !self.peers.upgrade_obstacles().is_empty() {
+            return Ok(None);
+        }
+        let mut all = Files::default();
+        if has_files {
+            // Rule 153: it imports the files of all members, because during a witness's loan a single one is a quorum.
+            let members = self.peers.others().into_iter().chain([self.peers.me()]);
+            for files in try_join_all(members.map(|node| self.files_of(node))).await? {
+                all.merge(files);
+            }
+        }
+        // Rule 150: a member may have gone back meanwhile.
+        Ok(self.peers.upgrade_obstacles().is_empty().then(|| all.into()))
+    }
+
+    async fn files_of(&self, node: NodeId) -> Result<Files, RaiseError> {
+        let files = if node == self.peers.me() {
+            self.own_files().await.map_err(|error| error.to_string())
+        } else {
+            let answer = FilesCall::call(&self.peers, node, &(), ANSWER_TIMEOUT).await;
+            answer.map_err(|error| error.to_string())
+        };
+        files.map_err(|why| RaiseError::Files { node: self.peers.name_of(node), why })
     }
 }

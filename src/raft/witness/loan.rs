@@ -51,8 +51,7 @@ impl Trio {
 
 impl RaftNode {
     /// Runs until it is dropped. `share` gives the partner what a quorum keeps outside the log, and returns whether
-    /// that has succeeded. Without it, blocks and claims from the time of the loan would be lost with this node
-    /// (Rules 97 and 99).
+    /// that has succeeded. Without it, blocks from the time of the loan would be lost with this node (Rule 97).
     pub async fn manage_loan<F>(&self, share: impl Fn() -> F + Sync)
     where
         F: Future<Output = bool> + Send,

@@ -56,7 +56,7 @@ pub fn has_tail(directory: &Path) -> bool {
     tail().is_some()
 }
 
-/// The progress, whether the database file was being written, and the tail. The release before saves no tail.
+/// The progress, whether the database file was being written, and the tail. Release 0.4.0 saves no tail.
 fn decode(progress: &[u8]) -> Result<(AppliedState, bool, Option<WalTail>), DecodeError> {
     let ((applied, file_changes), rest) = postcard::take_from_bytes(progress)?;
     let tail = if rest.is_empty() { None } else { postcard::from_bytes(rest)? };

@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from litefs_py.adapters.mount import Mount
     from litefs_py.adapters.restoring import list_backup, restore
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 
 __all__ = [
     "AccessDenied",

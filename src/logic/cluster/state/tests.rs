@@ -360,7 +360,7 @@ fn rule_154_of_two_approvals_on_the_same_revision_only_the_first_counts() {
 }
 
 #[test]
-fn the_files_are_imported_once_and_all_of_it_is_stored() {
+fn rule_151_the_files_are_imported_once_before_any_change_of_them_and_all_of_it_is_stored() {
     let mut state = State::default();
     let imported = crate::cluster::Imported {
         cursors: [("a".to_owned(), 3), ("b".to_owned(), 4)].into(),
@@ -373,9 +373,10 @@ fn the_files_are_imported_once_and_all_of_it_is_stored() {
         Change::Claims(Claims::of(claim)),
         Change::Settings([("webhooks".to_owned(), "null".to_owned())].into()),
         raised(imported),
+        Change::Raise { version: ClusterVersion(6), imported: Box::default() },
     ];
     let needed: Vec<_> = changes.iter().map(|change| change.needed_version().0).collect();
-    assert_eq!(needed, [4, 5, 5, 5, 4]);
+    assert_eq!(needed, [4, 5, 5, 5, 4, 4]);
     for (index, change) in (1..).zip(&changes) {
         state.change(EntryId { term: 1, index }, change).unwrap();
     }

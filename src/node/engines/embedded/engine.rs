@@ -23,7 +23,7 @@ use litefs_py_base::engine::{
 use litefs_py_base::history::LeaderChange;
 use litefs_py_base::local_user::{LocalUser, Rights};
 use litefs_py_base::members::{MemberRefusal, MemberRequest, Told};
-use litefs_py_base::{ClusterVersion, DatabaseName, NodeId};
+use litefs_py_base::{DatabaseName, NodeId};
 use litefs_py_commit::{AllDatabases, Arbiter, Uploads};
 use litefs_py_files::Files;
 use litefs_py_members::{Leaders, Membership, Named, NodeGroup, Peers, Tasks};
@@ -409,14 +409,6 @@ impl Engine for EmbeddedEngine {
     ) -> BoxedFuture<'_, Result<ConfigView, ChangeError>> {
         let runtime_config = Arc::clone(&self.services.runtime_config);
         Box::pin(async move {
-            // The release before would discard all stored changes for one that it does not know.
-            if ["notify", "heartbeat"]
-                .iter()
-                .any(|key| patch.get(key).is_some_and(|it| !it.is_null()))
-            {
-                let upgraded = self.peers.require(ClusterVersion::V5, "sending messages").await;
-                upgraded.map_err(|why| ChangeError::Invalid(vec![why.to_string()]))?;
-            }
             self.services.backups.check_settings(runtime_config.preview(&patch)?.backup).await?;
             let changed = tokio::task::spawn_blocking(move || runtime_config.change(&patch)).await;
             changed.unwrap_or_else(|error| Err(ChangeError::Failed(error.to_string())))

@@ -370,9 +370,6 @@ fn the_present_release_outlasts_any_number_of_failures_and_a_snapshot() {
     leader.begin(ReleaseKind::Update);
     leader.act([Action::Expire { kept_from: u64::MAX }]);
     assert_eq!(leader.outcomes()[0], ReleaseOutcome::Passed);
-    let raise =
-        Change::Raise { version: litefs_py_base::ClusterVersion::V5, imported: Box::default() };
-    leader.state.change(leader.next_entry(), &raise).unwrap();
     assert_eq!(State::decode(&leader.state.encode()), Ok(leader.state.clone()));
 }
 
