@@ -68,16 +68,25 @@ def rows(place):
 
 
 @contextmanager
-def added(place, options="", command=COMMAND):
-    """Adds the application with these options, and runs it during the block."""
+def pretending_systemd(place):
+    """The commands that deploy ask systemd whether the machine runs applications."""
     systemctl = place.directory / "bin" / "systemctl"
     systemctl.symlink_to(shutil.which("true"))
-    adding = place.begin(f"litefs-py app add notes --yes --lease 1m {options} -- {command}")
-    with guarded(place):
-        assert adding.wait(60) == 0, place.log()
-        wait_for(lambda: epochs(place), 60, "an instance of the application")
+    try:
         yield
-    systemctl.unlink()
+    finally:
+        systemctl.unlink()
+
+
+@contextmanager
+def added(place, options="", command=COMMAND):
+    """Adds the application with these options, and runs it during the block."""
+    with pretending_systemd(place):
+        adding = place.begin(f"litefs-py app add notes --yes --lease 1m {options} -- {command}")
+        with guarded(place):
+            assert adding.wait(60) == 0, place.log()
+            wait_for(lambda: epochs(place), 60, "an instance of the application")
+            yield
 
 
 def record_seed(token, file):

@@ -142,7 +142,9 @@ def test_the_releases_of_an_application_come_back_with_their_data(places, archiv
         assert now.items() >= recorded.items()
     n1.sh(f"litefs-py restore notes /var/lib/app/kept --at {deployed.POINT}")
     assert deployed.versions(n1, "/var/lib/app/kept") == ["v1", "v2"]
-    with pair.guarded(n1):
+    before = deployed.words(n1)
+    with pair.pretending_systemd(n1), pair.guarded(n1):
+        wait_for(lambda: len(deployed.words(n1)) > len(before), 120, "the present release")
         n1.sh("litefs-py app rollback notes 1 --yes", 180)
         assert deployed.words(n1) == deployed.versions(n1) == ["v1", "v1"]
 
