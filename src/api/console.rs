@@ -96,6 +96,45 @@ pub(super) async fn backup_contents(
     }
 }
 
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct DirectoryQuery {
+    target: String,
+    name: String,
+}
+
+/// `GET /backup/directory?target=file:///mnt/backup&name=.catalog`.
+pub(super) async fn backup_directory(
+    Extension(console): Shared,
+    QueryParams(DirectoryQuery { target, name }): QueryParams<DirectoryQuery>,
+) -> Response {
+    match console.backup_directory(target, name).await {
+        Ok(names) => Json(names).into_response(),
+        Err(why) => error(StatusCode::PRECONDITION_FAILED, &why.to_string()),
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct FileQuery {
+    target: String,
+    name: String,
+    offset: u64,
+    bytes: u64,
+}
+
+/// `GET /backup/file?target=file:///mnt/backup&name=.catalog/head&offset=0&bytes=4096`.
+pub(super) async fn backup_file(
+    Extension(console): Shared,
+    QueryParams(FileQuery { target, name, offset, bytes }): QueryParams<FileQuery>,
+) -> Response {
+    match console.backup_file(target, name, offset, bytes).await {
+        Ok(Some(piece)) => piece.into_response(),
+        Ok(None) => error(StatusCode::GONE, "the backup has no such file"),
+        Err(why) => error(StatusCode::PRECONDITION_FAILED, &why.to_string()),
+    }
+}
+
 pub(super) async fn last_restore(Extension(console): Shared) -> Json<Option<RestoreStatus>> {
     Json(console.last_restore())
 }

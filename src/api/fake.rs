@@ -330,6 +330,24 @@ impl Console for FakeEngine {
         Box::pin(async { Err(Unavailable(request.path.unwrap_or_default())) })
     }
 
+    fn backup_directory(
+        &self,
+        target: String,
+        _name: String,
+    ) -> BoxedFuture<'_, Result<Vec<String>, Unavailable>> {
+        Box::pin(async { Err(Unavailable(target)) })
+    }
+
+    fn backup_file(
+        &self,
+        target: String,
+        _name: String,
+        _offset: u64,
+        _bytes: u64,
+    ) -> BoxedFuture<'_, Result<Option<Vec<u8>>, Unavailable>> {
+        Box::pin(async { Err(Unavailable(target)) })
+    }
+
     fn last_restore(&self) -> Option<RestoreStatus> {
         None
     }

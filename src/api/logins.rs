@@ -35,9 +35,11 @@ impl Logins {
 /// RFC 6750, 2.1; the scheme's case does not matter (RFC 9110, 11.1).
 pub(super) fn bearer(headers: &HeaderMap) -> Option<String> {
     let (scheme, token) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
-    // A script may have copied quotes from the token file, which are removed here.
-    let token = text::token(token.as_bytes()).unwrap_or_default();
-    scheme.eq_ignore_ascii_case("bearer").then_some(token)
+    // A script may have copied quotes from the token file, which are removed here. A header has no comments.
+    let token = token.trim();
+    let is_quoted = token.starts_with(['"', '\'']);
+    let token = if is_quoted { text::value(token) } else { token };
+    scheme.eq_ignore_ascii_case("bearer").then(|| token.to_owned())
 }
 
 /// `POST /logins`.

@@ -30,5 +30,5 @@ pub use layout::{Catalog, KeptState, Moment, read_block};
 pub use litefs_py_logic::cluster::{Claim, Claims};
 pub use restore::{JointPlan, Plan, TOLERANCE_MS, Wanted, download};
 pub use scratch::check_room;
-pub use storage::Target;
+pub use storage::{Proxy, SharedDirectory, Target};
 pub use upload::{Progress, Uploader, check_target};

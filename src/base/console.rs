@@ -47,6 +47,22 @@ pub trait Console: Send + Sync {
         request: ContentsRequest,
     ) -> BoxedFuture<'_, Result<BackupContents, Unavailable>>;
 
+    /// The names in a directory of a backup target that is itself a directory.
+    fn backup_directory(
+        &self,
+        target: String,
+        name: String,
+    ) -> BoxedFuture<'_, Result<Vec<String>, Unavailable>>;
+
+    /// Up to `bytes` of a file in such a target, as they are stored. `None`: the backup has no such file.
+    fn backup_file(
+        &self,
+        target: String,
+        name: String,
+        offset: u64,
+        bytes: u64,
+    ) -> BoxedFuture<'_, Result<Option<Vec<u8>>, Unavailable>>;
+
     /// The last restore that this process began.
     fn last_restore(&self) -> Option<RestoreStatus>;
 }

@@ -1,4 +1,5 @@
-//! Decodes text files that users have edited, in the encoding that their byte-order mark names.
+//! Reads the small files that users write: in the encoding that their byte-order mark names, with any line ends, and with
+//! comments and quotes as in a shell. It also makes names safe to print.
 
 use encoding_rs::{Encoding, UTF_8};
 
@@ -13,14 +14,16 @@ pub enum TextError {
     Binary,
 }
 
-/// Why a text is not a valid API token.
+/// Why a file does not hold one token, key or URL.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenTextError {
     #[error(transparent)]
     Text(#[from] TextError),
     #[error("it is empty")]
     Empty,
-    #[error("it has several lines, but a token has only one; a mail program may have wrapped it")]
+    #[error(
+        "it has several lines, but must have one besides comments; a mail program may have wrapped it"
+    )]
     Lines,
     #[error("it holds {0:?}, which no HTTP header can carry")]
     Character(char),
@@ -56,30 +59,67 @@ fn utf8(bytes: &[u8]) -> Result<String, TextError> {
 pub fn default_section(text: &str) -> impl Iterator<Item = &str> {
     let mut is_default = true;
     text.split_inclusive(['\r', '\n']).filter(move |line| {
-        if let Some(name) = line.trim().strip_prefix('[') {
+        if let Some(name) = value(line).strip_prefix('[') {
             is_default = name.trim_end_matches(']').trim() == "default";
         }
         is_default
     })
 }
 
-/// Reads the bearer token from a file or a header. Removes white space and quotes around it, which
-/// editors and `.env` files add.
+/// The lines that are neither empty nor comments, without the white space around them.
+pub fn lines(text: &str) -> impl Iterator<Item = &str> {
+    let trimmed = text.split(['\r', '\n']).map(|line| line.trim_matches(is_around));
+    trimmed.filter(|line| !line.is_empty() && !line.starts_with('#'))
+}
+
+/// The value in a line, without quotes, and without a comment, which begins with white space and `#`.
+pub fn value(line: &str) -> &str {
+    let is_end = |rest: &str| {
+        let after_space = rest.trim_start_matches(is_around);
+        after_space.is_empty() || (after_space.starts_with('#') && after_space != rest)
+    };
+    let trimmed = line.trim_matches(is_around);
+    let quoted = ['"', '\''].into_iter().find_map(|quote| {
+        let inner = trimmed.strip_prefix(quote)?;
+        let (end, _) = inner.match_indices(quote).find(|(at, _)| is_end(&inner[at + 1..]))?;
+        Some(&inner[..end])
+    });
+    let bare = || {
+        let end = line.match_indices(is_around).find(|(at, _)| is_end(&line[*at..]));
+        end.map_or(line, |(at, _)| &line[..at])
+    };
+    quoted.unwrap_or_else(bare).trim_matches(is_around)
+}
+
+/// The names and values of the lines `NAME=VALUE`, which may begin with `export`.
+pub fn assignments(text: &str) -> impl Iterator<Item = (&str, &str)> {
+    lines(text).filter_map(|line| {
+        let (name, rest) = line.strip_prefix("export ").unwrap_or(line).split_once('=')?;
+        Some((name.trim_matches(is_around), value(rest)))
+    })
+}
+
+/// Replaces the control characters of a text that is to be one line, because a terminal would interpret them.
+pub fn printable(line: &str) -> String {
+    line.replace(char::is_control, "?")
+}
+
+/// Reads a file that holds one token, key or URL.
 ///
 /// # Errors
-/// There is no token, or it has characters that HTTP does not allow.
+/// It has none or several, or characters that HTTP does not allow.
 pub fn token(bytes: &[u8]) -> Result<String, TokenTextError> {
     let text = decode(bytes)?;
-    let text = text.trim_matches(is_around);
-    let unquoted = ['"', '\''].iter().find_map(|quote| {
-        text.strip_prefix(*quote)?.strip_suffix(*quote).map(|inner| inner.trim_matches(is_around))
-    });
-    let token = unquoted.unwrap_or(text);
+    let whole = text.trim_matches(is_around);
+    let mut lines = lines(whole);
+    // A random secret may begin with `#`, so a file of one word has no comment.
+    let line = lines.next().unwrap_or(if whole.contains(is_around) { "" } else { whole });
+    if lines.next().is_some() {
+        return Err(TokenTextError::Lines);
+    }
+    let token = value(line);
     if token.is_empty() {
         return Err(TokenTextError::Empty);
-    }
-    if token.contains(['\n', '\r']) {
-        return Err(TokenTextError::Lines);
     }
     match token.chars().find(|character| !matches!(character, ' '..='~')) {
         Some(character) => Err(TokenTextError::Character(character)),
@@ -125,6 +165,28 @@ mod tests {
         assert_eq!(decode(b"SQLite format 3\0"), Err(TextError::Binary));
         assert_eq!(decode(&as_utf16("a: b", u16::to_le_bytes)), Err(TextError::Binary));
         assert_eq!(decode(&[0; 8]), Err(TextError::Binary));
+    }
+
+    #[test]
+    fn a_comment_is_no_part_of_a_token() {
+        for (file, expected) in [
+            ("# for CI\r\n\r\nab\r\n# end", "ab"),
+            ("ab\t # for CI\n", "ab"),
+            ("'ab' # it's 'new'", "ab"),
+            ("\"a # b\"", "a # b"),
+            ("a#b c", "a#b c"),
+            ("#ab\n", "#ab"),
+        ] {
+            assert_eq!(token(file.as_bytes()).as_deref(), Ok(expected), "{file:?}");
+        }
+        assert_eq!(token(b"# put the token here"), Err(TokenTextError::Empty));
+    }
+
+    #[test]
+    fn assignments_are_read_as_a_shell_would() {
+        let text = "# A=0\rA=1  \r\n export B = \"2 # 2\" # two\nC=    # none\nD=#=\nnothing\n";
+        let expected = [("A", "1"), ("B", "2 # 2"), ("C", ""), ("D", "#=")];
+        assert_eq!(assignments(text).collect::<Vec<_>>(), expected);
     }
 
     #[test]

@@ -296,7 +296,7 @@ impl Answer {
     }
 
     /// The failure that belongs to an error of the node.
-    fn refusal(&self, address: &Address) -> Failure {
+    pub fn refusal(&self, address: &Address) -> Failure {
         let exit = match self.code {
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => Exit::NoPermission,
             StatusCode::SERVICE_UNAVAILABLE => Exit::TryAgain,

@@ -12,9 +12,10 @@ use super::config_file::{load_config, read_file};
 use super::output::{json, print, table, tell};
 use super::target::{ConfigFile, Target};
 use super::{CONFIG_PATH, Exit, Failure, block_on, named_files};
-use litefs_py_base::config::{self, ConfigView, SecretUrl, flat, is_shared, patch_of};
+use litefs_py_base::config::{self, ConfigView, SecretUrl, flat, hide_tokens, is_shared, patch_of};
 use litefs_py_base::engine::Status;
 use litefs_py_base::report::doctor::{Check, State};
+use litefs_py_base::text;
 use litefs_py_litefs::{ImportOptions, import_config};
 
 #[derive(Debug, clap::Args)]
@@ -63,6 +64,9 @@ enum What {
     /// Print docs/reference/configuration.md.
     #[command(hide = true)]
     Docs,
+    /// Print the lines `NAME=VALUE` of a file without quotes and comments, for the script of an image's first boot.
+    #[command(hide = true)]
+    Assignments { file: PathBuf },
 }
 
 #[derive(Debug, clap::Args)]
@@ -109,6 +113,11 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         What::ImportLitefs(import) => import_litefs(import),
         What::Schema => print(&json(&config::schema())?),
         What::Docs => print(&config::manual()),
+        What::Assignments { file } => {
+            let text = read_file(file)?;
+            let lines = text::assignments(&text).map(|(name, value)| format!("{name}={value}\n"));
+            print(&lines.collect::<String>())
+        }
     }
 }
 
@@ -239,7 +248,7 @@ fn shown(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-/// A setting that differs from the file.
+/// A setting that differs from the file. The secrets in its values are hidden.
 #[derive(Debug, serde::Serialize)]
 struct Differing {
     key: String,
@@ -274,6 +283,10 @@ async fn differences(target: &Target) -> Result<Vec<Differing>, Failure> {
         .filter(|one| one.file != one.running)
         // `mount.files` has no effect.
         .filter(|one| one.key != "mount.files")
+        .map(|mut one| {
+            hide_tokens([(&one.key, &mut one.file), (&one.key, &mut one.running)]);
+            one
+        })
         .collect();
     Ok(differing)
 }

@@ -6,7 +6,7 @@ use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr
 use tokio::sync::mpsc::{Receiver, channel};
 
 use super::Failure;
-use super::output::print;
+use super::output::draw;
 
 /// The alternate screen (1049) and the cursor (25), as xterm's "Control Sequences" has them.
 const ENTER: &str = "\x1b[?1049h\x1b[?25l";
@@ -33,7 +33,7 @@ impl FullScreen {
                 }
             });
         }
-        print(ENTER).map(|()| screen)
+        draw(ENTER).map(|_| screen)
     }
 
     /// Waits until `q` is pressed.
@@ -47,7 +47,7 @@ impl FullScreen {
 impl Drop for FullScreen {
     /// Ignores errors, because the terminal may be gone.
     fn drop(&mut self) {
-        let _ = print(LEAVE);
+        let _ = draw(LEAVE);
         if let Some(modes) = &self.modes {
             let _ = tcsetattr(stdin(), OptionalActions::Now, modes);
         }

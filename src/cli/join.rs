@@ -262,7 +262,8 @@ fn typed_token(mut input: impl BufRead, is_terminal: bool) -> std::io::Result<St
     }
     let mut bytes = Vec::new();
     input.take(TOKEN_FILE_BYTES_MAX).read_to_end(&mut bytes)?;
-    text::decode(&bytes).map_err(std::io::Error::other)
+    let text = text::decode(&bytes).map_err(std::io::Error::other)?;
+    Ok(text::lines(&text).map(text::value).collect())
 }
 
 /// How often all nodes are asked. Each request has the same key, so that a node whose answer was lost repeats it.

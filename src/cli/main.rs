@@ -64,7 +64,6 @@ mod witness;
 #[cfg(test)]
 mod tests;
 
-use std::io::Write;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -270,8 +269,7 @@ fn main() -> ExitCode {
     match cli.run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            // If standard error is closed, the exit code still reports the failure.
-            let _ = writeln!(std::io::stderr(), "{failure}");
+            output::tell(&failure.to_string());
             failure.code()
         }
     }

@@ -10,14 +10,26 @@ use super::{Exit, Failure};
 pub use litefs_py_base::date::time;
 pub use litefs_py_base::date::utc;
 pub use litefs_py_base::report::size;
+pub use litefs_py_base::text::printable;
 
 /// Writes to standard output. A closed pipe, as with `| head`, is no failure.
 pub fn print(text: &str) -> Result<(), Failure> {
     write_out(text).map(drop)
 }
 
+/// Replaces the control characters of a text, apart from its line breaks and tabs. Names from the mount, from the backup
+/// and from other machines can have any.
+fn without_controls(text: &str) -> String {
+    text.replace(|one: char| one.is_control() && one != '\n' && one != '\t', "?")
+}
+
 /// Like [`print`]. Returns false if the pipe is closed.
 pub fn write_out(text: &str) -> Result<bool, Failure> {
+    draw(&without_controls(text))
+}
+
+/// Like [`write_out`], for a text with this program's own escape sequences.
+pub fn draw(text: &str) -> Result<bool, Failure> {
     let mut out = std::io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Ok(()) => Ok(true),
@@ -31,7 +43,7 @@ pub fn write_out(text: &str) -> Result<bool, Failure> {
 /// Writes a line to standard error.
 pub fn tell(line: &str) {
     // If standard error is closed, there is nobody to tell.
-    let _ = writeln!(std::io::stderr(), "{line}");
+    let _ = writeln!(std::io::stderr(), "{}", without_controls(line));
 }
 
 /// Shows progress on the last line of a terminal, and replaces what it showed before. An empty text removes it. If
@@ -69,7 +81,7 @@ pub fn terminal(out: &(impl IsTerminal + AsFd)) -> Option<Size> {
 /// Cuts a line to this many columns of a terminal, the last of which is then an ellipsis. Control characters, which the
 /// name of a program may have, become question marks.
 pub fn cut(line: &str, columns: usize) -> String {
-    let mut line = line.replace(char::is_control, "?");
+    let mut line = printable(line);
     if line.width() <= columns {
         return line;
     }
@@ -82,26 +94,37 @@ pub fn cut(line: &str, columns: usize) -> String {
 
 /// JSON, indented.
 pub fn json(value: &impl Serialize) -> Result<String, Failure> {
-    serde_json::to_string_pretty(value)
-        .map(|text| text + "\n")
-        .map_err(|error| Failure::new(Exit::Software, format!("cannot write JSON: {error}")))
+    finish_json(serde_json::to_string_pretty(value))
 }
 
 /// JSON in one line.
 pub fn json_line(value: &impl Serialize) -> Result<String, Failure> {
-    serde_json::to_string(value)
-        .map(|text| text + "\n")
-        .map_err(|error| Failure::new(Exit::Software, format!("cannot write JSON: {error}")))
+    finish_json(serde_json::to_string(value))
+}
+
+/// Escapes the control characters from U+007F on, which JSON allows in a string (RFC 8259, 7), and ends the line.
+fn finish_json(made: serde_json::Result<String>) -> Result<String, Failure> {
+    let made =
+        made.map_err(|error| Failure::new(Exit::Software, format!("cannot write JSON: {error}")))?;
+    let mut text = String::with_capacity(made.len() + 1);
+    for character in made.chars() {
+        match character {
+            '\u{7f}'..='\u{9f}' => text.extend(format!("\\u{:04x}", u32::from(character)).chars()),
+            _ => text.push(character),
+        }
+    }
+    Ok(text + "\n")
 }
 
 /// A table with two spaces between its columns. A column whose title begins with `>` is aligned to the right.
 pub fn table<const N: usize>(head: [&str; N], rows: &[[String; N]]) -> String {
     let right = head.map(|title| title.starts_with('>'));
     let head = head.map(|title| title.trim_start_matches('>').to_owned());
-    let lines: Vec<&[String; N]> = std::iter::once(&head).chain(rows).collect();
+    let rows = rows.iter().map(|row| row.each_ref().map(|cell| printable(cell)));
+    let lines: Vec<[String; N]> = std::iter::once(head).chain(rows).collect();
     let mut widths = [0; N];
     for line in &lines {
-        for (width, cell) in widths.iter_mut().zip(*line) {
+        for (width, cell) in widths.iter_mut().zip(line) {
             *width = (*width).max(cell.width());
         }
     }

@@ -3,7 +3,7 @@
 use unicode_width::UnicodeWidthStr;
 
 use super::Failure;
-use super::output::{Size, cut, or_dash, utc};
+use super::output::{Size, cut, or_dash, printable, utc};
 use super::target::Target;
 use super::views::{applications, members, running, safety, summary};
 use litefs_py_base::engine::{DatabaseStatus, Status};
@@ -35,7 +35,7 @@ impl ClusterView {
 
 /// The cursor stays on the last line, because another line would scroll the first one away.
 pub fn drawing(lines: &[String]) -> String {
-    let lines: Vec<String> = lines.iter().map(|line| format!("{line}{END_OF_LINE}")).collect();
+    let lines: Vec<String> = lines.iter().map(|line| printable(line) + END_OF_LINE).collect();
     HOME.to_owned() + &lines.join("\n") + REST
 }
 

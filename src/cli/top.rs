@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::full_screen::FullScreen;
-use super::output::{Size, cut, or_dash, print, size, table, terminal};
+use super::output::{Size, cut, draw, or_dash, print, size, table, terminal};
 use super::screen::{ClusterView, drawing, page, wrapped};
 use super::target::Target;
 use super::views::{fits, long_holder};
@@ -69,7 +69,7 @@ async fn follow(target: &Target) -> Result<(), Failure> {
         let mut next = Box::pin(next);
         let sampled = loop {
             let Some(size) = terminal(&std::io::stdout()) else { return Ok(()) };
-            print(&drawing(&match &last {
+            draw(&drawing(&match &last {
                 Ok(sample) => sample.page(size),
                 Err(failure) => wrapped(&Failure::to_string(failure), size.columns, size.lines),
             }))?;

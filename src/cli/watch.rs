@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use super::Failure;
-use super::output::{Size, or_dash, terminal, utc, write_out};
+use super::output::{Size, draw, or_dash, terminal, utc, write_out};
 use super::screen::{self, ClusterView, drawing, wrapped};
 use super::target::Target;
 use super::views::{databases_within, role, running, safety};
@@ -39,7 +39,8 @@ pub async fn watch(target: &Target, json: bool) -> Result<(), Failure> {
             }
             (Err(failure), None) => format!("{} {failure}\n", now()),
         };
-        if !write_out(&shown)? {
+        let is_open = if drawn { draw(&shown) } else { write_out(&shown) };
+        if !is_open? {
             return Ok(());
         }
         tokio::select! {

@@ -13,6 +13,7 @@ mod error;
 mod find;
 mod in_place;
 mod new_cluster;
+mod privacy;
 mod progress;
 mod source;
 #[cfg(test)]

@@ -28,7 +28,10 @@ pub struct Source {
 
 impl Source {
     pub fn open(settings: &BackupTarget, observer: &'static dyn Observer) -> Result<Self> {
-        let target = Target::open(settings)?;
+        Self::of(Target::open(settings)?, observer)
+    }
+
+    pub fn of(target: Target, observer: &'static dyn Observer) -> Result<Self> {
         let catalog = Catalog::read(&target)?;
         Ok(Self {
             target,

@@ -73,7 +73,7 @@ def test_responses_match_the_document(cluster, db, document, tmp_path):
     nodes = [Node(node, document) for node in (cluster.leader(), cluster.followers()[0])]
     for node in nodes:
         for path, methods in document["paths"].items():
-            is_plain = "{" not in path and path not in ("/events", "/backup/contents")
+            is_plain = "{" not in path and path != "/events" and not path.startswith("/backup/")
             for method in {"get", "head", "options"} & methods.keys() if is_plain else ():
                 assert node.ask(method.upper(), path) in (200, 503)
     for node in nodes:
@@ -107,6 +107,10 @@ def test_responses_match_the_document(cluster, db, document, tmp_path):
     with backing_up(cluster.nodes, Target.in_directory(tmp_path / "backup")):
         wait_for(lambda: nodes[0].ask("POST", "/backup", {"take_over": False}) == 200, 30)
         assert nodes[0].ask("GET", "/backup/contents") == 200
+        catalog = f"target=file://{tmp_path}/backup&name=.catalog"
+        assert nodes[0].ask("GET", f"/backup/directory?{catalog}") == 200
+        for name, code in ((max(filter(str.isdigit, nodes[0].answer)), 200), ("none", 410)):
+            assert nodes[0].ask("GET", f"/backup/file?{catalog}/{name}&offset=0&bytes=1") == code
         for method in ("GET", "HEAD", "OPTIONS"):
             wait_for(lambda method=method: nodes[0].ask(method, "/safe") == 200, 30)
         assert nodes[0].ask("POST", "/restore?timeout=1ms", {"database": db}) == 202

@@ -58,6 +58,12 @@ def describe(path):
     return json.loads(run(sys.executable, "-c", DESCRIBE, path).stdout)
 
 
+def private(described):
+    """What a copy outside the mount is like. Only root can reach the mount, so only the owner can use the copy's top."""
+    mode, *rest = described["."]
+    return described | {".": [oct(int(mode, 8) & ~0o077), *rest]}
+
+
 @pytest.fixture
 def target(cluster, tmp_path):
     target = Target.in_directory(tmp_path / "backup")
@@ -127,7 +133,7 @@ def test_a_deleted_directory_is_restored_to_any_path(node, shop, restore, tmp_pa
     back_up(node)
     assert "name a time" in refusal(restore(shop.name, "--in-place", check=False))
     restore(f"{shop.name}/", tmp_path / "copy", "--at", at)
-    assert describe(tmp_path / "copy") == before
+    assert describe(tmp_path / "copy") == private(before)
     assert "is there already" in refusal(
         restore(shop.name, tmp_path / "copy", "--at", at, check=False)
     )
@@ -142,7 +148,7 @@ def test_one_file_is_restored_and_nothing_else(node, shop, restore, tmp_path):
     damage(node, shop)
     expected = describe(shop) | {"uploads/a.pdf": file["."]}
     restore(f"{shop.name}/uploads/a.pdf", tmp_path / "a.pdf", "--at", at)
-    assert describe(tmp_path / "a.pdf") == file
+    assert describe(tmp_path / "a.pdf") == private(file)
     restore(f"{shop.name}/uploads/a.pdf", "--in-place", "--at", at)
     assert describe(shop) == expected
 

@@ -171,7 +171,7 @@ def install(environment, system, tmp_path):
 
 def test_a_disk_becomes_a_node(install, disk, system, tmp_path):
     first_boot = tmp_path / "first-boot"
-    first_boot.write_text("CLUSTER=app\n")
+    first_boot.write_bytes(text := "CLUSTER=app  # a new one\r\n".encode("utf-16"))
     done = install(disk, "--key", "key", "--first-boot", first_boot, "--yes")
     assert done.returncode == 0, done.stderr
     told, root, boot = (tmp_path / "told").read_text().splitlines()
@@ -181,7 +181,7 @@ def test_a_disk_becomes_a_node(install, disk, system, tmp_path):
     assert list(made) == ["ESP vfat" if reads_vfat() else "ESP ext4", "nixos ext4"]
     with installed(disk, tmp_path) as at:
         keys, first = at / "root/.ssh/authorized_keys", at / "etc/litefs-py/first-boot"
-        assert (keys.read_text(), first.read_text()) == (KEY, "CLUSTER=app\n")
+        assert (keys.read_text(), first.read_bytes()) == (KEY, text)
         assert [path.stat().st_mode & 0o777 for path in (keys, first)] == [0o600, 0o600]
         assert not (at / "etc/litefs-py/seed").exists()
 
@@ -275,8 +275,9 @@ def test_a_key_from_a_pipe_is_installed(install, disk, tmp_path):
         ("--seed", SEED[:-10], "is cut short"),
         ("--first-boot", "TOKEN=secret\nSERVERS=\n", "needs either CLUSTER"),
         ("--first-boot", "CLUSTER=app\nTOKEN=secret\n", "needs either CLUSTER"),
+        ("--first-boot", "TOKEN=secret\r\nSERVERS=  # later\r\n", "needs either CLUSTER"),
     ],
-    ids=["half a seed", "no servers", "both forms"],
+    ids=["half a seed", "no servers", "both forms", "only a comment"],
 )
 def test_a_file_that_the_first_boot_would_refuse_is_refused(
     install, disk, tmp_path, option, text, said

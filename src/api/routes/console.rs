@@ -17,6 +17,11 @@ pub fn routes() -> Vec<Route> {
     let wipe = "The machine will lose its data, or will not come back.";
     let path = "A database, a file or a directory. The default is the whole mount.";
     let at = "A time such as 2026-11-29T12:00:00Z or 10m, or the name of a restore point. The default is the newest state.";
+    let target =
+        Parameter::text("target", "The file:// URL of one of the node's targets.").required();
+    let name = Parameter::text("name", "A path in that target.").required();
+    let piece = "The bytes as they are stored. There are none at the end of the file.";
+    let unreadable = "The node has no such target, or cannot read it.";
     vec![
         Route::get("/ui", ui::page)
             .named("ui", "The cluster's web page, which contains no data")
@@ -70,6 +75,24 @@ pub fn routes() -> Vec<Route> {
             .parameter(Parameter::text("at", at))
             .answer::<BackupContents>(200, "The contents of the path.")
             .error(412, "The backup has nothing there, or cannot be read."),
+        Route::get("/backup/directory", console::backup_directory)
+            .named("backup_directory", "For litefs-py restore: list a directory of a backup target")
+            .parameter(target)
+            .parameter(name)
+            .answer::<Vec<String>>(200, "The sorted names.")
+            .error(412, unreadable),
+        Route::get("/backup/file", console::backup_file)
+            .named(
+                "backup_file",
+                "For litefs-py restore: read a piece of a file of a backup target",
+            )
+            .parameter(target)
+            .parameter(name)
+            .parameter(Parameter::number("offset", "Where the piece begins.").required())
+            .parameter(Parameter::number("bytes", "How long it may be.").required())
+            .answer_with(200, piece, Content::Other("application/octet-stream"))
+            .error(410, "The backup has no such file.")
+            .error(412, unreadable),
         Route::post("/logins", logins::create)
             .named("create_login", "Create a temporary token for this node")
             .answer::<Login>(200, "The new token."),

@@ -50,14 +50,10 @@ pub fn credentials(settings: &BackupTarget) -> Result<Credentials, BackupError> 
 
 /// A value of the section `default`, or before any section.
 fn in_default_section(text: &str, key: &str) -> Option<String> {
-    text::default_section(text.trim_start_matches('\u{feff}')).find_map(|line| {
-        let (name, value) = line.trim().split_once('=')?;
-        let name = name.strip_prefix("export ").unwrap_or(name);
-        let fits = name.trim().eq_ignore_ascii_case(key);
-        // No key has a space, so what follows one is a comment.
-        let value = value.split_whitespace().next()?;
-        fits.then(|| value.trim_matches(['"', '\'']).to_owned())
-    })
+    let mut all = text::default_section(text).flat_map(text::assignments);
+    let (_, value) = all.find(|(name, _)| name.eq_ignore_ascii_case(key))?;
+    // No key has a space, so what follows one is a comment.
+    value.split_whitespace().next().map(|word| word.trim_matches(['"', '\'']).to_owned())
 }
 
 #[cfg(test)]

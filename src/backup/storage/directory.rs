@@ -30,12 +30,12 @@ impl Directory {
         path.map(|path| Self(path.into())).ok_or_else(|| BackupError::Url { url: url.to_owned() })
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub(super) fn path(&self, name: &str) -> PathBuf {
         self.0.join(name)
     }
 
     /// The directory is never created: if its disk is not mounted, the backup would go to the disk below it.
-    fn check(&self) -> Result<(), BackupError> {
+    pub(super) fn check(&self) -> Result<(), BackupError> {
         if self.0.is_dir() {
             Ok(())
         } else {

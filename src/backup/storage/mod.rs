@@ -7,6 +7,7 @@ mod credentials;
 mod directory;
 mod interface;
 mod opened;
+mod proxy;
 mod retry;
 mod service_error;
 mod signature;
@@ -16,3 +17,4 @@ pub use interface::{ALL, Reader};
 #[cfg(test)]
 pub use interface::{Content, LevelNames, Storage};
 pub use opened::Target;
+pub use proxy::{Proxy, SharedDirectory};

@@ -8,6 +8,7 @@ use super::bucket::Bucket;
 use super::cipher::{HEADER_BYTES, Key, MAGIC, Opener, Sealer, sealed_range};
 use super::directory::Directory;
 use super::interface::{ALL, LevelNames, Reader, Storage};
+use super::proxy::{Proxied, Proxy};
 use super::retry::Patience;
 use crate::error::{BackupError, io_at};
 use litefs_py_base::config::BackupTarget;
@@ -27,6 +28,16 @@ impl Target {
         } else {
             Arc::new(Directory::of(&settings.url)?)
         };
+        Self::with_key(storage, settings)
+    }
+
+    /// A target in a directory, for reading through the node. The key is read here.
+    pub fn through(settings: &BackupTarget, proxy: Arc<dyn Proxy>) -> Result<Self, BackupError> {
+        let directory = Directory::of(&settings.url)?;
+        Self::with_key(Arc::new(Proxied { directory, proxy }), settings)
+    }
+
+    fn with_key(storage: Arc<dyn Storage>, settings: &BackupTarget) -> Result<Self, BackupError> {
         Ok(Self {
             key: settings.key_file.as_deref().map(Key::read).transpose()?,
             ..Self::of(storage)

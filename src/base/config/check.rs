@@ -315,12 +315,13 @@ fn check_webhooks(config: &Config, problems: &mut Problems) {
             problems.add(format!("webhooks: {why}"));
             continue;
         }
+        let shown = super::without_tokens(url);
         problems.unless(
             matches!(uri.scheme_str(), Some("http" | "https"))
                 && uri.host().is_some_and(|host| !host.is_empty()),
-            format!("webhooks: {url:?} is not a URL: write http://HOST/PATH or https://HOST/PATH"),
+            format!("webhooks: {shown:?} is not a URL: write http://HOST/PATH or https://HOST/PATH"),
         );
-        problems.unless(urls.insert(url), format!("webhooks: {url} is named twice"));
+        problems.unless(urls.insert(url), format!("webhooks: {shown} is named twice"));
     }
 }
 

@@ -1,5 +1,6 @@
 //! The exit codes of failed backups and restores.
 
+use crate::output::printable;
 use crate::{Exit, Failure};
 use litefs_py_backup::BackupError;
 use litefs_py_restore::{NodeError, RestoreError};
@@ -26,7 +27,7 @@ pub fn with_advice(error: RestoreError) -> Failure {
 impl From<RestoreError> for Failure {
     fn from(error: RestoreError) -> Self {
         use RestoreError as E;
-        let message = error.to_string();
+        let message = printable(&error.to_string());
         let exit = match error {
             E::Backup(error) => Self::from(error).exit,
             E::Incomplete { source, .. } => Self::from(*source).exit,

@@ -162,7 +162,7 @@ fn list_contents(
     }
     let rows = entries.map(|entry| {
         // A name may contain control characters, which a terminal would interpret.
-        let path = entry.path.chars().map(|c| if c.is_control() { '?' } else { c }).collect();
+        let path = entry.path.clone();
         [
             format!("{:?}", entry.kind).to_lowercase(),
             or_dash(entry.mode.map(|mode| format!("{mode:04o}"))),

@@ -8,6 +8,7 @@ mod live_mount;
 pub mod new_cluster;
 mod now;
 mod progress;
+mod proxy;
 pub mod restore;
 mod rewind;
 pub mod source;

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
-use crate::output::{show_progress, size, tell};
+use crate::output::{printable, show_progress, size, tell};
 use crate::progress::LINE_PERIOD;
 use litefs_py_restore::{Damage, Observer};
 
@@ -21,7 +21,7 @@ pub struct StandardError {
 impl Observer for StandardError {
     fn warn(&self, line: &str) {
         show_progress("");
-        tell(line);
+        tell(&printable(line));
     }
 
     fn waits(&self, why: &str) {
@@ -53,5 +53,5 @@ impl Observer for StandardError {
 pub fn damage_lines(damage: &Damage) -> Vec<String> {
     let lines =
         damage.iter().map(|(path, why)| format!("{} was not restored: {why}", path.display()));
-    lines.map(|line| line.replace(char::is_control, "?")).collect()
+    lines.map(|line| printable(&line)).collect()
 }

@@ -13,7 +13,7 @@ use super::source::SourceArgs;
 use super::time::{self, Output, read_at};
 use crate::client::CHANGE_TIMEOUT;
 use crate::export::NewFile;
-use crate::output::{json, print, size, tell};
+use crate::output::{json, print, printable, size, tell};
 use crate::{Exit, Failure, block_on, mount_path};
 use litefs_py_backup::Wanted;
 use litefs_py_base::applications::DEFINITIONS_DIRECTORY;
@@ -178,6 +178,7 @@ fn restore(
             if !contents.is_directory() {
                 NewFile::check_name(to, args.force)?;
             }
+            contents.keep_private_outside(args.source.way_to_mount());
             (to.clone(), copy_out(source, &contents, staging, to, args.force)?)
         }
         Destination::Mount(mount) => {
@@ -282,6 +283,7 @@ fn choose_place(contents: &mut Contents, mount: &Mount, args: &Args) -> Result<(
         if place.symlink_metadata().is_ok_and(|found| !found.is_file() || found.len() > 0) {
             return Err(RestoreError::Taken(place).into());
         }
+        contents.keep_private_at(&new_root);
         contents.move_to(new_root);
     }
     Ok(())
@@ -394,6 +396,6 @@ impl Report<'_> {
             .or(undo_position.map(|at| format!("--position {at}")));
         let how = if args.all { ". --in-place" } else { "with --in-place" };
         lines.extend(undo.map(|option| format!("To take it back, restore {how} {option}")));
-        lines.join("\n") + "\n"
+        lines.iter().map(|line| printable(line) + "\n").collect()
     }
 }

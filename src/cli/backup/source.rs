@@ -1,14 +1,19 @@
 //! Finds the backup that a command reads.
 
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use super::progress::STANDARD_ERROR;
+use super::proxy::NodeProxy;
 use crate::output::tell;
 use crate::target::Target;
 use crate::{Exit, Failure, block_on};
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::config::BackupTarget;
 use litefs_py_base::engine::{BackupStatus, Status};
+use litefs_py_files::Permissions;
+use litefs_py_guard::is_mounted;
 use litefs_py_restore::Source;
 
 /// The secrets for reading a target.
@@ -23,10 +28,14 @@ pub struct Secrets {
 }
 
 impl Secrets {
-    pub fn open(&self, mut settings: BackupTarget) -> Result<Source, Failure> {
+    pub fn open(&self, settings: BackupTarget) -> Result<Source, Failure> {
+        Ok(Source::open(&self.added_to(settings), &STANDARD_ERROR)?)
+    }
+
+    fn added_to(&self, mut settings: BackupTarget) -> BackupTarget {
         settings.credentials = self.credentials.clone().or(settings.credentials);
         settings.key_file = self.key_file.clone().or(settings.key_file);
-        Ok(Source::open(&settings, &STANDARD_ERROR)?)
+        settings
     }
 }
 
@@ -104,7 +113,28 @@ impl SourceArgs {
         let is_meant = self.url.as_ref().is_none_or(|named| named == url);
         let secrets =
             if is_meant { &self.secrets } else { &Secrets { credentials: None, key_file: None } };
-        let source = secrets.open(configured.unwrap_or_else(|| BackupTarget::at(url)))?;
-        Ok(Source { exclude: settings.exclude, ..source })
+        let proxy = configured.as_ref().and_then(|_| NodeProxy::if_needed(&self.node, url));
+        let target = secrets.added_to(configured.unwrap_or_else(|| BackupTarget::at(url)));
+        let target = match proxy {
+            Some(proxy) => litefs_py_backup::Target::through(&target, Arc::new(proxy))?,
+            None => litefs_py_backup::Target::open(&target)?,
+        };
+        Ok(Source { exclude: settings.exclude, ..Source::of(target, &STANDARD_ERROR)? })
+    }
+
+    /// The permissions of the mount's top directory and of those above it. They are known if this is the node's own backup,
+    /// and the node runs on this machine.
+    pub fn way_to_mount(&self) -> Option<Vec<Permissions>> {
+        let config = self.node.running_config().ok()?;
+        let is_own = |url: &String| config.backup.targets.iter().any(|target| target.url == *url);
+        let is_local = block_on(self.node.file()).ok()?.is_some();
+        if !self.url.iter().all(is_own) || !is_local || !is_mounted(&config.mount.path) {
+            return None;
+        }
+        let permissions = |directory: &Path| {
+            let found = directory.metadata().ok()?;
+            Some(Permissions { mode: found.mode(), uid: found.uid(), gid: found.gid() })
+        };
+        config.mount.path.canonicalize().ok()?.ancestors().map(permissions).collect()
     }
 }

@@ -15,6 +15,7 @@ use ureq::{Agent, Body};
 use super::Message;
 use litefs_py_base::config::{Channel, SecretUrl};
 use litefs_py_base::engine::SafetyLevel;
+use litefs_py_base::text;
 use litefs_py_mesh::{agent_for, certificate_advice};
 
 /// The timeout of a request or a command.
@@ -91,9 +92,9 @@ fn read_file(path: &Path) -> io::Result<SecretUrl> {
     if !path.metadata()?.is_file() {
         return Err(io::Error::other("it is no ordinary file"));
     }
-    let mut text = String::new();
-    File::open(path)?.take(URL_BYTES_MAX).read_to_string(&mut text)?;
-    Ok(SecretUrl(text.trim().to_owned()))
+    let mut bytes = Vec::new();
+    File::open(path)?.take(URL_BYTES_MAX).read_to_end(&mut bytes)?;
+    text::token(&bytes).map(SecretUrl).map_err(io::Error::other)
 }
 
 fn request(

@@ -65,6 +65,10 @@ pub fn import_config(
         }
         text = text::expand(&text, &variable, &mut Vec::new());
     }
+    if litefs_py_base::text::lines(&text).all(|line| line == "---") {
+        conversion
+            .wrong("fuse.dir", "the file has no settings; name the litefs.yml that LiteFS reads");
+    }
     if !conversion.problems.is_empty() {
         return Err(ConfigError(conversion.problems));
     }

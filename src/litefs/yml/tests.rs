@@ -83,8 +83,11 @@ fn every_setting_is_converted_or_reported() {
 }
 
 #[test]
-fn an_empty_file_gets_the_paths_of_litefs_and_our_timeouts() {
-    let made = read("");
+fn an_empty_file_is_refused_and_a_short_one_gets_the_paths_of_litefs_and_our_timeouts() {
+    for empty in ["", "# fuse:\r\n---\r\n"] {
+        assert!(refused(empty).contains("the file has no settings"));
+    }
+    let made = read("exit-on-error: true");
     let config = made.config;
     assert_eq!(config.mount.path.to_str(), Some("/litefs"));
     assert!(!config.mount.allow_other, "LiteFS lets nobody else in unless it is told to");

@@ -11,7 +11,9 @@ use crate::events::{EventSource, subscribe};
 use crate::health::{HealthExchange, collect_reports};
 use crate::incidents::IncidentService;
 use crate::parts::Parts;
+use crate::runtime_config::RuntimeConfig;
 use crate::services::Services;
+use litefs_py_backup::{BackupError, SharedDirectory};
 use litefs_py_base::console::{
     BackupContents, Check, Console, ContentsRequest, EventFilter, EventStart, EventStream,
     Incident, ReportedNode, RestoreNote, RestoreRequest, RestoreStatus, RestoreUnderWay,
@@ -20,6 +22,8 @@ use litefs_py_base::console::{
 use litefs_py_base::engine::{BoxedFuture, Engine, StopCheck, Unavailable};
 use litefs_py_members::Peers;
 
+const TARGET_TIMEOUT: Duration = Duration::from_mins(1);
+
 pub struct NodeConsole {
     engine: Arc<dyn Engine>,
     events: Arc<EventSource>,
@@ -27,6 +31,7 @@ pub struct NodeConsole {
     exchange: Arc<HealthExchange>,
     incidents: Arc<IncidentService>,
     commands: Commands,
+    config: Arc<RuntimeConfig>,
 }
 
 impl NodeConsole {
@@ -42,7 +47,25 @@ impl NodeConsole {
             exchange: Arc::clone(exchange),
             incidents: Arc::clone(incidents),
             commands: Commands::new(&parts.config.api.socket, parts.tasks.clone()),
+            config: Arc::clone(&services.runtime_config),
         })
+    }
+
+    /// Reads from one of this node's backup targets.
+    async fn read_target<T: Send + 'static>(
+        &self,
+        url: String,
+        read: impl FnOnce(&SharedDirectory) -> Result<T, BackupError> + Send + 'static,
+    ) -> Result<T, Unavailable> {
+        if !self.config.running().backup.targets.iter().any(|target| target.url == url) {
+            return Err(Unavailable(format!("{url} is not among this node's backup.targets")));
+        }
+        let reading = tokio::task::spawn_blocking(move || read(&SharedDirectory::of(&url)?));
+        match tokio::time::timeout(TARGET_TIMEOUT, reading).await {
+            Ok(Ok(read)) => read.map_err(|error| Unavailable(error.to_string())),
+            Ok(Err(error)) => Err(Unavailable(error.to_string())),
+            Err(_) => Err(Unavailable(format!("its disk has not answered in {TARGET_TIMEOUT:?}"))),
+        }
     }
 }
 
@@ -88,6 +111,24 @@ impl Console for NodeConsole {
         request: ContentsRequest,
     ) -> BoxedFuture<'_, Result<BackupContents, Unavailable>> {
         Box::pin(self.commands.backup_contents(request))
+    }
+
+    fn backup_directory(
+        &self,
+        target: String,
+        name: String,
+    ) -> BoxedFuture<'_, Result<Vec<String>, Unavailable>> {
+        Box::pin(self.read_target(target, move |directory| directory.list(&name)))
+    }
+
+    fn backup_file(
+        &self,
+        target: String,
+        name: String,
+        offset: u64,
+        bytes: u64,
+    ) -> BoxedFuture<'_, Result<Option<Vec<u8>>, Unavailable>> {
+        Box::pin(self.read_target(target, move |directory| directory.read(&name, offset, bytes)))
     }
 
     fn last_restore(&self) -> Option<RestoreStatus> {
