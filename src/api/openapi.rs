@@ -210,6 +210,6 @@ mod tests {
         }
         let ids: Vec<_> = text.match_indices("\"operationId\"").collect();
         // Health; looking; barrier; changing; members; transfers; console; applications.
-        assert_eq!(ids.len(), 10 * 3 + 6 + 1 + 4 + 14 + 8 + 9 + 26);
+        assert_eq!(ids.len(), 10 * 3 + 6 + 1 + 4 + 14 + 8 + 11 + 26);
     }
 }

@@ -26,8 +26,18 @@ const ROUNDS: [(i64, &[(&str, u32)]); 8] = [
 
 /// A backup of two databases, and its leader.
 fn begin(pages: u32) -> (Arc<World>, Leader) {
+    begin_with(pages, |_| ())
+}
+
+/// The backup has only the states of `backup.keep`. `kept.rs` tests the others.
+fn begin_without_kept_states(pages: u32) -> (Arc<World>, Leader) {
+    begin_with(pages, |it| (it.keep_daily, it.keep_weekly, it.keep_monthly) = (0, 0, 0))
+}
+
+fn begin_with(pages: u32, change: fn(&mut BackupSettings)) -> (Arc<World>, Leader) {
     let world = World::new();
     let mut leader = world.leader(View::default());
+    change(&mut leader.settings);
     world.write(&leader, "idle", 2);
     for _ in 0..2 {
         world.write(&leader, "a", pages);
@@ -279,7 +289,7 @@ fn an_outage_of_hours_and_a_new_leader_cost_no_whole_copy() {
 /// Rule 30: an unchanged database is never sent again.
 #[test]
 fn idle_databases_cost_no_request() {
-    let (world, mut leader) = begin(8);
+    let (world, mut leader) = begin_without_kept_states(8);
     for number in 0..10_000 {
         world.write(&leader, &format!("{number}.db"), 1);
     }
@@ -297,7 +307,7 @@ fn idle_databases_cost_no_request() {
 
 #[test]
 fn expired_files_are_removed_and_the_newest_state_stays() {
-    let (world, mut leader) = begin(8);
+    let (world, mut leader) = begin_without_kept_states(8);
     run_rounds(&world, &mut leader);
     world.write(&leader, "b", 0);
     for _ in 0..3 {
@@ -406,7 +416,7 @@ fn a_moment_that_a_database_has_overtaken_is_not_restored() {
 
 #[test]
 fn the_moments_of_many_databases_stay_small_and_expire() {
-    let (world, mut leader) = begin(8);
+    let (world, mut leader) = begin_without_kept_states(8);
     let moments = || {
         let all = files(&world).into_iter();
         all.filter(|(path, _)| path.contains("moments")).collect::<Vec<_>>()

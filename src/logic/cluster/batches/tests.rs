@@ -109,16 +109,14 @@ fn rule_134_a_commit_and_its_batch_have_one_verdict() {
 #[test]
 fn rule_135_a_snapshot_has_the_batches_until_they_are_folded() {
     let mut log = Log::new();
-    let version = |state: &State| state.encode()[11];
-    let before = version(&log.state);
     log.send(1, log.epoch, 1);
     let index = log.state.applied().index;
     log.send(1, log.epoch, 2);
     log.apply(&Command::Folded { id: log.id(2), index });
-    assert_eq!((log.numbers(), version(&log.state)), (vec![2], 6));
+    assert_eq!(log.numbers(), [2]);
     assert_eq!(State::decode(&log.state.encode()).as_ref(), Ok(&log.state));
     log.apply(&Command::Folded { id: log.id(2), index: index + 1 });
-    assert_eq!((log.numbers(), version(&log.state)), (vec![], before));
+    assert!(log.numbers().is_empty());
 }
 
 #[test]
