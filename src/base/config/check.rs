@@ -319,7 +319,9 @@ fn check_webhooks(config: &Config, problems: &mut Problems) {
         problems.unless(
             matches!(uri.scheme_str(), Some("http" | "https"))
                 && uri.host().is_some_and(|host| !host.is_empty()),
-            format!("webhooks: {shown:?} is not a URL: write http://HOST/PATH or https://HOST/PATH"),
+            format!(
+                "webhooks: {shown:?} is not a URL: write http://HOST/PATH or https://HOST/PATH"
+            ),
         );
         problems.unless(urls.insert(url), format!("webhooks: {shown} is named twice"));
     }
