@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tokio::runtime::Handle as Runtime;
 
+use super::consensus::callers::Callers;
 use super::database::{LostLocks, Shared};
 use super::pending::AllPending;
 use super::record_source::RecordSource;
@@ -56,6 +57,10 @@ impl<'a> ClusterView<'a> {
     /// Rule 145: fails unless a quorum answers now. Works with any executor.
     pub async fn confirm_quorum(self) -> Result<(), TransferError> {
         self.shared.confirm_quorum().await
+    }
+
+    pub fn callers(self) -> &'a Callers {
+        &self.shared.callers
     }
 
     pub fn is_read_only(self) -> bool {

@@ -16,6 +16,7 @@ use super::closing::Closing;
 use super::cluster_view::ClusterView;
 use super::consensus::arbiter::{Arbiter, Holder};
 use super::consensus::propose::Event;
+use super::consensus::callers::Caller;
 use super::consensus::wait_limit::WaitLimit;
 use super::database::{Database, Names, Shared, resume};
 use super::file_api::{self, DatabaseFiles, Errno, Reply};
@@ -35,7 +36,6 @@ use super::transfer::snapshot_source::SnapshotSource;
 use super::transfer::uploads::Intake;
 use super::visibility::Visibility;
 use litefs_py_base::engine::Copy;
-use litefs_py_base::procfs;
 use litefs_py_base::transfer::{Export, Imported, TransferError, Upload, UploadId};
 use litefs_py_base::{Clock, DatabaseName, EntryId, Position, TransactionId};
 use litefs_py_logic::cluster::{Command, State, Verdict};
@@ -352,11 +352,15 @@ impl file_api::Databases for AllDatabases {
         let confirmation = self.shared().confirmation().filter(|_| timeout.is_none());
         let preparation =
             self.shared().after_pending(name, timeout.or(Some(STALL_TIMEOUT)), confirmation);
-        let is_killed = Arc::new(move || procfs::is_thread_ending(thread));
+        let shared = Arc::clone(self.shared());
+        let until_killed = Arc::new(move || shared.until_killed(Caller::Thread(thread)));
         let shared = Arc::clone(self.shared());
         let has_lost_lock = Arc::new(move || shared.has_lost_lock(thread));
-        let limit =
-            WaitLimit { timeout, is_killed: Some(is_killed), has_lost_lock: Some(has_lost_lock) };
+        let limit = WaitLimit {
+            timeout,
+            until_killed: Some(until_killed),
+            has_lost_lock: Some(has_lost_lock),
+        };
         self.shared().proposer.submit(preparation, make, limit, on_event);
     }
 

@@ -1,5 +1,6 @@
 //! Opening, reading, writing and closing ordinary files.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::pin::pin;
 use std::sync::Arc;
@@ -207,6 +208,7 @@ impl FileContent {
         self.tree.check_grant(&draft.state.users.path)?;
         self.leases.held().note_guards(&mut draft, thread)?;
         draft.split_append = None;
+        draft.writers.insert(thread);
         let done = edit(open, &mut draft);
         if draft.state.change == Change::None {
             draft.guarded = None;
@@ -341,7 +343,37 @@ impl FileContent {
             return Ok(());
         }
         let published = self.publisher.publish(&open, Cause::Call(thread)).await;
+        let must_wait = published.as_ref().is_err_and(FileError::is_temporary);
+        if must_wait && self.is_left_to_writers(&open, thread).await {
+            return Ok(());
+        }
         published.and(report_lost_writes(&open, |_| vec![handle]))
+    }
+
+    /// Whether only other processes have changed the draft, and each of them still has the file to close. A new child closes
+    /// the log that it has inherited, and need not wait for a quorum to take its parent's lines.
+    async fn is_left_to_writers(&self, open: &OpenFile, thread: u32) -> bool {
+        let writers = open.draft.lock().writers.clone();
+        if writers.is_empty() || writers.contains(&thread) {
+            return false;
+        }
+        let inode = inode_of(open.instance.file);
+        self.ask_proc(move || {
+            let process_of = |thread| process_and_parent(thread).map(|(process, _)| process);
+            let processes: BTreeSet<_> = writers.into_iter().map(process_of).collect();
+            let closer = process_of(thread);
+            processes
+                .into_iter()
+                .all(|it| it != closer && it.is_some_and(|pid| can_write(pid, inode)))
+        })
+        .await
+    }
+
+    /// Returns false if `/proc` does not answer in time.
+    async fn ask_proc(&self, question: impl FnOnce() -> bool + Send + 'static) -> bool {
+        let found = pin!(self.tree.block_pool.run(question));
+        let timeout = pin!(self.tree.sleep(DESCRIPTORS_TIMEOUT));
+        matches!(select(found, timeout).await, Either::Left((Ok(true), _)))
     }
 
     /// Whether the file was only emptied, and the handle has another descriptor, whose `close` is still to come. A shell closes
@@ -369,10 +401,7 @@ impl FileContent {
             return false;
         }
         let inode = inode_of(open.instance.file);
-        let look = move || [opener, thread].into_iter().any(|pid| can_write(pid, inode));
-        let found = pin!(self.tree.block_pool.run(look));
-        let timeout = pin!(self.tree.sleep(DESCRIPTORS_TIMEOUT));
-        matches!(select(found, timeout).await, Either::Left((Ok(true), _)))
+        self.ask_proc(move || [opener, thread].into_iter().any(|pid| can_write(pid, inode))).await
     }
 
     /// The last close of a handle. What a program stored through a mapping may have come after its last flush.

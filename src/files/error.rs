@@ -54,6 +54,11 @@ impl FileError {
         )
     }
 
+    /// Whether a later attempt will succeed without anybody's help, once a quorum answers.
+    pub(super) fn is_temporary(&self) -> bool {
+        self.is_unavailable() || matches!(self, Self::VotersChanged)
+    }
+
     /// `status` already reports an unavailable cluster, and a plain error number concerns only the calling program.
     pub(super) fn is_worth_logging(&self) -> bool {
         !matches!(self, Self::Cluster(_) | Self::Errno(_))

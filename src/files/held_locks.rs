@@ -14,6 +14,7 @@ use super::process::Lineage;
 use super::start::Start;
 use super::tables::{FileId, Locker};
 use litefs_py_commit::LOST_LOCK;
+use litefs_py_store::off_worker;
 
 /// The locks that programs on this node have, and whether they may still trust them.
 pub struct HeldLocks {
@@ -75,11 +76,14 @@ impl HeldLocks {
         if doubtful.is_empty() {
             return Ok(());
         }
-        let process = Lineage::of(thread);
-        let works_under = |(locker, holder): &(Locker, Holder)| {
-            holder.acts_for(&process) || (!holder.is_alive() && self.is_heir(&process, *locker))
+        let works_under_one = || {
+            let process = Lineage::of(thread);
+            doubtful.iter().any(|(locker, holder)| {
+                holder.acts_for(&process) || (!holder.is_alive() && self.is_heir(&process, *locker))
+            })
         };
-        if doubtful.iter().any(works_under) {
+        // A COMMIT asks on the runtime that Raft uses, which must not wait for `/proc`.
+        if off_worker(works_under_one) {
             return Err(FileError::refused(libc::EIO, LOST_LOCK));
         }
         Ok(())

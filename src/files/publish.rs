@@ -296,8 +296,7 @@ impl Publisher {
     fn keep(&self, draft: &mut Draft, error: &FileError) -> Result<()> {
         // A released lock waits for its drafts while there is no quorum, but not for room on a disk.
         let is_released = |guard: &Locker| self.leases.held().holder(*guard).is_none();
-        let is_temporary = error.is_unavailable() || matches!(error, FileError::VotersChanged);
-        if !is_temporary && draft.state.edits.guards.iter().any(is_released) {
+        if !error.is_temporary() && draft.state.edits.guards.iter().any(is_released) {
             draft.state.stage = draft.state.stage.fenced();
         }
         let is_first = !draft.state.stage.is_overdue();

@@ -85,6 +85,8 @@ pub struct Tree {
     overlay: Mutex<Overlay>,
     pub(super) own_records: OwnRecords,
     pub(super) recent: Recent,
+    /// The calls that wait for a quorum form a line here.
+    pub(super) quorum_line: tokio::sync::Mutex<()>,
 }
 
 impl Tree {
@@ -113,6 +115,7 @@ impl Tree {
             overlay: Mutex::default(),
             own_records,
             recent: Recent::default(),
+            quorum_line: tokio::sync::Mutex::default(),
         }
     }
 

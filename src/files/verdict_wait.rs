@@ -3,12 +3,17 @@
 //! The daemon's own work gives up after a few seconds without a quorum, and tries again later. A call must not, because its
 //! program would take the error for the outcome.
 
+use std::future::pending;
+use std::pin::pin;
 use std::time::{Duration, Instant};
+
+use futures::future::{Either, select};
 
 use super::error::{FileError, Result};
 use super::tree::Tree;
-use litefs_py_base::{Txid, procfs};
-use litefs_py_commit::{CALLER_POLL_INTERVAL, Undecided};
+use litefs_py_base::Txid;
+use litefs_py_base::procfs::{self, Interruption};
+use litefs_py_commit::{CALLER_POLL_INTERVAL, Caller, Undecided};
 
 tokio::task_local! {
     static CALLING_THREAD: u32;
@@ -24,36 +29,68 @@ pub fn calling_thread() -> u32 {
     CALLING_THREAD.try_with(|thread| *thread).unwrap_or(0)
 }
 
-/// The wait of one call. Only the death of its thread, the end of the daemon or the operator's timeout ends it early.
+/// Why a wait has ended before its verdict.
+enum Ending {
+    /// The program has got Ctrl-C, and goes on after its handler.
+    Interrupted,
+    /// The caller is killed, the daemon ends, or the operator's timeout has passed.
+    GivenUp,
+}
+
+/// The wait of one call. Only a signal, the end of the daemon or the operator's timeout ends it early.
 pub struct VerdictWait<'a> {
     tree: &'a Tree,
     deadline: Option<Instant>,
+    /// The mildest interruption that ends it.
+    mildest: Interruption,
 }
 
 impl<'a> VerdictWait<'a> {
-    /// For a `close` or an `fsync` that begins now.
+    /// For a `close` or an `fsync` that begins now. Ctrl-C ends it, because repeating such a call does no harm.
     pub fn on_file(tree: &'a Tree) -> Self {
-        Self::begin(tree, tree.databases.cluster().settings().commit_timeout)
+        Self::begin(tree, tree.databases.cluster().settings().commit_timeout, Interruption::CtrlC)
     }
 
     /// For a call that begins now, and may keep a directory locked.
     pub fn in_directory(tree: &'a Tree) -> Self {
-        Self::begin(tree, tree.databases.cluster().settings().directory_timeout())
+        let timeout = tree.databases.cluster().settings().directory_timeout();
+        Self::begin(tree, timeout, Interruption::Death)
     }
 
-    fn begin(tree: &'a Tree, timeout: Option<Duration>) -> Self {
-        Self { tree, deadline: timeout.map(|timeout| Instant::now() + timeout) }
+    fn begin(tree: &'a Tree, timeout: Option<Duration>, mildest: Interruption) -> Self {
+        Self { tree, deadline: timeout.map(|timeout| Instant::now() + timeout), mildest }
     }
 
-    /// Waits a moment. Returns false if the wait has to end.
-    async fn goes_on(&self) -> bool {
-        let is_over = self.tree.is_stopped()
-            || self.deadline.is_some_and(|deadline| Instant::now() >= deadline)
-            || procfs::is_thread_ending(calling_thread());
-        if !is_over {
-            self.tree.sleep(CALLER_POLL_INTERVAL).await;
+    async fn until_interrupted(&self) -> Ending {
+        let thread = calling_thread();
+        // A killed process may have many files to close, so none of them waits for the next round of the watch.
+        let found = if let Some(found) = procfs::interruption_of(thread)
+            && found >= self.mildest
+        {
+            found
+        } else {
+            let callers = self.tree.databases.cluster().callers();
+            callers.until_interrupted(Caller::Thread(thread), self.mildest).await
+        };
+        match found {
+            Interruption::CtrlC => Ending::Interrupted,
+            Interruption::Death => Ending::GivenUp,
         }
-        !is_over
+    }
+
+    async fn until_deadline(&self) -> Ending {
+        let Some(deadline) = self.deadline else { return pending().await };
+        self.tree.sleep(deadline.saturating_duration_since(Instant::now())).await;
+        Ending::GivenUp
+    }
+
+    /// Waits for `work`, which has to end when the node stops. Returns why the wait of the call is over, if it is.
+    async fn ending_during(&self, work: impl Future<Output = ()>) -> Option<Ending> {
+        let (interrupted, deadline) = (pin!(self.until_interrupted()), pin!(self.until_deadline()));
+        match select(select(interrupted, deadline), pin!(work)).await {
+            Either::Left((ending, _)) => Some(ending.factor_first().0),
+            Either::Right(_) => self.tree.is_stopped().then_some(Ending::GivenUp),
+        }
     }
 
     /// Repeats an attempt for as long as it finds the cluster unavailable.
@@ -63,30 +100,34 @@ impl<'a> VerdictWait<'a> {
     {
         loop {
             let error = match attempt().await {
-                Err(error) if error.is_unavailable() => error,
-                Err(error @ FileError::VotersChanged) => error,
+                Err(error) if error.is_temporary() && !self.tree.is_stopped() => error,
                 decided => return decided,
             };
-            loop {
-                if !self.goes_on().await {
-                    return Err(error);
-                }
-                if self.tree.databases.cluster().hears_majority() {
-                    break;
-                }
+            let pause = async {
+                self.tree.sleep(CALLER_POLL_INTERVAL).await;
+                self.tree.until_quorum_or_stop().await;
+            };
+            match Box::pin(self.ending_during(pause)).await {
+                Some(Ending::Interrupted) => return Err(FileError::Errno(libc::EINTR)),
+                Some(Ending::GivenUp) => return Err(error),
+                None => {}
             }
         }
     }
 
     /// Waits until the transaction of the tree with this number is refused, or this node shows it.
     pub async fn is_committed(&self, undecided: Undecided, txid: Txid) -> Result<bool> {
-        loop {
-            match undecided.is_accepted() {
-                Some(false) => return Ok(false),
-                Some(true) if self.tree.position().txid >= txid => return Ok(true),
-                _ if self.goes_on().await => {}
-                _ => return Err(FileError::Cluster(undecided.into())),
+        let outcome = || {
+            undecided
+                .is_accepted()
+                .filter(|accepted| !accepted || self.tree.position().txid >= txid)
+        };
+        let decided = async {
+            while outcome().is_none() && !self.tree.is_stopped() {
+                self.tree.sleep(CALLER_POLL_INTERVAL).await;
             }
-        }
+        };
+        Box::pin(self.ending_during(decided)).await;
+        outcome().ok_or_else(|| FileError::Cluster(undecided.clone().into()))
     }
 }

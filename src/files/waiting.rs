@@ -1,4 +1,4 @@
-//! Waits until this node has a newer tree, or a block that the tree names.
+//! Waits until this node has a quorum, a newer tree, or a block that the tree names.
 
 use std::time::Duration;
 
@@ -14,6 +14,9 @@ use litefs_py_commit::Announced;
 /// How long a writer waits for this node to show the newest tree. Then it goes on with what the node has.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How often the node is asked whether it has a quorum.
+const QUORUM_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 impl Tree {
     /// Works with any executor, because the node's runtime keeps the time.
     pub async fn sleep(&self, time: Duration) {
@@ -22,6 +25,15 @@ impl Tree {
         if slept.await.is_err() {
             // The runtime has ended. Callers that wait in a loop must not spin until the process does.
             std::thread::sleep(time);
+        }
+    }
+
+    /// Waits until a quorum answers, or the node has stopped. Rule 46: only the first waiter looks, so that many do not use
+    /// up the processor.
+    pub async fn until_quorum_or_stop(&self) {
+        let _first = self.quorum_line.lock().await;
+        while !self.databases.cluster().hears_majority() && !self.is_stopped() {
+            self.sleep(QUORUM_POLL_INTERVAL).await;
         }
     }
 

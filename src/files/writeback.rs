@@ -174,11 +174,8 @@ impl Writeback {
     pub fn unpublished(&self) -> Vec<String> {
         let one = |open: &Arc<OpenFile>| {
             let state = &open.draft.lock().state;
-            let path = || {
-                self.tree
-                    .read(|tables| tables.entries().path(state.entry.id))
-                    .unwrap_or_else(|_| state.users.path.clone())
-            };
+            let path =
+                || self.tree.path(state.entry.id).unwrap_or_else(|_| state.users.path.clone());
             (state.stage.is_overdue() && state.is_unpublished())
                 .then(|| String::from_utf8_lossy(&path()).into_owned())
         };

@@ -2,6 +2,7 @@
 
 import signal
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 
@@ -125,6 +126,37 @@ def test_only_a_fatal_signal_ends_a_commit_that_waits(cluster, paying):
     for _, name in payments:
         cluster.write(name, PAY)
         cluster.same(name)
+
+
+def test_many_waiting_calls_of_a_program_with_many_threads_cost_little(cluster, db):
+    """The daemon's reads are counted, because its processor time depends on the machine's load."""
+    node, calls, threads, seconds = cluster.leader(), 20, 500, 3
+
+    def reads():
+        return int(Path(f"/proc/{node.pid}/io").read_text().split("syscr:")[1].split()[0])
+
+    with Program(node.mount) as program:
+        program(f"""
+            import threading
+            never = threading.Event()
+            for _ in range({threads}): threading.Thread(target=never.wait, daemon=True).start()
+            def pay(name):
+                db = sqlite3.connect(name, {LONG * TIMEOUT_FACTOR}, isolation_level=None, check_same_thread=False)
+                db.executescript('CREATE TABLE t(x); BEGIN IMMEDIATE; {PAY}')
+                return db
+            payments = [pay(f'{{number}}-{db}') for number in range({calls})]""")
+        lose_quorum(cluster, node)
+        program.begin("""
+            waiting = [threading.Thread(target=db.commit) for db in payments]
+            for call in threading.Thread.start, threading.Thread.join: list(map(call, waiting))
+            [db.execute('SELECT count(*) FROM t').fetchone()[0] for db in payments]""")
+        before = reads()
+        assert_waits(program, seconds)
+        cost = reads() - before
+        cluster.heal()
+        assert program.finish() == {"value": [1] * calls}
+    # That is less than one look at each thread for each call, because a status takes several reads.
+    assert cost < 2 * calls * threads
 
 
 def test_a_commit_waits_through_a_restart_and_ends_with_a_stop(cluster, paying):

@@ -7,6 +7,7 @@
 
 mod descriptors;
 mod mounts;
+mod signals;
 mod stat;
 mod status;
 
@@ -18,11 +19,11 @@ use procfs::process::Process;
 pub use descriptors::{Descriptor, Flock};
 pub use mounts::{MOUNT_TABLE, Mount, mounts, parse_mounts};
 pub use procfs::boot_time_secs;
-pub use stat::Stat;
-pub use status::{
-    groups_of, has_signal, ignores_hangup, is_process_ending, is_thread_ending, process_and_parent,
-    status_of,
+pub use signals::{
+    Interruption, has_signal, ignores_hangup, interruption_of, is_process_ending, may_have_signal,
 };
+pub use stat::Stat;
+pub use status::{groups_of, process_and_parent, status_of};
 
 /// The kernel draws this text anew at each boot (`random(4)`).
 ///

@@ -41,6 +41,13 @@ impl Stat {
         self.has_flag(StatFlags::PF_SIGNALED)
     }
 
+    /// Whether the parent will learn that a signal has ended the process. [`Self::is_killed`] also holds for a thread that
+    /// another one has taken along in its exit. A reader that may not trace the process always gets false.
+    pub fn exits_by_signal(&self) -> bool {
+        // The lowest seven bits of a status are the signal (wait(2)).
+        self.exit_code.is_some_and(|status| status & 0x7f != 0)
+    }
+
     /// `process::Stat::flags` fails on a flag that it does not know.
     fn has_flag(&self, flag: StatFlags) -> bool {
         self.flags & flag.bits() != 0

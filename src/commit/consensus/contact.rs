@@ -29,11 +29,13 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 pub struct Contact {
     group: SharedGroup,
     answered: Mutex<Option<Instant>>,
+    /// Those who wait for the end of a silence form a line here, and only the first one looks for it.
+    line: tokio::sync::Mutex<()>,
 }
 
 impl Contact {
     pub fn new(group: SharedGroup) -> Self {
-        Self { group, answered: Mutex::default() }
+        Self { group, answered: Mutex::default(), line: tokio::sync::Mutex::default() }
     }
 
     pub fn note_answer(&self) {
@@ -57,7 +59,22 @@ impl Contact {
 
     /// Asks until a quorum answers, however long that takes.
     pub async fn until_confirmed(&self) {
-        while !self.ask().await {}
+        while !self.ask().await {
+            self.until_heard().await;
+        }
+    }
+
+    /// Whether a quorum has answered so recently that a change may be tried.
+    pub fn is_heard(&self) -> bool {
+        self.group.silence() < SILENCE_MAX
+    }
+
+    /// Waits until [`Self::is_heard`]. A thousand such waits cost as much as one.
+    pub async fn until_heard(&self) {
+        let _first = self.line.lock().await;
+        while !self.is_heard() {
+            sleep(SILENCE_POLL_INTERVAL).await;
+        }
     }
 
     async fn ask(&self) -> bool {

@@ -8,7 +8,6 @@
 //! commit the proposal. Only in the first case does the caller get an answer before the verdict.
 
 use std::collections::{HashMap, VecDeque};
-use std::future::pending;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -54,6 +53,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// A proposal that the leader accepted is repeated if it has no verdict after this long.
 const REPEAT_DELAY: Duration = Duration::from_secs(1);
+
+/// While no quorum answers, a proposal waits for one, but is repeated after this long.
+const SILENT_REPEAT_DELAY: Duration = Duration::from_secs(30);
 
 /// How far the newest proposal may be ahead of the oldest one without a verdict. It is half of the verdicts that the
 /// state machine keeps.
@@ -385,8 +387,11 @@ impl Proposer {
         let mut in_touch_for = Duration::ZERO;
         while in_touch_for < STALL_TIMEOUT {
             sleep(REPEAT_DELAY).await;
-            in_touch_for =
-                if self.group.in_touch() { in_touch_for + REPEAT_DELAY } else { Duration::ZERO };
+            in_touch_for += REPEAT_DELAY;
+            if !self.group.in_touch() {
+                in_touch_for = Duration::ZERO;
+                self.contact.until_heard().await;
+            }
         }
     }
 
@@ -418,16 +423,17 @@ impl Proposer {
                     }
                 }
             };
-            let change = async {
-                tokio::select! {
-                    () = decided.notified() => {}
-                    changed = leadership.changed() => if changed.is_err() {
-                        // The group is stopping: only the verdict can come.
-                        pending::<()>().await;
-                    },
-                }
+            let pause = async {
+                sleep(round).await;
+                let _ended_by_time = timeout(SILENT_REPEAT_DELAY, self.contact.until_heard()).await;
             };
-            let _ended_by_time = timeout(round, change).await;
+            tokio::select! {
+                biased;
+                () = decided.notified() => {}
+                // After an error, the group is stopping, and only the verdict can come.
+                Ok(()) = leadership.changed() => {}
+                () = pause => {}
+            }
         }
     }
 

@@ -4,14 +4,13 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use tokio::time::sleep;
 
-/// How often a waiting request looks after its caller. The kernel cannot end a process before its request is answered,
-/// and it reports only the first signal, fatal or not (`request_wait_answer`, fs/fuse/dev.c).
-pub const CALLER_POLL_INTERVAL: Duration = Duration::from_millis(250);
+use super::callers::CALLER_POLL_INTERVAL;
 
-/// Says whether the caller that waits has been killed.
-pub type IsKilled = Arc<dyn Fn() -> bool + Send + Sync>;
+/// Makes a future that ends when the caller that waits has been killed.
+pub type UntilKilled = Arc<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>;
 
 /// When the limit is reached, the outcome of a proposal is open. So a program's call has a timeout only if the operator
 /// has set one (Rule 144).
@@ -19,18 +18,18 @@ pub type IsKilled = Arc<dyn Fn() -> bool + Send + Sync>;
 pub struct WaitLimit {
     pub timeout: Option<Duration>,
     /// `None`: no program waits.
-    pub is_killed: Option<IsKilled>,
+    pub until_killed: Option<UntilKilled>,
     /// Says whether the caller has lost a lock. Its proposal is then abandoned, and it still waits for the verdict.
     pub has_lost_lock: Option<Arc<dyn Fn() -> bool + Send + Sync>>,
 }
 
 impl WaitLimit {
     /// Only the verdict ends the wait.
-    pub const NONE: Self = Self { timeout: None, is_killed: None, has_lost_lock: None };
+    pub const NONE: Self = Self { timeout: None, until_killed: None, has_lost_lock: None };
 
     /// The limit for the daemon's own work.
     pub fn after(timeout: Duration) -> Self {
-        Self { timeout: Some(timeout), is_killed: None, has_lost_lock: None }
+        Self { timeout: Some(timeout), until_killed: None, has_lost_lock: None }
     }
 
     /// Rule 142: the next holder of a lock may have done the same work by the time a quorum is back.
@@ -39,11 +38,10 @@ impl WaitLimit {
     }
 
     pub(crate) async fn until_killed(&self) {
-        let Some(is_killed) = &self.is_killed else { return pending().await };
+        let Some(until_killed) = &self.until_killed else { return pending().await };
+        // Nearly all calls end sooner, and their callers need not be watched.
         sleep(CALLER_POLL_INTERVAL).await;
-        while !is_killed() {
-            sleep(CALLER_POLL_INTERVAL).await;
-        }
+        until_killed().await;
     }
 
     pub(crate) async fn until_reached(&self) {

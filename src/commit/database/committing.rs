@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use futures::FutureExt;
 use futures::future::{BoxFuture, OptionFuture};
 
 use super::commit_stage::CommitStage;
@@ -24,6 +25,7 @@ use super::staging::{open_payload, payload_bytes};
 use super::state::State;
 use super::withheld::{JournalAnswer, JournalEnd, Withheld};
 use super::{locking, restart_state};
+use crate::consensus::callers::{CALLER_POLL_INTERVAL, Caller};
 use crate::consensus::propose::Event;
 use crate::consensus::stage::StagedPayload;
 use crate::consensus::wait_limit::WaitLimit;
@@ -31,7 +33,7 @@ use crate::counters::count;
 use crate::file_api::{Errno, FileKind};
 use crate::record_source::EarlierRecords;
 use crate::settings::STALL_TIMEOUT;
-use litefs_py_base::{DatabaseName, EntryId, Incarnation, Position, TransactionId, panics, procfs};
+use litefs_py_base::{DatabaseName, EntryId, Incarnation, Position, TransactionId, panics};
 use litefs_py_logic::cluster::{Batch, Command, Commit, Payload, Refusal, Verdict};
 use litefs_py_logic::gate::{self, Phase, Queued, Tail};
 use litefs_py_store::off_worker;
@@ -210,13 +212,20 @@ impl Database {
     /// The limit for a COMMIT of this process. `pid` is 0 if the process is outside the daemon's PID namespace.
     pub(super) fn wait_limit(self: &Arc<Self>, pid: u32, timeout: Option<Duration>) -> WaitLimit {
         let me = Arc::clone(self);
-        let is_killed = move || {
-            if pid == 0 && !me.shared.hears_majority() {
-                me.interrupt_writer();
+        let until_killed = move || Arc::clone(&me).until_killed(pid).boxed();
+        WaitLimit { timeout, until_killed: Some(Arc::new(until_killed)), has_lost_lock: None }
+    }
+
+    async fn until_killed(self: Arc<Self>, pid: u32) {
+        if pid != 0 {
+            return self.shared.until_killed(Caller::Process(pid)).await;
+        }
+        loop {
+            if !self.shared.hears_majority() {
+                self.interrupt_writer();
             }
-            procfs::is_process_ending(pid)
-        };
-        WaitLimit { timeout, is_killed: Some(Arc::new(is_killed)), has_lost_lock: None }
+            tokio::time::sleep(CALLER_POLL_INTERVAL).await;
+        }
     }
 
     /// Lets a writer die if it has been killed, which the daemon cannot see. Otherwise it repeats its request.

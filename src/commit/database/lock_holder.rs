@@ -9,6 +9,7 @@ use super::storage::Storage;
 use crate::consensus::rpc::Program;
 use litefs_py_base::{NodeId, procfs};
 use litefs_py_logic::gate::Gate;
+use litefs_py_store::off_worker;
 
 /// If a lock that was held for this long causes a refusal, the log names its holder.
 const LONG_WRITE: Duration = Duration::from_secs(5);
@@ -50,7 +51,7 @@ pub fn local_holder(shared: &Shared, gate: &Gate) -> Option<Program> {
     let held = shared.now().saturating_sub(hold.since);
     let held_ms = u64::try_from(held.as_millis()).unwrap_or(u64::MAX);
     let pid = (hold.pid != 0).then_some(hold.pid);
-    Some(Program { pid, name: pid.and_then(procfs::program_of), held_ms })
+    Some(Program { pid, name: pid.and_then(|pid| off_worker(|| procfs::program_of(pid))), held_ms })
 }
 
 #[derive(Default)]
@@ -78,15 +79,12 @@ impl HolderTracker {
         let is_long = |since| now.saturating_sub(since) >= LONG_WRITE;
         let here = gate.hold.as_ref().is_some_and(|hold| is_long(hold.since));
         let there = self.remote.as_ref().is_some_and(|writer| writer.held() >= LONG_WRITE);
-        if !here && !there {
+        if !(here || there) || !storage.log().is_due("a write lock that is held for long") {
             return;
         }
-        let Some(writer) =
+        if let Some(writer) =
             self.current(storage.shared(), gate).filter(|writer| writer.held() >= LONG_WRITE)
-        else {
-            return;
-        };
-        if storage.log().is_due("a write lock that is held for long") {
+        {
             tracing::warn!(
                 database = %storage.name(), refused_pid = refused, node = storage.shared().name_of(writer.node), pid = writer.pid,
                 program = writer.program, held_ms = writer.held_ms(),

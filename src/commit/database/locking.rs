@@ -74,11 +74,14 @@ fn try_until(database: &Arc<Database>, deadline: Instant, request: LockRequest, 
             return reply(result);
         }
         me.after(BLOCKING_RETRY_DELAY, move |me| {
-            if procfs::has_signal(request.pid) {
-                reply(Err(Errno(libc::EINTR)));
-            } else {
-                try_until(me, deadline, request, reply);
-            }
+            let database = Arc::clone(me);
+            me.shared.runtime.spawn_blocking(move || {
+                if procfs::has_signal(request.pid) {
+                    reply(Err(Errno(libc::EINTR)));
+                } else {
+                    try_until(&database, deadline, request, reply);
+                }
+            });
         });
     };
     lock_request(database, request, Box::new(answered));

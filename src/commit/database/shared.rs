@@ -16,6 +16,7 @@ use super::corrupt_pages::CorruptPages;
 use crate::admission::Admission;
 use crate::batches::SharedBatches;
 use crate::consensus::arbiter::Arbiter;
+use crate::consensus::callers::{Caller, Callers};
 use crate::consensus::contact::{Contact, SILENCE_MAX, SILENCE_POLL_INTERVAL};
 use crate::consensus::group::{Leadership, SharedGroup};
 use crate::consensus::propose::Proposer;
@@ -27,6 +28,7 @@ use crate::settings::{LiveSettings, Settings};
 use crate::stop::stop_to_recover;
 use crate::unavailable::unavailable;
 use litefs_py_base::ports::CommittedMark;
+use litefs_py_base::procfs::Interruption;
 use litefs_py_base::transfer::TransferError;
 use litefs_py_base::{Boot, DatabaseName, EntryId, NodeId, hex};
 use litefs_py_logic::cluster::applications::Applications;
@@ -52,6 +54,7 @@ pub struct Shared {
     pub staged: std::path::PathBuf,
     pub counters: Counters,
     pub work: LongWork,
+    pub(crate) callers: Callers,
     names: OnceLock<Names>,
     lost_locks: OnceLock<LostLocks>,
     /// Pages that reads have found corrupt.
@@ -111,6 +114,7 @@ impl Shared {
             staged,
             counters: Counters::default(),
             work: LongWork::default(),
+            callers: Callers::default(),
             names: OnceLock::new(),
             lost_locks: OnceLock::new(),
             corrupt: CorruptPages::default(),
@@ -141,6 +145,12 @@ impl Shared {
     /// Rule 142: such a process must not commit, because the next holder of its lock may do the same work.
     pub(crate) fn has_lost_lock(&self, pid: u32) -> bool {
         self.lost_locks.get().is_some_and(|has_lost_lock| has_lost_lock(pid))
+    }
+
+    /// Ends when a signal is about to end the caller, which waits for this node.
+    pub(crate) fn until_killed(&self, caller: Caller) -> BoxFuture<'static, ()> {
+        let callers = self.callers.clone();
+        async move { _ = callers.until_interrupted(caller, Interruption::Death).await }.boxed()
     }
 
     pub fn is_read_only_for(&self, name: &DatabaseName) -> bool {
@@ -176,7 +186,7 @@ impl Shared {
 
     /// Whether a quorum has answered so recently that a change of the files may be tried.
     pub fn hears_majority(&self) -> bool {
-        self.group.silence() < SILENCE_MAX
+        self.contact().is_heard()
     }
 
     pub(crate) fn contact(&self) -> &Contact {

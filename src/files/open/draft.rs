@@ -4,7 +4,7 @@
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -60,6 +60,8 @@ pub struct Draft {
     pub(crate) split_append: Option<(u32, Instant)>,
     /// The thread that wrote last, and the generation of the node's locks for which its guards were noted.
     pub(crate) guarded: Option<(u32, u64)>,
+    /// The threads that have changed it. 0 stands for unknown ones, such as those under the previous daemon.
+    pub(crate) writers: BTreeSet<u32>,
     directory: Arc<DraftDirectory>,
     instance: Instance,
     serial: u64,
@@ -92,6 +94,7 @@ impl Draft {
             changed_at: None,
             split_append: None,
             guarded: None,
+            writers: BTreeSet::new(),
             directory: Arc::clone(directory),
             instance,
             serial: 0,
@@ -107,6 +110,7 @@ impl Draft {
         let load = |instance, serial, state: DraftState, pieces: Vec<_>| Self {
             base: (state.change == Change::None && !pieces.contains(&LOCAL))
                 .then(|| pieces.clone()),
+            writers: state.is_unpublished().then_some(0).into_iter().collect(),
             state,
             serial,
             ..Self::new(&directory, instance, Entry::default(), pieces)

@@ -57,7 +57,11 @@ impl Call<'_> {
             Operation::SyncDirectory => files.names.sync_directory(instance.file).await,
             Operation::Flush { handle, owner } => {
                 let flush = || files.content.flush(instance, handle.0, thread);
-                let flushed = files.until_decided(flush).await;
+                // A `close` cannot be repeated, so many programs take EINTR for a success (close(2), PEP 475).
+                let flushed = match files.until_decided(flush).await {
+                    Err(error) if error.errno() == libc::EINTR => errno(libc::EIO),
+                    flushed => flushed,
+                };
                 flushed.and(self.unlock_owner(instance.file, owner).await)
             }
             Operation::Release { handle, .. } => {

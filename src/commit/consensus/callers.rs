@@ -1,0 +1,179 @@
+//! Finds out when a signal is to end a call that waits for a quorum.
+//!
+//! The kernel cannot end a process before its requests are answered, so a pidfd would never become readable. It reports
+//! only the first signal of a request, fatal or not (`request_wait_answer`, fs/fuse/dev.c). So one thread reads `/proc` for
+//! all waiting calls, usually one file for each process. It rests in proportion to its work, and ends with the last call.
+
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use litefs_py_base::panics;
+use litefs_py_base::procfs::{self, Interruption};
+
+/// How long a call waits before its caller is watched, and the shortest rest between two rounds.
+pub const CALLER_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const REST_MAX: Duration = Duration::from_secs(5);
+
+/// After a quick round, the thread rests for this many times as long as the round took.
+const REST_FACTOR: u32 = 50;
+
+/// A thorough round is repeated after this many times its duration.
+const THOROUGH_FACTOR: u32 = 200;
+
+/// Who waits for a call.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Caller {
+    Thread(u32),
+    /// An unknown thread of this process.
+    Process(u32),
+}
+
+impl Caller {
+    fn process(self) -> u32 {
+        match self {
+            Self::Thread(id) => procfs::process_and_parent(id).map_or(id, |(process, _)| process),
+            Self::Process(id) => id,
+        }
+    }
+
+    fn interruption(self) -> Option<Interruption> {
+        match self {
+            Self::Thread(id) => procfs::interruption_of(id),
+            Self::Process(id) => procfs::is_process_ending(id).then_some(Interruption::Death),
+        }
+    }
+}
+
+struct Waiter {
+    caller: Caller,
+    /// The caller's process, once it has been looked up.
+    process: Option<u32>,
+    /// The mildest interruption that ends the wait.
+    mildest: Interruption,
+    answer: oneshot::Sender<Interruption>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Round {
+    /// It skips the processes whose first thread shows no sign of a signal.
+    Quick,
+    /// It also finds a signal that only the waiting thread has got.
+    Thorough,
+}
+
+#[derive(Default)]
+struct Arrivals {
+    waiters: Vec<Waiter>,
+    has_thread: bool,
+}
+
+/// Watches the callers of all waiting calls of a node.
+#[derive(Clone, Default)]
+pub struct Callers(Arc<Mutex<Arrivals>>);
+
+impl Callers {
+    /// Waits for an interruption that is at least as severe as `mildest`. Works with any executor.
+    pub async fn until_interrupted(&self, caller: Caller, mildest: Interruption) -> Interruption {
+        // The daemon cannot see this caller.
+        if matches!(caller, Caller::Thread(0) | Caller::Process(0)) {
+            return pending().await;
+        }
+        let (answer, answered) = oneshot::channel();
+        self.add(Waiter { caller, process: None, mildest, answer });
+        match answered.await {
+            Ok(interruption) => interruption,
+            Err(_) => pending().await,
+        }
+    }
+
+    fn add(&self, waiter: Waiter) {
+        let mut arrivals = self.0.lock();
+        arrivals.waiters.push(waiter);
+        if arrivals.has_thread {
+            return;
+        }
+        let me = self.clone();
+        let watch = panics::watch(move || me.watch());
+        match std::thread::Builder::new().name("callers".into()).spawn(watch) {
+            Ok(_) => arrivals.has_thread = true,
+            Err(error) => {
+                tracing::warn!(%error, "cannot start a thread; a program that waits for a quorum cannot be killed for now");
+            }
+        }
+    }
+
+    fn watch(&self) {
+        let mut waiters = Vec::new();
+        let mut thorough_at = Instant::now();
+        while self.take_arrivals(&mut waiters) {
+            let began = Instant::now();
+            let round = if began >= thorough_at { Round::Thorough } else { Round::Quick };
+            answer_interrupted(&mut waiters, round);
+            let took = began.elapsed();
+            std::thread::sleep(match round {
+                Round::Quick => (took * REST_FACTOR).clamp(CALLER_POLL_INTERVAL, REST_MAX),
+                Round::Thorough => {
+                    thorough_at = began + took * THOROUGH_FACTOR;
+                    CALLER_POLL_INTERVAL
+                }
+            });
+        }
+    }
+
+    /// Brings the list up to date. Returns false if nobody waits, and the thread has to end.
+    fn take_arrivals(&self, waiters: &mut Vec<Waiter>) -> bool {
+        let mut arrivals = self.0.lock();
+        waiters.append(&mut arrivals.waiters);
+        waiters.retain(|waiter| !waiter.answer.is_closed());
+        arrivals.has_thread = !waiters.is_empty();
+        arrivals.has_thread
+    }
+}
+
+/// Asks `/proc` about each process and each caller at most once.
+fn answer_interrupted(waiters: &mut Vec<Waiter>, round: Round) {
+    let mut may_have_signal = BTreeMap::new();
+    let mut interruptions = BTreeMap::new();
+    for mut waiter in std::mem::take(waiters) {
+        let caller = waiter.caller;
+        let process = *waiter.process.get_or_insert_with(|| caller.process());
+        let is_read = round == Round::Thorough
+            || *may_have_signal.entry(process).or_insert_with(|| procfs::may_have_signal(process));
+        let read = || *interruptions.entry(caller).or_insert_with(|| caller.interruption());
+        match is_read.then(read).flatten().filter(|found| *found >= waiter.mildest) {
+            // The call may have ended meanwhile.
+            Some(found) => _ = waiter.answer.send(found),
+            None => waiters.push(waiter),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::{Command, Stdio};
+
+    use futures::FutureExt;
+    use futures::executor::block_on;
+
+    use super::*;
+    use crate::testing::until;
+
+    #[test]
+    fn one_thread_watches_for_as_long_as_a_call_waits() {
+        let callers = Callers::default();
+        let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
+        let wait = |id| callers.until_interrupted(Caller::Thread(id), Interruption::CtrlC).boxed();
+        let [mut killed, mut spared] = [child.id(), std::process::id()].map(wait);
+        assert_eq!([&mut killed, &mut spared].map(FutureExt::now_or_never), [None; 2]);
+        child.kill().unwrap();
+        assert_eq!(block_on(killed), Interruption::Death);
+        assert_eq!(spared.now_or_never(), None);
+        until("the end of the thread", || !callers.0.lock().has_thread);
+        child.wait().unwrap();
+    }
+}
