@@ -1,8 +1,10 @@
-/* SQLite writes each frame of the WAL with two calls, for its header and its page (walWriteOneFrame, wal.c). Since 3.55 the
- * page comes first. While it holds the write lock, this file gathers frames that follow each other, and sends them with one.
+/* SQLite writes each frame of the WAL with two calls, for its header and its page, in an order that depends on its version and
+ * on the frame (walWriteOneFrame, wal.c). While it holds the write lock, this file gathers frames that follow each other, and
+ * sends them with one call.
  *
- * Rule 42: the call that completes a commit frame is sent with all before it, and returns the daemon's answer. What is
- * gathered is also sent before it is read, and before any other write. Only a rollback leaves frames unsent.
+ * Rule 42: no call that may complete a commit frame returns before the daemon has answered it, and all before it. So each
+ * frame is judged by itself, and is gathered only when the transaction writes it for the first time. Its other part must then
+ * be still to come. Any other write, a read and a sync first send what is gathered. Only a rollback leaves frames unsent.
  *
  * One transaction of the process gathers at a time. Others write as ever.
  */
@@ -10,6 +12,8 @@
 #include "library.h"
 
 enum { WAL_HEADER_BYTES = 32, HEADER_BYTES = 24, PAGE_BYTES_MIN = 512, PAGE_BYTES_MAX = 65536, BUFFER_BYTES = 256 << 10 };
+
+enum part { NO_PART, HEADER, PAGE };
 
 /* Descriptors are stored plus one, so that 0 is none. */
 static struct {
@@ -21,11 +25,12 @@ static struct {
     _Atomic int committed_wal;
     /* After a failed send the WAL has a gap, so nothing more of the transaction may succeed. */
     int error;
-    /* The order of this SQLite, as its first frame shows. Later a page may also come alone, when it is spilled again. */
-    bool is_page_first;
-    /* The last frame has only one of its two parts. It begins at this place in `bytes`. */
-    bool is_half;
-    size_t last_frame;
+    /* It is 0 until the transaction has written a page. */
+    size_t page_bytes;
+    /* The offset of the furthest frame that the transaction has written to. */
+    off_t furthest_frame;
+    /* The one part that this frame has, while the other is awaited. */
+    enum part half;
     off_t offset;
     size_t len;
     unsigned char bytes[BUFFER_BYTES];
@@ -56,13 +61,19 @@ static bool is_wal_of(int fd, int index_fd) {
            strcmp(wal + len - 4, "-wal") == 0;
 }
 
-/* A batch begins with the first frame of a hold, or not at all. */
-static bool begin_batch(int fd, bool is_page_first) {
-    int index = atomic_exchange(&batch->newest_hold, 0);
-    if (!index || !is_wal_of(fd, index - 1) || !atomic_compare_exchange_strong(&batch->index, &(int){0}, index)) return false;
+/* A batch begins with the first write of a hold to its frames, or not at all. */
+static bool begin_batch(int fd, enum part part, off_t offset) {
+    int index = batch && offset >= WAL_HEADER_BYTES ? batch->newest_hold : 0;
+    if (!index) return false;
+    bool is_wal = is_wal_of(fd, index - 1);
+    /* A temporary file may be written before the first frame. */
+    if (!is_wal && part == NO_PART) return false;
+    if (!atomic_compare_exchange_strong(&batch->newest_hold, &(int){index}, 0)) return false;
+    if (!is_wal || !atomic_compare_exchange_strong(&batch->index, &(int){0}, index)) return false;
     batch->error = 0;
-    batch->is_page_first = is_page_first;
-    batch->is_half = false;
+    batch->page_bytes = 0;
+    batch->furthest_frame = 0;
+    batch->half = NO_PART;
     batch->len = 0;
     batch->wal = fd + 1;
     return true;
@@ -80,14 +91,27 @@ static void send_bytes(int fd, size_t from, size_t to) {
     }
 }
 
+/* The size of the database is 0 in all frames but the commit frame (file format, 4.1). */
+static bool is_commit(const unsigned char *header) {
+    return header[4] | header[5] | header[6] | header[7];
+}
+
+/* Once the daemon has the header of a commit frame, any write may be the last. So nothing is gathered after that. */
 static bool send_batch(int fd) {
-    bool lacks_header = batch->is_half && batch->is_page_first;
-    if (lacks_header) send_bytes(fd, 0, batch->last_frame);
-    send_bytes(fd, lacks_header ? batch->last_frame + HEADER_BYTES : 0, batch->len);
-    batch->is_half = false;
+    size_t last = batch->len ? batch->furthest_frame - batch->offset : 0;
+    bool lacks_header = batch->half == PAGE;
+    bool has_commit = batch->len && !lacks_header && is_commit(batch->bytes + last);
+    if (lacks_header) send_bytes(fd, 0, last);
+    send_bytes(fd, lacks_header ? last + HEADER_BYTES : 0, batch->len);
+    batch->half = NO_PART;
     batch->len = 0;
     if (batch->error) errno = batch->error;
+    else if (has_commit) batch->wal = 0;
     return !batch->error;
+}
+
+bool send_before_sync(int fd) {
+    return !is_gathering(fd) || send_batch(fd);
 }
 
 bool send_before_read(int fd, off_t end) {
@@ -99,15 +123,13 @@ bool is_committed_wal(int fd) {
     return batch && fd >= 0 && batch->committed_wal == fd + 1 && !needs_syncs(batch->index - 1);
 }
 
-/* The size of the database is 0 in all frames but the commit frame (file format, 4.1). */
-static bool is_commit(const unsigned char *header) {
-    return header[4] | header[5] | header[6] | header[7];
-}
-
-/* Whether a write could be the page of a frame, by its size and place (file format, 4.1). */
-static bool is_page(size_t len, off_t offset) {
-    if (len < PAGE_BYTES_MIN || len > PAGE_BYTES_MAX || offset < WAL_HEADER_BYTES) return false;
-    return (size_t)(offset - WAL_HEADER_BYTES) % (HEADER_BYTES + len) == HEADER_BYTES;
+/* Which part of a frame a write is, by its size and place (file format, 4.1). `page_bytes` is 0 if it is unknown. */
+static enum part part_of(size_t len, off_t offset, size_t page_bytes) {
+    if (offset < WAL_HEADER_BYTES) return NO_PART;
+    size_t at = offset - WAL_HEADER_BYTES;
+    if (len == HEADER_BYTES) return !page_bytes || at % (HEADER_BYTES + page_bytes) == 0 ? HEADER : NO_PART;
+    bool is_page_size = page_bytes ? len == page_bytes : len >= PAGE_BYTES_MIN && len <= PAGE_BYTES_MAX && !(len & (len - 1));
+    return is_page_size && at % (HEADER_BYTES + len) == HEADER_BYTES ? PAGE : NO_PART;
 }
 
 static void gather(const unsigned char *bytes, size_t len, off_t offset) {
@@ -116,44 +138,39 @@ static void gather(const unsigned char *bytes, size_t len, off_t offset) {
     if (batch->len < at + len) batch->len = at + len;
 }
 
-/* `frame` is the frame's offset in the file. What is gathered is sent first, unless the frame follows it. */
-static ssize_t begin_frame(int fd, off_t frame, const unsigned char *bytes, size_t len, off_t offset) {
-    bool follows = !batch->is_half && frame == batch->offset + (off_t)batch->len;
-    if (!follows && !send_batch(fd)) return -1;
-    if (batch->len == 0) batch->offset = frame;
-    batch->last_frame = batch->len;
-    batch->is_half = true;
-    gather(bytes, len, offset);
-    return len;
-}
-
-static ssize_t complete_frame(int fd, const unsigned char *bytes, size_t len, off_t offset) {
-    gather(bytes, len, offset);
-    batch->is_half = false;
-    bool commits = is_commit(batch->bytes + batch->last_frame);
+/* Returns false if a send has failed. */
+static bool complete_frame(int fd) {
+    batch->half = NO_PART;
+    bool commits = is_commit(batch->bytes + (batch->furthest_frame - batch->offset));
     bool is_full = batch->len + HEADER_BYTES + PAGE_BYTES_MAX > BUFFER_BYTES;
-    if ((commits || is_full) && !send_batch(fd)) return -1;
+    if ((commits || is_full) && !send_batch(fd)) return false;
     /* What follows a commit frame is padding, or headers alone (walRewriteChecksums). */
-    if (commits) {
-        batch->wal = 0;
-        batch->committed_wal = fd + 1;
-    }
-    return len;
+    if (commits) batch->committed_wal = fd + 1;
+    return true;
 }
 
 ssize_t write_or_gather(int fd, const unsigned char *bytes, size_t len, off_t offset) {
-    bool is_header = len == HEADER_BYTES;
-    bool is_of_frame = is_header || is_page(len, offset);
-    bool is_gathered = is_gathering(fd) || (batch && is_of_frame && begin_batch(fd, !is_header));
-    if (!is_gathered) return next_pwrite(fd, bytes, len, offset);
+    if (!is_gathering(fd) && !begin_batch(fd, part_of(len, offset, 0), offset)) return next_pwrite(fd, bytes, len, offset);
 
-    off_t frame = is_header ? offset : offset - HEADER_BYTES;
-    bool is_first_part = is_header != batch->is_page_first;
-    if (is_of_frame && is_first_part) return begin_frame(fd, frame, bytes, len, offset);
-    bool is_awaited = batch->is_half && frame == batch->offset + (off_t)batch->last_frame;
-    if (is_of_frame && is_awaited) return complete_frame(fd, bytes, len, offset);
-    if (!send_batch(fd)) return -1;
-    /* The frame was not gathered, and it may be the commit frame. */
-    if (is_header) batch->wal = 0;
+    enum part part = part_of(len, offset, batch->page_bytes);
+    if (part == PAGE) batch->page_bytes = len;
+    off_t frame = part == PAGE ? offset - HEADER_BYTES : offset;
+    if (part != NO_PART && batch->half != NO_PART && part != batch->half && frame == batch->furthest_frame) {
+        gather(bytes, len, offset);
+        return complete_frame(fd) ? (ssize_t)len : -1;
+    }
+
+    bool is_new = part != NO_PART && frame > batch->furthest_frame;
+    bool follows = is_new && batch->len && batch->half == NO_PART && frame == batch->offset + (off_t)batch->len;
+    if (!follows && !send_batch(fd)) return -1;
+    if (is_new && is_gathering(fd)) {
+        if (!follows) batch->offset = frame;
+        batch->furthest_frame = frame;
+        batch->half = part;
+        gather(bytes, len, offset);
+        return len;
+    }
+    /* A write of another shape may hold a part of a commit frame's header, too. */
+    if (part == NO_PART || (part == HEADER && is_commit(bytes))) batch->wal = 0;
     return next_pwrite(fd, bytes, len, offset);
 }

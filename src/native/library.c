@@ -87,11 +87,13 @@ static ssize_t own_pwrite(int fd, const void *bytes, size_t len, off_t offset) {
  * replaces them. */
 static int own_fsync(int fd) {
     if (is_committed_wal(fd)) return 0;
+    if (!send_before_sync(fd)) return -1;
     return found_fsync ? found_fsync(fd) : (int)syscall(SYS_fsync, fd);
 }
 
 static int own_fdatasync(int fd) {
     if (is_committed_wal(fd)) return 0;
+    if (!send_before_sync(fd)) return -1;
     return found_fdatasync ? found_fdatasync(fd) : (int)syscall(SYS_fdatasync, fd);
 }
 

@@ -51,6 +51,7 @@ void begin_hold(int index_fd);
 /* Returns whether its transaction has committed. */
 bool end_hold(int index_fd);
 bool send_before_read(int fd, off_t end);
+bool send_before_sync(int fd);
 /* Whether a quorum has just synced the transaction in this WAL, so that syncing the file would add nothing. */
 bool is_committed_wal(int fd);
 ssize_t write_or_gather(int fd, const unsigned char *bytes, size_t len, off_t offset);

@@ -5,6 +5,7 @@ import os
 import random
 import shutil
 import signal
+from pathlib import Path
 
 import pytest
 
@@ -260,6 +261,36 @@ def test_batched_frames_produce_the_same_database(cluster, node, db, library, tm
     assert ours.stdout == plain.stdout
     cluster.same(db)
     assert cluster.leader().content(db) == content(tmp_path / db)
+
+
+def compiled(source, directory, *options):
+    made = directory / Path(source).stem
+    command = ["cc", "-std=gnu2x", "-O2", "-Wall", "-Werror", "-o", made]
+    run(*command, Path(__file__).with_name(source), *options)
+    return made
+
+
+def test_a_commit_is_sent_whatever_the_order_and_the_split_of_its_writes(tmp_path):
+    """Rule 42."""
+    done = run(compiled("frame_orders.c", tmp_path), check=False)
+    assert (done.returncode, done.stdout) == (0, "0 of 1282320 transactions have failed\n")
+
+
+def test_a_commit_after_a_large_savepoint_arrives_if_the_order_changes(
+    cluster, node, db, library, tmp_path
+):
+    """Rule 42: the frames after the rollback lie within the file, so their pages come first."""
+    page_first = compiled("page_first.c", tmp_path, "-shared", "-fPIC", "-ldl")
+    script = f"""
+        PRAGMA synchronous = full; PRAGMA cache_size = 10;
+        BEGIN IMMEDIATE; SAVEPOINT s; INSERT INTO t VALUES (randomblob(500000)); ROLLBACK TO s;
+        {INSERT}; COMMIT"""
+    with Program(node.mount, LD_PRELOAD=f"{page_first} {library}") as program:
+        program(f"db = sqlite3.connect('{db}', {10 * TIMEOUT_FACTOR}, isolation_level=None)")
+        program(f"_ = db.executescript({script!r})")
+        cluster.leader().barrier()
+        assert cluster.leader().sql(db, COUNT) == [[2]]
+    cluster.same(db)
 
 
 def test_a_commit_waits_for_the_majority(cluster, node, reader):
