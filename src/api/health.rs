@@ -57,10 +57,16 @@ fn not_serving(status: &Status) -> Option<&'static str> {
     (!status.serving).then_some("the databases are not being served")
 }
 
+/// Why clients should not be sent to this node's databases.
+fn not_usable(status: &Status) -> Option<&'static str> {
+    let is_wrong = status.data_differences.iter().any(|one| one.nodes == [&*status.name]);
+    not_serving(status).or(is_wrong.then_some("this node has other data than its log says"))
+}
+
 /// 200 on the primary, if it has a quorum.
 pub(super) async fn primary(State(engine): Shared) -> Response {
     let status = engine.status();
-    let reason = not_serving(&status)
+    let reason = not_usable(&status)
         .or((status.role != Role::Primary).then_some("this node is a replica"))
         .or((!status.quorum.ok).then_some("no quorum answers"));
     answer(&status, reason)
@@ -136,7 +142,7 @@ pub(super) async fn replica(
         Err((code, why)) => return error(code, &why),
     };
     let status = engine.status();
-    let reason = not_serving(&status)
+    let reason = not_usable(&status)
         .or((status.role != Role::Replica).then_some("this node is the primary"))
         .or(allowed.behind(&status));
     noted(&status, reason, allowed.note)
@@ -152,7 +158,7 @@ pub(super) async fn read_only(
         Err((code, why)) => return error(code, &why),
     };
     let status = engine.status();
-    let reason = not_serving(&status).or(allowed.behind(&status));
+    let reason = not_usable(&status).or(allowed.behind(&status));
     noted(&status, reason, allowed.note)
 }
 
@@ -187,7 +193,7 @@ pub(super) async fn readiness(
     };
     let status = engine.status();
     let reasons = status.not_ready.join("; ");
-    let reason = not_serving(&status)
+    let reason = not_usable(&status)
         .or((!reasons.is_empty()).then_some(&*reasons))
         .or(allowed.behind(&status));
     noted(&status, reason, allowed.note)

@@ -10,7 +10,9 @@ use tokio::net::{TcpStream, UnixStream};
 
 use super::fake::FakeEngine;
 use super::*;
-use litefs_py_base::engine::{Copy, Role, Switchover, SwitchoverError, Unavailable};
+use litefs_py_base::engine::{
+    Copy, DataDifference, Role, Switchover, SwitchoverError, Unavailable,
+};
 
 mod console;
 mod transfer;
@@ -149,6 +151,12 @@ async fn health_follows_the_role() {
     });
     assert_eq!(codes(&api).await, [503, 503, 200, 200, 200, 503]);
     assert_eq!(api.get("/readiness").await.reason(), "no majority; catching up");
+
+    // Rule 112: no client is sent to a node whose files are of another history.
+    api.engine.change(|s| {
+        s.data_differences = vec![DataDifference::new(vec![s.name.clone()], Vec::new())];
+    });
+    assert_eq!(codes(&api).await, [503, 503, 503, 200, 200, 503]);
 
     api.engine.change(|s| s.serving = false);
     assert_eq!(codes(&api).await, [503, 503, 503, 503, 200, 503]);

@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::announced_changes::AnnouncedChanges;
@@ -15,8 +16,8 @@ use super::catalog::Catalog;
 use super::closing::Closing;
 use super::cluster_view::ClusterView;
 use super::consensus::arbiter::{Arbiter, Holder};
-use super::consensus::propose::Event;
 use super::consensus::callers::Caller;
+use super::consensus::propose::Event;
 use super::consensus::wait_limit::WaitLimit;
 use super::database::{Database, Names, Shared, resume};
 use super::file_api::{self, DatabaseFiles, Errno, Reply};
@@ -64,6 +65,8 @@ pub struct AllDatabases {
     catalog: Arc<Catalog>,
     ordinary_files: OrdinaryFiles,
     catching_up: AtomicBool,
+    /// What the last comparison with the log has found.
+    of_other_history: Mutex<Vec<DatabaseName>>,
     pub(crate) announcements: Arc<Announcements>,
 }
 
@@ -81,6 +84,7 @@ impl AllDatabases {
             ordinary_files: OrdinaryFiles::new(Arc::clone(&catalog)),
             catalog,
             catching_up: AtomicBool::new(false),
+            of_other_history: Mutex::default(),
             announcements: Arc::default(),
         })
     }
@@ -152,12 +156,19 @@ impl AllDatabases {
 
     /// Rule 112: the databases whose files are of another history than `log`, which is the state of this node's own log. A
     /// snapshot brings files that are ahead of the log, and a restored quorum may then continue that log differently.
-    pub fn contradicting(&self, log: &State) -> Vec<DatabaseName> {
-        if self.shared().applied.borrow().index < log.applied().index {
-            return Vec::new();
+    /// Programs cannot use them from now on. Blocks.
+    pub fn compare_with_log(&self, log: &State) -> Vec<DatabaseName> {
+        if self.shared().applied.borrow().index >= log.applied().index {
+            let foreign = self.all().into_iter().filter(|one| one.compare_with_log(log));
+            let names = foreign.map(|one| one.name.clone()).collect();
+            *self.of_other_history.lock() = names;
         }
-        let found = self.all().into_iter().filter(|one| one.local_copy().contradicts(log));
-        found.map(|one| one.name.clone()).collect()
+        self.of_other_history.lock().clone()
+    }
+
+    /// Whether the last comparison with the log has found a database of another history.
+    pub fn has_other_history(&self) -> bool {
+        !self.of_other_history.lock().is_empty()
     }
 
     /// Fetches lost databases until none is left.

@@ -87,6 +87,13 @@ impl<'a> OwnDatabases<'a> {
             {
                 return Err(unavailable(format_args!("this node does not have {name} yet")));
             }
+            let is_foreign =
+                |found: &Arc<Database>| found.state().lock().is_of_other_history(found.storage());
+            if database.as_ref().is_some_and(is_foreign) {
+                return Err(unavailable(format_args!(
+                    "this node has other data than its log says in {name}"
+                )));
+            }
             let database = database.filter(|found| found.state().incarnation().is_some());
             match connection.begin(database.as_ref().map(|found| found.store())) {
                 Err(StoreError::Busy { .. } | StoreError::Unpublished { .. })

@@ -3,12 +3,14 @@
 import base64
 import os
 import shutil
+from contextlib import ExitStack
 
 import pytest
 
-from harness import LONG, PROGRAM, Machine, isolation, run, taken_down, wait_for
+from harness import LONG, PROGRAM, Machine, SqlError, isolation, run, shell, taken_down, wait_for
 from harness.backups import Target, back_up, backing_up
 from harness.exit_codes import SOFTWARE, TRY_AGAIN
+from harness.guards import LONG_LEASE, Guard, wait_for_state
 from harness.network import Network, between
 from harness.notifications import Inbox
 from harness.small_disk import SmallDisk
@@ -112,6 +114,11 @@ def test_nodes_with_different_data_are_failing(tmp_path):
         assert n3.sql("app.db", "SELECT x, count(*) FROM t GROUP BY x") == [["n2", 100]]
 
 
+def guards_of(node, application):
+    listed = node.by_socket("/cluster")[1]["applications"]
+    return [name for one in listed if one["name"] == application for name in one["guards"]]
+
+
 def test_a_database_from_another_history_than_its_log_is_failing(tmp_path):
     """Rule 112. n3 has got app.db in a snapshot, ahead of its log, and a restored quorum continues that log differently."""
     with taken_down([Machine(tmp_path, name) for name in ("n1", "n2", "n3")]) as nodes:
@@ -151,7 +158,23 @@ def test_a_database_from_another_history_than_its_log_is_failing(tmp_path):
         for node in nodes:
             wait_for_problem(node, "n3 has other data than its log says in app.db; save its copy")
             assert safety(node)["level"] == "failing"
-        assert [node.sql("app.db", "SELECT x FROM t") for node in nodes] == [[], [], [["lost"]]]
+        assert [node.sql("app.db", "SELECT x FROM t") for node in (n1, n2)] == [[], []]
+        with pytest.raises(SqlError):
+            n3.sql("app.db", "SELECT x FROM t")
+        assert n3.sql("other.db", "SELECT x FROM t") == []
+        assert [n3.ask(path)[0] for path in ("/readiness", "/read-only")] == [503, 503]
+        n3.ask_cli("export", "--stale", "app.db", tmp_path / "saved.db")
+        assert shell(tmp_path / "saved.db", "SELECT x FROM t").stdout == "lost\n"
+        # The guard of n3 comes first, and is preferred.
+        with ExitStack() as guards:
+            for node in (n3, n1):
+                options = [*LONG_LEASE, "--prefer", "n3"]
+                guard = Guard(node, "web", *options, ports=(None, None), command=["sleep", "600"])
+                guards.callback(guard.stop)
+                guard.start()
+                wait_for(lambda n=node: n.name in guards_of(n1, "web"), LONG, "the guard")
+            wait_for_state(n1, "web", "running", node="n1")
+        n1.by_socket("/applications/web", "DELETE")
         assert "other data" in refusal_to_stop(n1, n2)
 
         with Inbox(n1) as inbox, inbox.incident("data_differs", "n3") as message:

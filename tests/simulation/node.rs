@@ -355,7 +355,7 @@ async fn compare_with_log(sim: Arc<Sim>, up: Up) {
     loop {
         tokio::time::sleep(COMPARISON_INTERVAL).await;
         let node = up.clone();
-        let compare = move || node.databases.contradicting(&node.raft.state());
+        let compare = move || node.databases.compare_with_log(&node.raft.state());
         let names = tokio::task::spawn_blocking(compare).await.unwrap_or_default();
         let mut ledger = sim.ledger.lock().unwrap();
         ledger.contradicting.retain(|(_, node)| *node != up.life.node);

@@ -30,6 +30,8 @@ pub fn lock_request(database: &Arc<Database>, request: LockRequest, reply: Reply
         if request.kind == LockKind::Unlock {
             database.step_in(state, Event::Unlock(request), deferred);
             database.answer_in_turn(state, request, (reply, Ok(())), deferred);
+        } else if let Err(errno) = state.refuse_other_history(&database.storage) {
+            deferred.answer(reply, Err(errno));
         } else if state.journal_choice.locks_out(request)
             || is_fenced_off(&database.storage, state, request)
             || (request.is_to_write() && has_lost_lock(&database.storage, request.pid))

@@ -51,6 +51,7 @@ mod locking;
 mod ltx_builder;
 mod monitor;
 mod open_transaction;
+mod other_history;
 mod plain_writes;
 mod requests;
 mod restart;

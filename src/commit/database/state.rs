@@ -14,7 +14,7 @@ use super::requests::Requests;
 use super::restart_state::{Changed, RestartState, Users, VERSION};
 use super::storage::Storage;
 use crate::file_api::{Errno, LockRequest, Owner};
-use litefs_py_base::EntryId;
+use litefs_py_base::{EntryId, Position};
 use litefs_py_logic::gate::{Gate, Hold, Life, Phase};
 use litefs_py_store::{JournalMode, StoreError};
 
@@ -29,6 +29,8 @@ pub(crate) struct State {
     pub holders: HolderTracker,
     pub silent_leader: SilentLeader,
     pub idle: IdleTimer,
+    /// The position at which the files were found to be of another history than the log.
+    pub foreign_head: Option<Position>,
     restart: RestartState,
     /// The database is deleted, and its files are removed or set aside.
     is_gone: bool,
@@ -51,6 +53,7 @@ impl State {
             holders: HolderTracker::default(),
             silent_leader: SilentLeader::default(),
             idle: IdleTimer::new(),
+            foreign_head: None,
             restart: RestartState::default(),
             is_gone: false,
             is_unshown: false,
@@ -188,10 +191,25 @@ impl State {
         !matches!(hold.phase, Phase::Committed { .. }) && (dirty || storage.journal_is_hot())
     }
 
+    /// A snapshot that replaces the files ends this.
+    pub fn is_of_other_history(&self, storage: &Storage) -> bool {
+        self.foreign_head.is_some_and(|head| head == storage.store().head())
+    }
+
+    /// Rule 112: refuses access to rows that the cluster does not have.
+    pub fn refuse_other_history(&self, storage: &Storage) -> Result<(), Errno> {
+        if !self.is_of_other_history(storage) {
+            return Ok(());
+        }
+        let why = "this node has other data than its log says; litefs-py status says what to do";
+        storage.log().refuse("use of another history", 0, why);
+        Err(Errno(libc::EIO))
+    }
+
     /// Refuses access until the files match the log (Rule 13), so that no damaged page is served.
     pub fn refuse_if_closed(&self, storage: &Storage) -> Result<(), Errno> {
         let why = match self.gate.life {
-            Life::Serving | Life::Deleted => return Ok(()),
+            Life::Serving | Life::Deleted => return self.refuse_other_history(storage),
             Life::Lost { .. } => {
                 "its files were damaged, and are being fetched from another node; try again later"
             }

@@ -304,6 +304,7 @@ impl Guards {
         let is_preferred = options.preferred.as_ref() == Some(&self.name);
         let is_fit = !self.databases.shared().is_read_only()
             && !self.databases.is_catching_up()
+            && !self.databases.has_other_history()
             && !self.tasks.is_stopping()
             && self.group.lag().is_some_and(|lag| lag < LAG_MAX);
         let (disk_fault, steady_for) = self.leader.health.disk.steady_fault();

@@ -154,8 +154,9 @@ impl World {
             }
         }
         let mut results = std::mem::take(&mut *results.lock().unwrap());
-        // Only an operator can replace these.
-        results.retain(|copy, _| !self.sim.ledger.lock().unwrap().contradicting.contains(copy));
+        // Rule 112: a node refuses a copy of another history, until an operator replaces it. All that is served is compared.
+        let is_foreign = |copy: &_| self.sim.ledger.lock().unwrap().contradicting.contains(copy);
+        results.retain(|copy, read| !(read.is_err() && is_foreign(copy)));
         let has_restored = self.sim.ledger.lock().unwrap().windows > 0;
         let mut lists: BTreeMap<String, (Vec<u64>, u64, usize)> = BTreeMap::new();
         for ((name, node), read) in results {

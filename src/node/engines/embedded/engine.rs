@@ -52,6 +52,16 @@ struct LocalData {
     unpublished_age: Duration,
 }
 
+impl LocalData {
+    /// Why the node is not ready with these data.
+    fn obstacles(&self) -> impl Iterator<Item = String> {
+        let is_wrong = !self.contradicting_databases.is_empty();
+        let wrong = is_wrong.then(|| "this node has other data than its log says".to_owned());
+        let lost = |name| format!("{name} was damaged here and is not fetched yet");
+        wrong.into_iter().chain(self.lost_databases.iter().map(lost))
+    }
+}
+
 pub struct EmbeddedEngine {
     cluster: String,
     id: NodeId,
@@ -231,7 +241,7 @@ impl EmbeddedEngine {
         let files = self.files.as_deref();
         LocalData {
             lost_databases: self.databases.lost().iter().map(|lost| lost.name.clone()).collect(),
-            contradicting_databases: self.databases.contradicting(&self.raft.state()),
+            contradicting_databases: self.databases.compare_with_log(&self.raft.state()),
             delay: self.databases.visibility().delay(),
             unpublished_files: files.map(|files| files.writeback.unpublished()).unwrap_or_default(),
             unpublished_age: files
@@ -280,9 +290,7 @@ impl EmbeddedEngine {
             not_ready.push(why.0);
             LocalData::default()
         });
-        for name in &local.lost_databases {
-            not_ready.push(format!("{name} was damaged here and is not fetched yet"));
-        }
+        not_ready.extend(local.obstacles());
         if self.databases.is_catching_up() {
             not_ready.push("this node has not caught up since it was started".to_owned());
         }

@@ -27,6 +27,7 @@ use litefs_py_base::engine::BackupRequest;
 use litefs_py_commit::{AllDatabases, Intake, Uploads, before_stopping};
 use litefs_py_files::Files;
 use litefs_py_mount::{MountWatch, PausedMount, end_by_force};
+use litefs_py_store::off_worker;
 
 /// How long a daemon that is about to end may take to make its databases durable.
 const DURABLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -263,6 +264,8 @@ async fn open_unless_stopped(parts: &Parts, signals: &mut StopSignals) -> Result
 async fn open(parts: &Parts) -> Result<(), NodeError> {
     let databases = &parts.databases;
     wiring::begin_to_serve(databases).await?;
+    // The status repeats this every second.
+    off_worker(|| databases.compare_with_log(&parts.raft.state()));
     parts.tasks.spawn(Arc::clone(databases).fetch_lost());
     Ok(())
 }
