@@ -18,6 +18,12 @@ pub enum Work {
     SharedMemory,
 }
 
+impl Work {
+    pub fn is_whole_file(self) -> bool {
+        matches!(self, Self::Emptied | Self::Rewritten)
+    }
+}
+
 /// How the file's newest version relates to the one that the draft began with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Newest {
@@ -52,10 +58,17 @@ pub enum Occasion {
 pub struct Facts {
     pub work: Work,
     pub newest: Newest,
+    /// The newest version has replaced the whole file.
+    pub is_newest_whole: bool,
     pub occasion: Occasion,
 }
 
 impl Facts {
+    /// One whole file replaces another. That is no conflict, because a local disk keeps only one of them too.
+    pub fn are_both_whole(self) -> bool {
+        self.work.is_whole_file() && self.is_newest_whole
+    }
+
     /// Rule 44: a late draft must not replace a version that was acknowledged since its first change.
     pub fn is_too_late(self) -> bool {
         self.occasion == Occasion::Late && self.newest.has_overtaken()
@@ -77,7 +90,7 @@ pub enum Choice {
 }
 
 pub fn choose(facts: Facts) -> Choice {
-    let Facts { work, newest, occasion } = facts;
+    let Facts { work, newest, occasion, .. } = facts;
     match work {
         // The other version was written after `O_TRUNC`, so there is nothing to lose.
         Work::Emptied if newest.has_overtaken() && occasion != Occasion::Call => Choice::Yield,
@@ -85,6 +98,10 @@ pub fn choose(facts: Facts) -> Choice {
         Work::Appended => Choice::SetAsideAndGoOn,
         Work::SharedMemory => Choice::SetAside,
         _ if facts.is_too_late() => Choice::SetAside,
+        // The other program has emptied the file after the draft's last write.
+        _ if facts.are_both_whole() && newest == Newest::Later && occasion != Occasion::Call => {
+            Choice::Yield
+        }
         _ if newest == Newest::Same => Choice::Publish,
         _ => Choice::Merge,
     }
@@ -108,11 +125,12 @@ pub enum Loser {
     Newest,
 }
 
-pub fn choose_in_conflict(Facts { work, newest, occasion }: Facts, overlap: Overlap) -> Loser {
+pub fn choose_in_conflict(facts: Facts, overlap: Overlap) -> Loser {
+    let Facts { work, newest, occasion, .. } = facts;
     match (work, overlap) {
-        _ if newest == Newest::Own => Loser::Neither,
+        _ if newest == Newest::Own || facts.are_both_whole() => Loser::Neither,
         (_, Overlap::None) | (Work::Emptied | Work::Rewritten, Overlap::Equal) => Loser::Neither,
-        // Of two whole files, a close wins, and otherwise the one that was written last.
+        // Against a change of some bytes, a close wins, and otherwise the one that was written last.
         (Work::Emptied | Work::Rewritten, Overlap::Different) => {
             if occasion != Occasion::Call && newest == Newest::Later {
                 Loser::Draft
@@ -134,6 +152,28 @@ mod tests {
 
     const NEWEST: [Newest; 5] = [Same, Own, Earlier, Meanwhile, Later];
 
+    /// The newest version has changed only a part of the file.
+    fn beside_a_part(work: Work, newest: Newest, occasion: Occasion) -> Facts {
+        Facts { work, newest, is_newest_whole: false, occasion }
+    }
+
+    #[test]
+    fn of_two_whole_files_only_a_late_one_is_set_aside() {
+        use Choice::{Merge, Publish, SetAside, Yield};
+        let facts =
+            |work, newest, occasion| Facts { work, newest, is_newest_whole: true, occasion };
+        for (occasion, choices) in [
+            (Call, [Publish, Merge, Merge, Merge, Merge]),
+            (Writeback, [Publish, Merge, Merge, Merge, Yield]),
+            (Late, [Publish, Merge, Merge, SetAside, SetAside]),
+        ] {
+            assert_eq!(NEWEST.map(|newest| choose(facts(Rewritten, newest, occasion))), choices);
+        }
+        let loser = |work| choose_in_conflict(facts(work, Later, Call), Overlap::Different);
+        let losers = [Loser::Neither, Loser::Neither, Loser::Draft];
+        assert_eq!([Emptied, Rewritten, InPlace].map(loser), losers);
+    }
+
     #[test]
     fn each_case_has_one_choice() {
         use Choice::{Merge, Publish, SetAside, SetAsideAndGoOn, Yield};
@@ -148,7 +188,7 @@ mod tests {
             (&[SharedMemory], all, [SetAside; 5]),
         ] {
             for (&work, &occasion) in pairs(works, occasions) {
-                let found = NEWEST.map(|newest| choose(Facts { work, newest, occasion }));
+                let found = NEWEST.map(|newest| choose(beside_a_part(work, newest, occasion)));
                 assert_eq!(found, choices, "{work:?}, {occasion:?}");
             }
         }
@@ -171,7 +211,8 @@ mod tests {
             (&[InPlace], all, Different, [Neither, Draft, Draft, Draft]),
         ] {
             for (&work, &occasion) in pairs(works, occasions) {
-                let loser = |newest| choose_in_conflict(Facts { work, newest, occasion }, overlap);
+                let loser =
+                    |newest| choose_in_conflict(beside_a_part(work, newest, occasion), overlap);
                 assert_eq!(NEWEST.map(loser)[1..], losers, "{work:?}, {occasion:?}, {overlap:?}");
             }
         }

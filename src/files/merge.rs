@@ -54,7 +54,7 @@ fn padded(mut piece: Vec<u8>) -> Vec<u8> {
 }
 
 /// How a draft differs from the version that it began with.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Difference {
     /// The pieces of that version, if they are known.
     pub base: Option<Vec<PieceId>>,

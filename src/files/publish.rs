@@ -22,6 +22,7 @@ use super::salvage::{copy_tree_pieces, follow_packing, salvage};
 use super::sending::Sender;
 use super::tables::{
     Action, Entry, FileId, HOLE, Locker, NewContent, PIECE_BYTES, PieceId, Tables, now_ns,
+    stamp_of_whole_file,
 };
 use super::tree::Tree;
 
@@ -88,7 +89,7 @@ impl Attempt {
         let DraftState { entry: own, edits, .. } = &self.state;
         let newest = if entry.version == own.version {
             Newest::Same
-        } else if entry.stamp == own.stamp {
+        } else if [own.stamp, stamp_of_whole_file(own.stamp)].contains(&entry.stamp) {
             Newest::Own
         } else if entry.version <= edits.seen_version {
             Newest::Earlier
@@ -102,7 +103,16 @@ impl Attempt {
             Cause::Writeback => Occasion::Writeback,
             Cause::Call(_) | Cause::Sync(_) => Occasion::Call,
         };
-        Facts { work: self.state.work(), newest, occasion }
+        Facts { work: self.state.work(), newest, is_newest_whole: entry.is_whole_file(), occasion }
+    }
+
+    /// The stamp of the version that the draft makes of `newest`.
+    fn stamp_after(&self, newest: &Entry) -> i64 {
+        let DraftState { entry: own, edits, .. } = &self.state;
+        // The later part of a long file leaves in place what others have written into its beginning.
+        let keeps_nothing = edits.cut == Some(0) || newest.size == 0 || newest.is_whole_file();
+        let is_whole = self.state.work().is_whole_file() && keeps_nothing;
+        if is_whole { stamp_of_whole_file(own.stamp) } else { own.stamp }
     }
 
     fn give_attributes(&self, entry: &mut Entry) {
@@ -430,7 +440,7 @@ impl Publisher {
         else {
             return Ok(None);
         };
-        let mut entry = Entry { size: own.size, stamp: own.stamp, ..old };
+        let mut entry = Entry { size: own.size, stamp: attempt.stamp_after(&old), ..old };
         attempt.give_attributes(&mut entry);
         let mut pieces = tables.entries().pieces(own.id)?;
         pieces.resize(own.size.div_ceil(PIECE_BYTES) as usize, HOLE);
@@ -524,8 +534,8 @@ impl Publisher {
         let facts = attempt.facts(&entry, tables.now_ns());
         let newest = Version { pieces: tables.entries().pieces(entry.id)?, entry };
         let next_version = |mut entry: Entry, pieces: Vec<PieceId>, size| {
+            entry.stamp = attempt.stamp_after(&entry);
             attempt.give_attributes(&mut entry);
-            entry.stamp = state.entry.stamp;
             tables.contents().set(&mut entry, &pieces, size).map(|()| Version { entry, pieces })
         };
         match choose(facts) {
@@ -543,6 +553,10 @@ impl Publisher {
             }
             Choice::Merge => {
                 let Version { entry, pieces } = newest;
+                // A draft that has created its file has never cut it, and replaces the other one all the same.
+                let replaces_all = facts.are_both_whole() && difference.base_size == 0;
+                let whole = replaces_all.then(|| Difference { cut: Some(0), ..difference.clone() });
+                let difference = whole.as_ref().unwrap_or(difference);
                 let merged = difference.merge(tables, upload, &pieces, entry.size)?;
                 let replaced = match choose_in_conflict(facts, merged.overlap) {
                     Loser::Neither => None,

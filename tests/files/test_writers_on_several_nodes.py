@@ -45,18 +45,29 @@ def test_writes_to_different_ranges_all_survive(programs, settle, set_aside):
 
 @pytest.mark.parametrize("mode", ["wb", "w+b"])
 def test_of_two_whole_files_the_last_close_wins(programs, before_writeback, set_aside, mode):
-    """newest-wins, nothing-discarded: the first writer has also created the file."""
+    """newest-wins: that is no conflict. The first writer has also created the file."""
     a, b, _ = programs
 
     def contest(name):
         a(f"f = open('{name}', '{mode}', 0); f.write(b'later')")
-        b(f"write('{name}', 'first')")
+        b(f"write('{name}', 'first, and longer')")
         a("f.close()")
 
     name, _ = before_writeback(lambda name: None, contest)
     assert a(f"read('{name}')") == "later"
-    assert set_aside(a, name) == ["first"]
-    a.node.wait_for_log("the earlier version is set aside")
+    assert set_aside(a, name) == []
+
+
+def test_one_line_of_cron_on_all_machines_is_no_conflict(programs, settle, set_aside):
+    """newest-wins: each program empties the file before any other has closed it."""
+    for size in (5, 200_000, 5):
+        for letter, program in zip("abc", programs, strict=True):
+            program(f"f = open('cron.out', 'wb', 0); f.write(b'{letter}' * {size})")
+        for program in programs:
+            program("f.close()")
+        settle()
+        assert programs[0]("read('cron.out')") == "c" * size
+    assert set_aside(programs[0], "cron.out") == []
 
 
 # How a program raises the digit in the file `f`, and waits for a quorum.
@@ -232,6 +243,7 @@ def test_lost_and_found_keeps_the_path_of_a_version(programs, before_writeback, 
     name, _ = before_writeback(lambda name: a(f"write('x/y/{name}', '..... end')"), contest)
     assert a(f"read('x/y/{name}')") == "new"
     assert set_aside(a, f"x/y/{name}") == ["..... END"]
+    a.node.wait_for_log("the earlier version is set aside")
 
 
 def test_one_append_stays_in_one_piece(programs, settle):

@@ -14,6 +14,15 @@ pub(super) const REMOVED: FileId = 0;
 /// file.
 pub const TOMBSTONE: i64 = i64::MIN;
 
+/// The stamp of a version that has replaced the whole file has these upper 24 bits. The other bits are random.
+const WHOLE_FILE: i64 = 0x57_484c << 40;
+const RANDOM_BITS: i64 = (1 << 40) - 1;
+
+/// The stamp of the version that a draft with this stamp makes of a whole file.
+pub fn stamp_of_whole_file(stamp: i64) -> i64 {
+    WHOLE_FILE | (stamp & RANDOM_BITS)
+}
+
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Permissions {
     /// With the kind of file, as `st_mode` has it.
@@ -70,6 +79,11 @@ pub struct Entry {
 impl Entry {
     pub fn kind(&self) -> u32 {
         self.permissions.mode & libc::S_IFMT
+    }
+
+    /// Whether this version has replaced the whole file, so that it rests on no earlier one.
+    pub fn is_whole_file(&self) -> bool {
+        self.stamp == stamp_of_whole_file(self.stamp)
     }
 
     pub fn is_directory(&self) -> bool {

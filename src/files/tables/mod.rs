@@ -28,7 +28,9 @@ mod xattrs;
 
 pub use actions::{Action, NewAttributes, NewContent, NewPiece};
 pub use all::Tables;
-pub use entry::{Entry, Expected, FileId, Name, Permissions, ROOT, Subject, TOMBSTONE, join};
+pub use entry::{
+    Entry, Expected, FileId, Name, Permissions, ROOT, Subject, TOMBSTONE, join, stamp_of_whole_file,
+};
 pub use expiry::{ExpiryTimers, UnusedRow};
 pub use layout::{
     HOLE, PieceId, RANGE_PIECES, block_of, can_be_patched, differences, from_bytes, in_block,
