@@ -32,6 +32,7 @@ use super::revision::Revision;
 use super::sending::Sender;
 use super::space::SizeLimit;
 use super::start::Start;
+use super::syncing::Syncer;
 use super::tables::{EXPIRY, Entry, FileId, Permissions, Subject};
 use super::to_database::ToDatabase;
 use super::to_file::ToFile;
@@ -89,6 +90,7 @@ pub struct Files {
     pub publisher: Arc<Publisher>,
     pub locks: FileLocks,
     pub writeback: Arc<Writeback>,
+    pub syncer: Arc<Syncer>,
     pub to_file: Arc<ToFile>,
     pub to_database: Arc<ToDatabase>,
     pub database_entries: DatabaseEntries,
@@ -203,11 +205,12 @@ impl Files {
             &publisher,
             &slow_pool,
         ));
-        let retention = Retention::new(&tree, &queue, &open_files, &sender, &slow_pool);
-        let packer = Packer::new(&tree, &queue, &sender, &slow_pool);
         Ok(Arc::new(Self {
             fetcher: Fetcher::new(&tree),
             xattrs: ExtendedAttributes::new(&tree, &recorder),
+            retention: Retention::new(&tree, &queue, &open_files, &sender, &slow_pool),
+            packer: Packer::new(&tree, &queue, &sender, &slow_pool),
+            syncer: Arc::new(Syncer::new(&tree, &committer, &open_files, &publisher)),
             tree,
             queue,
             committer,
@@ -228,8 +231,6 @@ impl Files {
             links,
             attributes,
             epochs,
-            retention,
-            packer,
             listing_pool: Pool::new(&runtime),
         }))
     }

@@ -124,6 +124,11 @@ impl Connection {
         Ok(())
     }
 
+    /// Whether this process makes the daemon's own calls on the mount.
+    pub fn is_own_process(&self, pid: u32) -> bool {
+        pid == std::process::id() || self.helper.get().is_some_and(|helper| helper.pid == pid)
+    }
+
     /// Has the kernel write the changed pages of the mount at `path`. They stay in its cache.
     pub fn write_back(&self, path: &Path) -> io::Result<()> {
         self.call(&Call::WriteBack(path.into()))

@@ -149,6 +149,8 @@ pub enum Operation<'a> {
         handle: FileHandle,
     },
     SyncDirectory,
+    /// sync(2) and syncfs(2).
+    SyncAll,
     /// The program that waits for the request of this number has got a signal.
     Interrupt(u64),
     /// A process closes the file. Others may have it open, too.
@@ -200,6 +202,7 @@ impl<'a> Operation<'a> {
             Self::Flush { .. } | Self::Release { .. } | Self::Sync { .. } | Self::SyncDirectory => {
                 ("close or fsync", None)
             }
+            Self::SyncAll => ("sync", None),
             Self::GetLock(_) | Self::SetLock(_) => ("lock", None),
             _ => ("read", None),
         }
@@ -368,6 +371,7 @@ fn operation<'a>(opcode: u32, node: INodeNo, fields: &mut Fields<'a>) -> Option<
                 wants_hole: fields.u32()?.cast_signed() == libc::SEEK_HOLE,
             }
         }
+        50 => Operation::SyncAll,
         51 => Operation::CreateUnnamed { flags: OpenFlags(fields.u32()?), mode: fields.u32()? },
         other => Operation::Other(other),
     })
@@ -525,6 +529,11 @@ mod tests {
         assert_eq!((handle, offset, owner), (FileHandle(5), 4096, Some(LockOwner(99))));
         assert_eq!(data, b"abc");
         assert!(parse(&whole[..whole.len() - 1]).is_none(), "cut short");
+    }
+
+    #[test]
+    fn syncfs_is_a_sync_of_everything() {
+        assert!(matches!(parse(&message(50, &[0; 8])).unwrap().operation, Operation::SyncAll));
     }
 
     #[test]

@@ -208,6 +208,8 @@ impl Features {
     pub const INIT_EXT: Self = Self(1 << 30);
     pub const PASSTHROUGH: Self = Self(1 << 37);
     pub const OVER_IO_URING: Self = Self(1 << 41);
+    /// The kernel passes on `sync` and `syncfs` (protocol 7.47). It offers that only to a daemon with `CAP_SYS_ADMIN`.
+    pub const HAS_SYNCFS: Self = Self(1 << 44);
 
     pub fn contains(self, other: Self) -> bool {
         self.0 & other.0 == other.0

@@ -64,6 +64,7 @@ impl Shared {
             | Operation::SetXattr { .. }
             | Operation::CreateUnnamed { .. }
             | Operation::SyncDirectory
+            | Operation::SyncAll
             | Operation::Interrupt(_)
             | Operation::ReadLink
             | Operation::RemoveDirectory { .. }

@@ -241,6 +241,7 @@ fn mount(
         wanted: Features::POSIX_LOCKS
             .union(Features::EXPLICIT_INVAL_DATA)
             .union(Features::PARALLEL_DIROPS)
+            .union(Features::HAS_SYNCFS)
             .union(for_files)
             .union(passthrough),
         limits: LIMITS,

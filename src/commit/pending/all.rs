@@ -168,7 +168,7 @@ impl AllPending {
     }
 
     /// Makes the pending commits survive a power loss. Blocks.
-    pub(crate) fn keep(&self) {
+    pub fn keep(&self) {
         self.all().iter().for_each(|changes| changes.keep());
     }
 }

@@ -65,7 +65,10 @@ impl Call {
 
 /// The daemon's connection to its helper. The helper exits when this is closed and its calls have ended.
 #[derive(Debug)]
-pub(crate) struct Helper(OwnedFd);
+pub(crate) struct Helper {
+    socket: OwnedFd,
+    pub pid: u32,
+}
 
 impl Helper {
     /// Runs the subcommand `mount-helper` of this program, even if an upgrade has replaced its file.
@@ -86,12 +89,13 @@ impl Helper {
             .stdin(its)
             .process_group(0)
             .spawn()?;
+        let pid = child.id();
         std::thread::Builder::new().name("mount-helper".into()).spawn(move || {
             if let Some(status) = child.wait().ok().filter(|status| !status.success()) {
                 tracing::warn!(%status, "the mount's helper has ended; until the node is restarted, it may hang if it is killed");
             }
         })?;
-        Ok(Self(ours))
+        Ok(Self { socket: ours, pid })
     }
 
     /// Has the helper make the call. Returns `None` if it could not.
@@ -128,7 +132,7 @@ impl Helper {
             return Err(io::Error::other("there are too many descriptors"));
         }
         let parts = [IoSlice::new(&packet)];
-        retry_on_intr(|| sendmsg(&self.0, &parts, &mut ancillary, SendFlags::NOSIGNAL))?;
+        retry_on_intr(|| sendmsg(&self.socket, &parts, &mut ancillary, SendFlags::NOSIGNAL))?;
         Ok(())
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
@@ -37,6 +37,7 @@ pub type Result<T> = std::result::Result<T, FileError>;
 pub(crate) struct Directories {
     pub(super) shared: Arc<Shared>,
     pub(super) files: Arc<Files>,
+    pub(super) connection: Weak<Connection>,
     /// Held while a database is bound to an inode, or unbound from it.
     pub(super) binding: tokio::sync::Mutex<()>,
     /// Inodes that were created for a database, and now refer to the ordinary file that it has become.
@@ -60,6 +61,7 @@ impl Directories {
             directory_locks: Arc::new(DirectoryLocks::new(Arc::clone(&files), minor)),
             shared,
             files,
+            connection: Arc::downgrade(connection),
             binding: tokio::sync::Mutex::default(),
             aliases: RwLock::default(),
             executed: Mutex::default(),

@@ -6,6 +6,7 @@ use super::call::{Answer, Call, Result, errno};
 use crate::nodes::attributes::of_entry;
 use crate::nodes::inodes::node_of;
 use crate::open::is_like_sqlite;
+use crate::process;
 use litefs_py_commit::file_api::Access;
 use litefs_py_files::{Asked, Instance, NewAttributes, Opener, ROOT, Subject, Writing};
 use litefs_py_fuse::{Attributes, FileHandle, OpenFlags, Operation};
@@ -55,6 +56,7 @@ impl Call<'_> {
             // This does not wait for a quorum to return, because the kernel keeps the directory locked (`fuse_dir_fsync`,
             // fs/fuse/dir.c). It makes no change of its own, so its error is true.
             Operation::SyncDirectory => files.names.sync_directory(instance.file).await,
+            Operation::SyncAll => self.sync_all().await,
             Operation::Flush { handle, owner } => {
                 let flush = || files.content.flush(instance, handle.0, thread);
                 // A `close` cannot be repeated, so many programs take EINTR for a success (close(2), PEP 475).
@@ -75,6 +77,16 @@ impl Call<'_> {
             _ => return Ok(Answer::Database),
         };
         done.map(|()| Answer::Done)
+    }
+
+    /// The daemon itself calls `syncfs` every second while a file is mapped, only to get the changed pages.
+    async fn sync_all(&self) -> Result<()> {
+        let thread = self.request.thread;
+        let connection = self.directories.connection.upgrade();
+        if connection.is_some_and(|it| it.is_own_process(process::of_thread(thread))) {
+            return Ok(());
+        }
+        self.files.syncer.sync_all(thread).await
     }
 
     pub async fn get_attributes(&self, instance: Instance) -> Result<Answer> {

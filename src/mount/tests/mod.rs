@@ -9,3 +9,4 @@ mod locks;
 mod session;
 mod spy;
 mod sqlite;
+mod syncs;
