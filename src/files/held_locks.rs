@@ -54,6 +54,11 @@ impl HeldLocks {
         chosen.map(|(locker, holder)| (*locker, *holder)).collect()
     }
 
+    /// The holders that have lost their locks, and have not released them yet.
+    pub fn lost(&self) -> Vec<(Locker, Holder)> {
+        self.holdings.lock().lost.iter().map(|(locker, holder)| (*locker, *holder)).collect()
+    }
+
     /// The tree follows with the next renewal.
     pub fn release(&self, which: impl Fn(&Locker, &Holder) -> bool) {
         self.holdings.lock().release(which, &self.directory);

@@ -69,6 +69,19 @@ impl Holder {
         parent_and_start_ticks(self.pid).is_some_and(|(_, ticks)| Some(ticks) == self.start_ticks)
     }
 
+    /// The process that stands for the lock: the holder, or else its parent, as after `flock 9` in a script.
+    pub(super) fn owner(&self) -> Option<u32> {
+        if self.is_alive() {
+            return Some(self.pid);
+        }
+        // A later process may have got the parent's id.
+        let is_older = |parent: &u32| {
+            parent_and_start_ticks(*parent)
+                .is_some_and(|(_, ticks)| Some(ticks) <= self.start_ticks)
+        };
+        self.parent.filter(is_older)
+    }
+
     pub(super) fn has_ended(&self) -> bool {
         self.handle.is_none() && !self.is_alive()
     }

@@ -42,6 +42,7 @@ mod links;
 mod lock_check;
 mod locking;
 mod lookups;
+mod lost_holders;
 mod merge;
 mod names;
 mod old_formats;

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::future::{Either, join_all, select};
@@ -25,6 +26,7 @@ use super::shared_memory;
 use super::tables::{FileId, FileLock, Locker, Tables, Wanted};
 use super::tree::Tree;
 use super::waiters::Waiters;
+use litefs_py_base::engine::{ProblemKind, SafetyProblem};
 use litefs_py_base::ports::{ByteRange, LockKind};
 use litefs_py_commit::file_api::{self, WAL_INDEX_IN_USE};
 
@@ -97,6 +99,7 @@ pub struct FileLocks {
     cache: Arc<KernelCache>,
     notifier: Arc<Notifier>,
     waiters: Waiters,
+    has_unseen_programs: AtomicBool,
 }
 
 impl FileLocks {
@@ -118,6 +121,7 @@ impl FileLocks {
             cache: Arc::clone(cache),
             notifier: Arc::clone(notifier),
             waiters: Waiters::default(),
+            has_unseen_programs: AtomicBool::new(false),
         }
     }
 
@@ -129,6 +133,34 @@ impl FileLocks {
     /// The lockers of some holders, whether those still have their locks or not.
     pub fn lockers(&self, which: impl Fn(&Holder) -> bool) -> BTreeSet<Locker> {
         self.leases.held().lockers(which)
+    }
+
+    /// A program outside the daemon's PID namespace has used the mount.
+    pub fn note_unseen_program(&self) {
+        if !self.has_unseen_programs.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                "a program outside this node's PID namespace uses the mount; give the node's container the host's, with \
+                 pid: host or --pid host"
+            );
+        }
+    }
+
+    /// What is wrong with the locks on this node, which has this name.
+    pub fn problems(&self, node: &str) -> Vec<SafetyProblem> {
+        let mut problems = Vec::new();
+        if self.has_unseen_programs.load(Ordering::Relaxed) {
+            let text = format!(
+                "{node} cannot tell the programs on its mount apart, because they are outside its PID namespace"
+            );
+            problems.push(SafetyProblem::new(ProblemKind::ProgramsUnseen, node, text));
+        }
+        if let Some((_, holder)) = self.leases.held().lost().first() {
+            let pid = holder.owner();
+            let who = pid.map_or_else(|| "a program".to_owned(), |pid| format!("process {pid}"));
+            let text = format!("{who} on {node} has lost its lock of a file, and still runs");
+            problems.push(SafetyProblem::new(ProblemKind::LockLost, node, text));
+        }
+        problems
     }
 
     /// Runs a call of a thread. Rule 142: each of its changes of the tree fails if that thread has lost a lock.

@@ -32,9 +32,13 @@ impl Lineage {
 
     /// Whether one of the processes has a file of this inode number open, as far as the daemon may see that.
     pub fn has_open(&self, inode: u64) -> bool {
-        let mut all = self.0.iter().flat_map(|pid| Descriptor::all_of(*pid).unwrap_or_default());
-        all.any(|descriptor| descriptor.inode == inode)
+        self.0.iter().any(|pid| has_open(*pid, inode))
     }
+}
+
+/// Whether the process has a file of this inode number open, as far as the daemon may see that.
+pub fn has_open(pid: u32, inode: u64) -> bool {
+    Descriptor::all_of(pid).unwrap_or_default().iter().any(|descriptor| descriptor.inode == inode)
 }
 
 /// The parent of a process, and when the process was started.

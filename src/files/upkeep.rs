@@ -13,6 +13,7 @@ use super::commit_times::CommitTimes;
 use super::error::{FileError, Result};
 use super::expiring::Expirer;
 use super::fetching::Rounds;
+use super::lost_holders::end_holder;
 use super::records::{FOLD_PERIOD, FoldTimer};
 use super::scrubbing::Scrubber;
 use super::state::Files;
@@ -53,7 +54,11 @@ impl Files {
         })?;
         let mut seen = BTreeMap::new();
         self.every(self.leases.period(), "files-leases", move |files| {
-            block_on(files.leases.maintain_leases(&mut seen))
+            let maintained = block_on(files.leases.maintain_leases(&mut seen));
+            for (locker, holder) in files.leases.held().lost() {
+                end_holder(locker, holder);
+            }
+            maintained
         })?;
         self.every(tidy_period, "files-keep", |files| files.retention.keep_open_versions())?;
         let often = || ROOM_PERIOD.min(tidy_period)..=(ROOM_PERIOD * 10).min(tidy_period);

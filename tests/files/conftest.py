@@ -26,6 +26,15 @@ def settings():
     return SCALED_UNLINK_TIMEOUT
 
 
+@pytest.fixture(scope="module")
+def short_lease_cluster(make_cluster, settings):  # noqa: F811
+    """Its nodes have a lease of 3 s, so the others end their locks after 4 s. They cannot kill a program that has called
+    `calls.become_unkillable`, which then shows what a lost lock forbids."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("LITEFS_PY_DEV_LEASE_MS", "3000")
+        return make_cluster(settings=settings, inside=["setpriv", "--bounding-set=-kill"])
+
+
 @pytest.fixture
 def settle(cluster):  # noqa: F811
     """Waits until all running nodes show all that was committed."""

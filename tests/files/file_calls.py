@@ -19,6 +19,8 @@ from pathlib import Path
 KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 0x01, 0x02, 0x10
 RENAME_EXCHANGE, AT_FDCWD = 2, -100
 
+NOBODY = 65534
+
 LIBC = ctypes.CDLL(None, use_errno=True)
 
 # What `load_samples` has read, by name.
@@ -28,6 +30,11 @@ connections = {}
 
 
 # Users
+
+
+def become_unkillable():
+    """Keeps a node without CAP_KILL from ending this process, which can still do all that root can (kill(2))."""
+    os.setresuid(NOBODY, 0, NOBODY)
 
 
 def confine():

@@ -1,6 +1,10 @@
 """flock on a directory, which the kernel does not pass on (Rule 143)."""
 
-from harness import LONG, wait_for
+import json
+import signal
+from contextlib import ExitStack
+
+from harness import LONG, Machine, taken_down, wait_for
 
 OPEN = "lock = os.open('.', os.O_RDONLY)"
 
@@ -75,3 +79,47 @@ def test_the_lock_of_a_directory_outlives_the_daemon_and_its_first_process(
     assert b.errno(f"{OPEN}; flock(lock, LOCK_EX); write('second', '')") == "ENOLCK"
     a("_ = heir.communicate()")
     wait_for(lambda: not b.errno("write('second', '')"), LONG, "the end of the lock")
+
+
+def test_nodes_that_cannot_see_their_programs_assume_the_lock_and_say_so(program_in, tmp_path):
+    """Each node has a PID namespace of its own, as in a container. Its program has only joined its mounts."""
+
+    def confine(node):
+        node.start(inside=["unshare", "--pid", "--mount-proc", "--kill-child"])
+        # `unshare` does not pass SIGTERM on.
+        stack.callback(node.stop, signal.SIGKILL)
+
+    def outsider(node):
+        program = program_in(tmp_path)
+        program(
+            f"os.setns(os.open('/proc/{node.pid}/ns/mnt', os.O_RDONLY)); os.chdir('{node.mount}')"
+        )
+        stack.callback(program.kill)
+        return program
+
+    def unseen():
+        problems = n1.by_socket("/cluster")[1]["safety"]["problems"]
+        return sorted(one["subject"] for one in problems if one["kind"] == "programs_unseen")
+
+    nodes = [Machine(tmp_path, name) for name in ("n1", "n2")]
+    with taken_down(nodes) as (n1, n2), ExitStack() as stack:
+        confine(n1.init())
+        n2.become_member(n1)
+        n2.stop()
+        confine(n2)
+        assert unseen() == []
+        a, b = outsider(n1), outsider(n2)
+        wait_for(lambda: not a.errno("os.mkdir('store')"), LONG, "a quorum")
+        n2.barrier()
+        take = "flock(lock := os.open('store', os.O_RDONLY), LOCK_EX | LOCK_NB)"
+        a(f"{take}; write('store/first', 'a')")
+        n2.barrier()
+        assert b.errno(f"{take}; write('store/second', 'b')") == "ENOLCK"
+        assert b("read('store/first')") == "a"
+        n2.wait_for_log("is outside this node's PID namespace")
+        a("os.close(lock)")
+        wait_for(lambda: not b.errno("write('store/second', 'b')"), LONG, "the end of the lock")
+
+        wait_for(lambda: unseen() == ["n1", "n2"], LONG, "the problem")
+        checks = json.loads(n1.ask_cli("doctor", "--json", check=False).stdout)
+        assert [check["state"] for check in checks if check["name"] == "programs"] == ["wrong"]

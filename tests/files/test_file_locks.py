@@ -7,8 +7,8 @@ from contextlib import suppress
 
 import pytest
 
-from harness import run, shell, wait_for
-from harness.processes import helper_of, pause_process
+from harness import LONG, run, shell, wait_for
+from harness.processes import TIMEOUT_FACTOR, helper_of, pause_process
 from harness.tiers import pairs
 
 TRY = "flock(f := open('job', 'a'), LOCK_EX | LOCK_NB)"
@@ -57,7 +57,9 @@ def test_a_job_runs_once_and_a_waiter_can_be_ended(programs, is_database):
     assert c.finish() == {"value": None}
 
 
-def test_a_lock_outlives_the_daemon_and_ends_with_the_node(cluster, programs, settle, set_aside):
+def test_a_lock_outlives_the_daemon_and_ends_with_the_node(
+    cluster, programs, program_on, settle, set_aside
+):
     """Rule 37, lock-protects: the lease has the length that it has in production."""
     a, b, c = programs
     a(TRY)
@@ -74,10 +76,10 @@ def test_a_lock_outlives_the_daemon_and_ends_with_the_node(cluster, programs, se
     assert time.monotonic() - began > 15
     assert b.errno("flock(open('other'), LOCK_EX | LOCK_NB)") == "EAGAIN", "that one is renewed"
     cluster.resume(a.node)
-    assert a.errno("state.write(b'r')") == a.errno("state.close()") == "EIO"
+    assert a.process.wait(LONG * TIMEOUT_FACTOR) == -signal.SIGKILL
     wait_for(lambda: set_aside(b, "state") == ["late"], 30, "its copy")
     settle()
-    assert a("read('state')") == "next"
+    assert program_on(a.node)("read('state')") == "next"
 
 
 def test_a_lock_shows_the_newest_version_if_the_daemon_dies_before_it_tells_the_kernel(

@@ -1,6 +1,7 @@
 """In the directory of a running application, its node is the sole writer, and takes shortcuts (Rules 84 to 87)."""
 
 import os
+import signal
 import time
 
 import pytest
@@ -204,7 +205,7 @@ def test_a_lock_ends_with_its_node_if_no_epoch_follows(cluster, programs, guard_
     b("flock(open('lock'), LOCK_EX)", deadline=60)
     assert time.monotonic() - began > 20
     cluster.resume(a.node)
-    wait_for(lambda: a.errno("os.write(lock.fileno(), b'x')"), LONG, "the loss of the lock")
+    wait_for(lambda: a.process.poll() == -signal.SIGKILL, LONG, "the end of the holder")
 
 
 def test_a_lock_is_not_trusted_for_long_without_a_quorum(cluster, programs, guard_on):

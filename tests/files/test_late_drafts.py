@@ -9,11 +9,8 @@ from harness.isolation import end_mount
 
 
 @pytest.fixture(scope="module")
-def shared_cluster(make_cluster):
-    """Its nodes have a lease of 3 s, so the others end their locks after 4 s."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("LITEFS_PY_DEV_LEASE_MS", "3000")
-        return make_cluster()
+def shared_cluster(short_lease_cluster):
+    return short_lease_cluster
 
 
 def wait_for_no_drafts(node):
@@ -110,7 +107,7 @@ def test_a_process_whose_lease_has_ended_publishes_nothing(
     names = ["locked", "changed", "untouched"]
     a(f"for name in {names}: write(name, 'old.')")
     a(f"import signal; files = [open(name, 'r+b', 0) for name in {names}]")
-    a("flock(files[0], LOCK_EX)")
+    a("calls.become_unkillable(); flock(files[0], LOCK_EX)")
     settle()
     # The program itself stops the daemon, so that no writeback comes in between.
     a(f"[file.write(b'late') for file in files]; pause_process({a.node.pid})")
@@ -135,6 +132,8 @@ def test_the_next_daemon_knows_that_a_process_has_lost_its_lock(
     """lock-protects, Rule 37. One process locks by itself, and the other as a script does, with `flock 9`."""
     a, b, _ = programs
     script = program_on(a.node)
+    for program in (a, script):
+        program("calls.become_unkillable()")
     a("write('counter', '1'); flock(lock := open('lock', 'w'), LOCK_EX)")
     script("os.dup2(os.open('script-lock', os.O_CREAT | os.O_WRONLY), 99)")
     assert script("os.spawnlp(os.P_WAIT, 'flock', 'flock', '99')") == 0

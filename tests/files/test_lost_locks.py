@@ -1,8 +1,13 @@
-"""A program that has lost its lock changes nothing more on the mount (lock-protects, Rule 142)."""
+"""A program that has lost its lock is killed, or else changes nothing more on the mount (lock-protects, Rule 142)."""
+
+import os
+import signal
+from pathlib import Path
 
 import pytest
 
 from harness import LONG, wait_for
+from harness.processes import TIMEOUT_FACTOR
 
 CHANGES = [
     "os.unlink('next')",
@@ -35,11 +40,8 @@ DATABASES = {
 
 
 @pytest.fixture(scope="module")
-def shared_cluster(make_cluster, settings):
-    """Its nodes have a lease of 3 s, so the others end their locks after 4 s."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("LITEFS_PY_DEV_LEASE_MS", "3000")
-        return make_cluster(settings=settings)
+def shared_cluster(short_lease_cluster):
+    return short_lease_cluster
 
 
 def create(program, name):
@@ -50,10 +52,54 @@ def rows(program, name):
     return program(f"calls.sql('{name}', 'rw', 'SELECT count(*) FROM t')")[0][0]
 
 
+def lost_locks(node):
+    problems = node.by_socket("/cluster")[1]["safety"]["problems"]
+    return [problem["subject"] for problem in problems if problem["kind"] == "lock_lost"]
+
+
+def is_running(pid):
+    try:
+        return ") Z " not in Path(f"/proc/{pid}/stat").read_text()
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+
+
+def test_the_holder_of_a_lost_lock_is_killed(cluster, programs, program_on, settle):
+    """The holders lock a file, lock a directory, and have a child lock a file as `flock 9` does. The first one has a child
+    with the lock, and one without. Another program has the file open, and no lock."""
+    a, b, _ = programs
+    in_directory, script, bystander = (program_on(a.node) for _ in range(3))
+    heir, other_child = a("""
+        from subprocess import Popen
+        os.mkdir('locked'); flock(lock := open('lock', 'w'), LOCK_EX)
+        children = [Popen(['sleep', '600'], pass_fds=kept) for kept in ([lock.fileno()], [])]
+        [child.pid for child in children]""")
+    try:
+        in_directory("flock(lock := os.open('locked', os.O_RDONLY), LOCK_EX); write('seen', '')")
+        script("os.dup2(os.open('script-lock', os.O_CREAT | os.O_WRONLY), 99)")
+        assert script("os.spawnlp(os.P_WAIT, 'flock', 'flock', '99')") == 0
+        bystander("lock = open('lock')")
+        settle()
+        cluster.pause(a.node)
+        b("flock(lock := open('lock'), LOCK_EX)", deadline=LONG)
+        cluster.heal()
+        for holder in (a, in_directory, script):
+            assert holder.process.wait(LONG * TIMEOUT_FACTOR) == -signal.SIGKILL
+        wait_for(lambda: not is_running(heir), LONG, "the end of the child")
+        assert is_running(other_child)
+        bystander("write('own', '')")
+        wait_for(lambda: not lost_locks(b.node), LONG, "a safety without lost locks")
+    finally:
+        for pid in filter(is_running, (heir, other_child)):
+            os.kill(pid, signal.SIGKILL)
+
+
 def test_the_holder_of_a_lost_lock_changes_nothing(cluster, programs, program_on, settle, tmp_path):
     """Three programs lose their locks: of a file, of a directory, and one that a process has only inherited."""
     a, b, _ = programs
     in_directory, bystander = program_on(a.node), program_on(a.node)
+    for program in (a, in_directory):
+        program("calls.become_unkillable()")
     a("os.mkdir('folder'); os.mkdir('locked'); write('next', 'first')")
     for name in [*DATABASES, "closed.db"]:
         create(a, name)
@@ -82,6 +128,7 @@ def test_the_holder_of_a_lost_lock_changes_nothing(cluster, programs, program_on
     settle()
     assert b("listing(times=True)") == before
     assert a("read('next')") == "second"
+    assert wait_for(lambda: lost_locks(b.node), LONG, "the problem") == [a.node.name]
 
     bystander(f"os.mkdir('own'); calls.sql('closed.db', 'rw', '{INSERT}')")
     a("flock(lock, LOCK_UN); os.mkdir('after')")
@@ -91,6 +138,7 @@ def test_the_holder_of_a_lost_lock_changes_nothing(cluster, programs, program_on
     wait_for(lambda: not in_directory.errno("os.rmdir('folder')"), LONG, "the end of the lock")
     settle()
     assert [rows(b, name) for name in [*DATABASES, "closed.db"]] == [1] * 4
+    wait_for(lambda: not lost_locks(b.node), LONG, "the end of the problem")
 
 
 def test_a_lost_lock_stops_its_holder_in_the_directory_of_an_application(
@@ -99,6 +147,7 @@ def test_a_lost_lock_stops_its_holder_in_the_directory_of_an_application(
     """There, changes are records and no transactions."""
     a, b, _ = programs
     guard_on(a.node)
+    a("calls.become_unkillable()")
     a(f"write('next', ''); flock(lock := open('../{directory}.lock', 'w'), LOCK_EX)")
     settle()
     cluster.pause(a.node)
@@ -111,6 +160,7 @@ def test_a_lost_lock_stops_its_holder_in_the_directory_of_an_application(
 
 def test_a_commit_that_waits_for_a_quorum_does_not_outlast_the_lock(cluster, programs, settle):
     a, b, c = programs
+    a("calls.become_unkillable()")
     create(a, "bills.db")
     a("flock(lock := open('lock', 'w'), LOCK_EX)")
     a(f"calls.connect('bills.db', 'rw', 'BEGIN', '{INSERT}')")

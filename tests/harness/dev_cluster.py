@@ -15,11 +15,14 @@ from harness.programs import PROGRAM
 
 class DevCluster(Cluster):
     def __init__(
-        self, directory, nodes=3, program=None, settings=None, user=None, witness=False, litefs=None
+        self, directory, nodes=3, program=None, settings=None, user=None, witness=False, litefs=None,
+        inside=(),
     ):  # fmt: skip
         """`settings` maps lines of each node's configuration to their replacements, before the first start. `user`
-        is the uid and gid that run the cluster instead of root. `litefs` is the path of a LiteFS, which is then the engine."""
+        is the uid and gid that run the cluster instead of root. `litefs` is the path of a LiteFS, which is then the engine.
+        `inside` is a command prefix, such as `setpriv`."""
         super().__init__(directory)
+        self.inside = inside
         self.count, self.program, self.litefs = nodes, Path(program or PROGRAM), litefs
         self.settings, self.dev = settings or {}, None
         self.user = {"user": user, "group": user, "extra_groups": []} if user else {}
@@ -41,6 +44,7 @@ class DevCluster(Cluster):
 
     def spawn(self, **environment):
         command = [
+            *self.inside,
             self.program,
             "dev",
             "--dir",

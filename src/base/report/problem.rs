@@ -112,6 +112,8 @@ pub enum ProblemKind {
     FilesMissing,
     FilesUnpublished,
     LostAndFound,
+    LockLost,
+    ProgramsUnseen,
     ApplicationDown,
     ApplicationFailed,
     ApplicationUnhealthy,
@@ -242,6 +244,18 @@ impl ProblemKind {
                 AtRisk,
                 "Some files lack what a program has written to them.",
                 "save what you need from lost+found, and remove its files",
+            ),
+            Self::LockLost => (
+                Files,
+                AtRisk,
+                "That program can change nothing on the mount, so it cannot take its job over again.",
+                "end the program on SUBJECT; the node does that by itself if it has CAP_KILL and CAP_SYS_PTRACE",
+            ),
+            Self::ProgramsUnseen => (
+                Files,
+                AtRisk,
+                "The node cannot see their locks on directories, and cannot end one that has lost a lock.",
+                "give the container of SUBJECT the host's PID namespace, with pid: host or --pid host",
             ),
             Self::ApplicationDown => (
                 Applications,

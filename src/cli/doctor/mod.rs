@@ -143,6 +143,7 @@ fn inspect(known: &Environment) -> Vec<Check> {
     ));
     if let Some(status) = node.as_ref().and_then(|node| node.status.as_ref()) {
         checks.extend(named_files::of_cluster(&status.backups, &status.config_differences));
+        checks.extend(system::pid_namespace(status));
     }
     // Only a running node knows the settings that were made for the whole cluster.
     if let Some(Running { config: Some(config), incidents, .. }) = node {

@@ -5,6 +5,7 @@ use std::path::Path;
 use rustix::process::{Resource, geteuid, getrlimit};
 
 use litefs_py_base::config::{Config, Passthrough};
+use litefs_py_base::engine::{ProblemKind, Status};
 use litefs_py_base::procfs::{pids, program_of};
 use litefs_py_base::report::doctor::Check;
 
@@ -36,6 +37,14 @@ pub fn fuse() -> Check {
             "install the package fuse3, or run the node as root",
         ),
     }
+}
+
+/// The node finds this out at the first request of such a program.
+pub fn pid_namespace(status: &Status) -> Option<Check> {
+    let mut problems = status.safety.problems.iter();
+    let problem =
+        problems.find(|it| it.kind == ProblemKind::ProgramsUnseen && it.subject == status.name)?;
+    Some(Check::wrong("programs", &problem.text, &problem.next_step))
 }
 
 fn in_path(program: &str) -> bool {

@@ -3,8 +3,11 @@
 //! The kernel keeps a `flock` on a directory to itself (`fuse_dir_operations`, fs/fuse/dir.c), so only `/proc` shows it.
 //! The descriptors of a process are listed at its first request, and again when it has opened a directory. After that,
 //! a request reads one small file for each directory that its process and the ancestors have open, and usually none.
+//!
+//! `/proc` shows nothing of the processes outside the daemon's PID namespace, not even their locks (`locks_show`,
+//! fs/locks.c). So each directory that one of them has open may be locked.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -54,6 +57,8 @@ struct Processes {
     /// The process of each thread, and when that was read.
     threads: HashMap<u32, (u32, Instant)>,
     openers: HashMap<FileHandle, u32>,
+    /// The inodes of the directories that processes outside the daemon's PID namespace have open.
+    unseen: HashMap<FileHandle, u64>,
 }
 
 impl Processes {
@@ -102,6 +107,9 @@ pub struct Descriptors(Mutex<Processes>);
 impl Descriptors {
     pub fn note_opened(&self, handle: FileHandle, inode: u64, thread: u32) {
         let mut processes = self.0.lock();
+        if thread == 0 {
+            processes.unseen.insert(handle, inode);
+        }
         let Some((pid, process)) = processes.process_of(thread) else { return };
         process.opened.insert(handle, Opened { inode, unlisted_since: Some(Instant::now()) });
         processes.openers.insert(handle, pid);
@@ -109,10 +117,16 @@ impl Descriptors {
 
     pub fn note_closed(&self, handle: FileHandle) {
         let mut processes = self.0.lock();
+        processes.unseen.remove(&handle);
         let opener = processes.openers.remove(&handle);
         if let Some(process) = opener.and_then(|pid| processes.all.get_mut(&pid)) {
             process.opened.remove(&handle);
         }
+    }
+
+    /// The inodes of the directories that processes outside the daemon's PID namespace have open.
+    pub fn opened_unseen(&self) -> BTreeSet<u64> {
+        self.0.lock().unseen.values().copied().collect()
     }
 
     pub fn survey(&self, thread: u32) -> Survey {

@@ -3,6 +3,9 @@
 //! When a process that works under such a lock finds a name, takes another lock or changes anything, the daemon first
 //! takes the lock in the cluster. If another node has it, that call fails. The daemon releases the lock when the kernel
 //! no longer shows it.
+//!
+//! The daemon cannot see the locks of processes outside its PID namespace. Before one of them changes anything, it takes the
+//! lock of each directory that they have open, and keeps it until that is closed. So their reads need no quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,6 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::descriptors::{Descriptors, Seen};
+use super::operations::may_write;
 use litefs_py_base::ports::{ByteRange, LockKind};
 use litefs_py_base::procfs::{Descriptor, Flock};
 use litefs_py_files::{FileError, Files, Holder, Instance, LockRequest, Locker, file_of_inode};
@@ -78,12 +82,24 @@ impl DirectoryLocks {
         (!self.files.locks.has_lock(|other, _| *other == locker)).then_some(locker)
     }
 
-    /// Whether it is known that the node has all locks of directories that this thread works under.
-    pub fn has_all_of(&self, thread: u32) -> bool {
-        let survey = self.descriptors.survey(thread);
+    /// The locks that the processes outside the daemon's PID namespace may have.
+    fn of_unseen(&self) -> Vec<Seen> {
+        let flock = |inode| Flock { is_exclusive: true, pid: 0, minor: self.minor, inode };
+        let inodes = self.descriptors.opened_unseen().into_iter();
+        inodes.map(|inode| Seen { flock: flock(inode), pid: 0, descriptor: None }).collect()
+    }
+
+    /// Whether it is known that the node has all locks of directories that this request needs.
+    pub fn has_all_of(&self, request: &Request<'_>) -> bool {
+        let is_claimed = |seen| self.unclaimed(seen).is_none();
+        if request.thread == 0 {
+            self.files.locks.note_unseen_program();
+            return !may_write(&request.operation) || self.of_unseen().into_iter().all(is_claimed);
+        }
+        let survey = self.descriptors.survey(request.thread);
         survey.unlisted.is_empty()
             && survey.hidden.is_empty()
-            && survey.locks.into_iter().all(|seen| self.unclaimed(seen).is_none())
+            && survey.locks.into_iter().all(is_claimed)
     }
 
     /// Takes the locks of directories that the caller works under.
@@ -110,13 +126,16 @@ impl DirectoryLocks {
             self.changed.notify_one();
             let taken = self.files.locks.lock_directory(wanted, give_up).await;
             self.changed.notify_one();
-            taken.map_err(|error| if error.errno() == libc::EINTR { refusal() } else { error })?;
+            taken.map_err(|it| if it.errno() == libc::EINTR { refusal(thread) } else { it })?;
         }
         Ok(())
     }
 
     /// All locks that a thread works under. Blocks.
     fn search(&self, thread: u32) -> Result<Vec<Seen>, FileError> {
+        if thread == 0 {
+            return Ok(self.of_unseen());
+        }
         let is_directory = |file| {
             let mode = self.files.attributes.mode(Instance { file, number: 0 });
             // When in doubt, the descriptor is watched.
@@ -161,6 +180,9 @@ impl DirectoryLocks {
 
     async fn release_ended(&self, mut lockers: BTreeSet<Locker>) -> Result<(), FileError> {
         let began = Instant::now();
+        for locker in self.of_unseen().into_iter().filter_map(|seen| self.locker_of(seen.flock)) {
+            lockers.remove(&locker);
+        }
         lockers.retain(|locker| !self.is_where_it_was_seen(*locker));
         if lockers.is_empty() {
             return Ok(());
@@ -183,8 +205,13 @@ impl DirectoryLocks {
     }
 }
 
-fn refusal() -> FileError {
+fn refusal(thread: u32) -> FileError {
+    let why = if thread == 0 {
+        "the program may have a flock on a directory that another node has locked, and is outside this node's PID \
+         namespace; give the node's container the host's, with pid: host or --pid host"
+    } else {
+        "the program has a flock on a directory, and a program on another node has it too; end one of them"
+    };
     // After EAGAIN, some programs would wait for the file to become ready.
-    let why = "the program has a flock on a directory, and a program on another node has it too; end one of them";
     FileError::refused(libc::ENOLCK, why)
 }

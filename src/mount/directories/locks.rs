@@ -7,37 +7,12 @@ use crate::locks::{kind_of, type_of};
 use litefs_py_base::ports::{ByteRange, LockKind};
 use litefs_py_commit::file_api::life_cycle;
 use litefs_py_files::{Caller, FileError, FileId, Holder, Instance, LockRequest, Locker};
-use litefs_py_fuse::{FileHandle, Lock, LockOwner, Operation};
+use litefs_py_fuse::{FileHandle, Lock, LockOwner};
 
 /// The kernel releases a `flock`, and the record locks of an unflushed handle, only after `close` has returned. A
 /// non-blocking request waits this long for that.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(1);
-
-/// Whether the request may change names or attributes. A change of content is checked with its draft (Rule 45), and a
-/// transaction by its database.
-pub fn is_change(operation: &Operation<'_>) -> bool {
-    match operation {
-        Operation::Open { flags } => flags.truncates(),
-        Operation::SetAttributes(_)
-        | Operation::SetXattr { .. }
-        | Operation::CreateUnnamed { .. } => true,
-        _ => operation.describe().1.is_some(),
-    }
-}
-
-/// Whether the caller relies on its locks of directories: it looks for the newest state, or changes something.
-pub fn relies_on_locks(operation: &Operation<'_>) -> bool {
-    match operation {
-        Operation::Lookup { .. }
-        | Operation::Open { .. }
-        | Operation::OpenDirectory
-        | Operation::Allocate { .. } => true,
-        Operation::Write { is_mapped, .. } => !is_mapped,
-        Operation::SetLock(asked) => asked.kind != libc::F_UNLCK,
-        _ => is_change(operation),
-    }
-}
 
 fn parts(file: FileId, asked: &Lock) -> Result<(Locker, ByteRange, LockKind)> {
     let locker = Locker { file, is_flock: asked.is_flock, owner: asked.owner.0.cast_signed() };

@@ -14,6 +14,7 @@ mod kernel;
 mod listing;
 mod locks;
 mod names;
+mod operations;
 mod routing;
 mod xattrs;
 

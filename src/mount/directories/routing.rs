@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 
 use super::call::{Answer, Call, Directories, Result, is_unflushed};
 use super::forms::keeps_form;
-use super::locks::{is_change, relies_on_locks};
+use super::operations::{is_change, relies_on_locks};
 use super::xattrs::is_about_xattrs;
 use crate::lock_caches::key_of;
 use crate::nodes::caching::{DIRECTORY_TTL, NO_CACHING};
@@ -56,8 +56,7 @@ impl Directories {
             }
             Operation::SetLock(asked) => {
                 !asked.is_flock
-                    && (asked.kind == libc::F_UNLCK
-                        || self.directory_locks.has_all_of(request.thread))
+                    && (asked.kind == libc::F_UNLCK || self.directory_locks.has_all_of(request))
                     && main().is_none_or(|known| {
                         known.main.get() == Some(&request.node)
                             && keeps_form(&known, &request.operation)
@@ -150,7 +149,7 @@ impl Call<'_> {
     async fn run_under_locks(&self, node: INodeNo) -> Result<Answer> {
         let Request { operation, thread, .. } = self.request;
         let directory_locks = &self.directories.directory_locks;
-        if relies_on_locks(operation) && !directory_locks.has_all_of(*thread) {
+        if relies_on_locks(operation) && !directory_locks.has_all_of(self.request) {
             Box::pin(directory_locks.claim(self.request)).await?;
         }
         if is_change(operation) {

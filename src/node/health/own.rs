@@ -194,13 +194,16 @@ impl OwnHealth {
         let joining = || "it began without a log, and may not vote yet".to_owned();
         let not_ready = (status.stuck.or(status.not_ready.into_iter().next()))
             .or_else(|| (!self.raft.may_vote()).then(joining));
-        let blocks = match self.files.get() {
+        // A tree of another history cannot be read, and the other members have to learn why.
+        let files = self.files.get().filter(|_| !self.databases.has_other_history());
+        let blocks = match files {
             Some(files) => files.fetcher.count_blocks().map_err(NoCondition::failed)?,
             None => BlockStatus::default(),
         };
-        let has_set_aside = self.files.get().map_or(Ok(false), |files| files.has_set_aside());
+        let has_set_aside = files.map_or(Ok(false), |files| files.has_set_aside());
         let unreachable = status.members.into_iter().filter(|member| !member.reachable);
         let mut problems = self.applications.problems();
+        problems.extend(self.files.get().iter().flat_map(|it| it.locks.problems(&status.name)));
         for (name, why) in not_added::read(&self.data_dir) {
             if status.applications.iter().all(|known| known.name != name) {
                 let text = format!("{name}: {} has not added it: {why}", status.name);

@@ -28,7 +28,7 @@ pub struct Condition {
     /// What the guards on its machine have found out, by the names of their applications.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub guards: BTreeMap<String, GuardFindings>,
-    /// The problems of applications that only its machine can see.
+    /// The problems of applications and programs that only its machine can see.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<SafetyProblem>,
     /// The same from a member of the release before. Each sentence begins with the name of an application and a colon.
