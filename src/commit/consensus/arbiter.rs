@@ -17,6 +17,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
 
+use super::contact::SILENCE_MAX;
 use super::group::{GroupError, SharedGroup};
 use super::rpc::{HeldCall, Hold, LockAnswer, RecallCall};
 use crate::settings::{CALL_TIMEOUT, LOCK_CALL_TIME, RECLAIM_TIME};
@@ -36,7 +37,7 @@ const RECALL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the leader looks for orphaned proposals and tries to settle them.
 const SETTLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A proposer repeats its proposal every second until it has the verdict. After this much silence the proposal is
+/// While a quorum answers, a proposer repeats its proposal every second. After this much silence the proposal is
 /// *orphaned*: its process has died, even if it restarted before the leader noticed.
 const ORPHANED_AFTER: Duration = Duration::from_secs(5);
 
@@ -538,8 +539,16 @@ impl Arbiter {
     /// Returns `None` if this node no longer leads `term`.
     fn orphaned_proposals(&self, term: u64) -> Option<Vec<TransactionId>> {
         let now = self.clock.now();
-        let leading = self.leading.lock();
-        let leading = leading.as_ref().filter(|leading| leading.term == term)?;
+        let has_quorum = self.group.silence() < SILENCE_MAX;
+        let mut leading = self.leading.lock();
+        let leading = leading.as_mut().filter(|leading| leading.term == term)?;
+        if !has_quorum {
+            // Proposers stop repeating meanwhile, and no abandon entry could be committed.
+            for heard in leading.proposals.values_mut().filter_map(|it| it.heard.as_mut()) {
+                *heard = now;
+            }
+            return Some(Vec::new());
+        }
         let orphaned = |proposal: &InFlight| {
             proposal.heard.is_none_or(|heard| now.saturating_sub(heard) >= ORPHANED_AFTER)
         };

@@ -54,8 +54,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// A proposal that the leader accepted is repeated if it has no verdict after this long.
 const REPEAT_DELAY: Duration = Duration::from_secs(1);
 
-/// While no quorum answers, a proposal waits for one, but is repeated after this long.
-const SILENT_REPEAT_DELAY: Duration = Duration::from_secs(30);
+/// While no quorum answers, a proposal waits for one, but is repeated after this long. That keeps its staged file.
+const SILENT_REPEAT_DELAY: Duration = Duration::from_mins(1);
 
 /// How far the newest proposal may be ahead of the oldest one without a verdict. It is half of the verdicts that the
 /// state machine keeps.

@@ -133,6 +133,22 @@ async fn a_proposal_that_nobody_proposes_again_is_orphaned() {
     running.abort();
 }
 
+/// A COMMIT that has waited through an outage must not be abandoned when the quorum returns.
+#[tokio::test]
+async fn the_time_without_a_quorum_orphans_no_proposal() {
+    let Leading { group, clock, arbiter, running, .. } = &leading().await;
+    let command = transaction(&DatabaseName::new("app.db").unwrap());
+    arbiter.propose(7, command.clone()).await.unwrap();
+    clock.advance(ORPHANED_AFTER * 10);
+    for has_quorum in [false, true] {
+        group.in_touch.store(has_quorum, std::sync::atomic::Ordering::SeqCst);
+        assert_eq!(arbiter.orphaned_proposals(7), Some(vec![]));
+    }
+    clock.advance(ORPHANED_AFTER);
+    assert_eq!(arbiter.orphaned_proposals(7), Some(vec![command.id()]));
+    running.abort();
+}
+
 /// The leader settles a dead node's proposals without waiting for the timeout, and leaves other nodes' proposals alone.
 #[tokio::test]
 async fn the_proposals_of_a_dead_node_are_settled_at_once() {
