@@ -98,10 +98,6 @@ pub fn choose(facts: Facts) -> Choice {
         Work::Appended => Choice::SetAsideAndGoOn,
         Work::SharedMemory => Choice::SetAside,
         _ if facts.is_too_late() => Choice::SetAside,
-        // The other program has emptied the file after the draft's last write.
-        _ if facts.are_both_whole() && newest == Newest::Later && occasion != Occasion::Call => {
-            Choice::Yield
-        }
         _ if newest == Newest::Same => Choice::Publish,
         _ => Choice::Merge,
     }
@@ -159,19 +155,14 @@ mod tests {
 
     #[test]
     fn of_two_whole_files_only_a_late_one_is_set_aside() {
-        use Choice::{Merge, Publish, SetAside, Yield};
-        let facts =
-            |work, newest, occasion| Facts { work, newest, is_newest_whole: true, occasion };
-        for (occasion, choices) in [
-            (Call, [Publish, Merge, Merge, Merge, Merge]),
-            (Writeback, [Publish, Merge, Merge, Merge, Yield]),
-            (Late, [Publish, Merge, Merge, SetAside, SetAside]),
-        ] {
-            assert_eq!(NEWEST.map(|newest| choose(facts(Rewritten, newest, occasion))), choices);
+        let facts = |work, occasion| Facts { work, newest: Later, is_newest_whole: true, occasion };
+        let choices = [Call, Writeback, Late].map(|occasion| choose(facts(Rewritten, occasion)));
+        assert_eq!(choices, [Choice::Merge, Choice::Merge, Choice::SetAside]);
+        for occasion in [Call, Writeback] {
+            let loser = |work| choose_in_conflict(facts(work, occasion), Overlap::Different);
+            let losers = [Loser::Neither, Loser::Neither, Loser::Draft];
+            assert_eq!([Emptied, Rewritten, InPlace].map(loser), losers);
         }
-        let loser = |work| choose_in_conflict(facts(work, Later, Call), Overlap::Different);
-        let losers = [Loser::Neither, Loser::Neither, Loser::Draft];
-        assert_eq!([Emptied, Rewritten, InPlace].map(loser), losers);
     }
 
     #[test]

@@ -12,16 +12,20 @@ use super::holdings::Holder;
 use super::instance::inode_of;
 use super::process::{Lineage, has_open};
 use super::tables::Locker;
+use super::tree::Tree;
 use litefs_py_base::procfs;
 
 /// Kills the processes that work under this lost lock, as far as the daemon knows them and may. Blocks.
-pub fn end_holder(locker: Locker, holder: Holder) {
+pub fn end_holder(tree: &Tree, locker: Locker, holder: Holder) {
     let has_file = |pid: &u32| has_open(*pid, inode_of(locker.file));
     // Ending the first process or this one would end the node.
     let is_ordinary = |pid: &u32| *pid > 1 && *pid != std::process::id();
     let may_kill = |pid: &u32| signal(*pid, test_kill_process).is_ok();
-    // Without `CAP_SYS_PTRACE`, the files of other users are hidden. The holder has one until the kernel releases its handle.
-    let is_proven = |pid: &u32| (*pid == holder.pid && holder.handle.is_some()) || has_file(pid);
+    // Without `CAP_SYS_PTRACE`, the files of other users are hidden. But the holder of a file's lock has asked for it through
+    // a handle that is still open, whereas that of a directory's may only be a guess.
+    let has_asked = holder.handle.is_some()
+        && tree.entry(locker.file).is_ok_and(|entry| entry.is_some_and(|it| it.is_file()));
+    let is_proven = |pid: &u32| (*pid == holder.pid && has_asked) || has_file(pid);
     let Some(first) = holder.owner().filter(is_ordinary).filter(is_proven).filter(may_kill) else {
         return;
     };

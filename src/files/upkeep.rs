@@ -56,7 +56,7 @@ impl Files {
         self.every(self.leases.period(), "files-leases", move |files| {
             let maintained = block_on(files.leases.maintain_leases(&mut seen));
             for (locker, holder) in files.leases.held().lost() {
-                end_holder(locker, holder);
+                end_holder(&files.tree, locker, holder);
             }
             maintained
         })?;

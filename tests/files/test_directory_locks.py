@@ -109,8 +109,8 @@ def test_nodes_that_cannot_see_their_programs_assume_the_lock_and_say_so(program
         confine(n2)
         assert unseen() == []
         a, b = outsider(n1), outsider(n2)
-        wait_for(lambda: not a.errno("os.mkdir('store')"), LONG, "a quorum")
-        n2.barrier()
+        wait_for(lambda: not b.errno("os.mkdir('store')"), LONG, "the vote of n2")
+        n1.barrier()
         take = "flock(lock := os.open('store', os.O_RDONLY), LOCK_EX | LOCK_NB)"
         a(f"{take}; write('store/first', 'a')")
         n2.barrier()

@@ -23,6 +23,8 @@ def begin_without_a_quorum(cluster, programs, program_on):
     a, *others = programs
     writers = {name: program_on(a.node) for name in CALLS}
     for name, writer in writers.items():
+        # A test runner in the background may have inherited that SIGINT is ignored.
+        writer("import signal; _ = signal.signal(signal.SIGINT, signal.default_int_handler)")
         writer(f"write('{name}', 'old'); f = os.open('{name}', os.O_WRONLY)")
     for other in others:
         cluster.pause(other.node)

@@ -58,16 +58,22 @@ def test_of_two_whole_files_the_last_close_wins(programs, before_writeback, set_
     assert set_aside(a, name) == []
 
 
-def test_one_line_of_cron_on_all_machines_is_no_conflict(programs, settle, set_aside):
+@pytest.mark.parametrize("size", [5, 70_000])
+def test_one_line_of_cron_on_all_machines_is_no_conflict(
+    programs, before_writeback, settle, set_aside, size
+):
     """newest-wins: each program empties the file before any other has closed it."""
-    for size in (5, 200_000, 5):
+
+    def contest(name):
         for letter, program in zip("abc", programs, strict=True):
-            program(f"f = open('cron.out', 'wb', 0); f.write(b'{letter}' * {size})")
+            program(f"f = open('{name}', 'wb', 0); f.write(b'{letter}' * {size})")
         for program in programs:
             program("f.close()")
-        settle()
-        assert programs[0]("read('cron.out')") == "c" * size
-    assert set_aside(programs[0], "cron.out") == []
+
+    name, _ = before_writeback(lambda name: programs[0](f"write('{name}', 'old')"), contest)
+    settle()
+    assert programs[0](f"read('{name}')") == "c" * size
+    assert set_aside(programs[0], name) == []
 
 
 # How a program raises the digit in the file `f`, and waits for a quorum.
