@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::announced_changes::AnnouncedChanges;
@@ -15,6 +16,7 @@ use super::catalog::Catalog;
 use super::closing::Closing;
 use super::cluster_view::ClusterView;
 use super::consensus::arbiter::{Arbiter, Holder};
+use super::consensus::callers::Caller;
 use super::consensus::propose::Event;
 use super::consensus::wait_limit::WaitLimit;
 use super::database::{Database, Names, Shared, resume};
@@ -35,7 +37,6 @@ use super::transfer::snapshot_source::SnapshotSource;
 use super::transfer::uploads::Intake;
 use super::visibility::Visibility;
 use litefs_py_base::engine::Copy;
-use litefs_py_base::procfs;
 use litefs_py_base::transfer::{Export, Imported, TransferError, Upload, UploadId};
 use litefs_py_base::{Clock, DatabaseName, EntryId, Position, TransactionId};
 use litefs_py_logic::cluster::{Command, State, Verdict};
@@ -64,6 +65,8 @@ pub struct AllDatabases {
     catalog: Arc<Catalog>,
     ordinary_files: OrdinaryFiles,
     catching_up: AtomicBool,
+    /// What the last comparison with the log has found.
+    of_other_history: Mutex<Vec<DatabaseName>>,
     pub(crate) announcements: Arc<Announcements>,
 }
 
@@ -81,6 +84,7 @@ impl AllDatabases {
             ordinary_files: OrdinaryFiles::new(Arc::clone(&catalog)),
             catalog,
             catching_up: AtomicBool::new(false),
+            of_other_history: Mutex::default(),
             announcements: Arc::default(),
         })
     }
@@ -152,12 +156,19 @@ impl AllDatabases {
 
     /// Rule 112: the databases whose files are of another history than `log`, which is the state of this node's own log. A
     /// snapshot brings files that are ahead of the log, and a restored quorum may then continue that log differently.
-    pub fn contradicting(&self, log: &State) -> Vec<DatabaseName> {
-        if self.shared().applied.borrow().index < log.applied().index {
-            return Vec::new();
+    /// Programs cannot use them from now on. Blocks.
+    pub fn compare_with_log(&self, log: &State) -> Vec<DatabaseName> {
+        if self.shared().applied.borrow().index >= log.applied().index {
+            let foreign = self.all().into_iter().filter(|one| one.compare_with_log(log));
+            let names = foreign.map(|one| one.name.clone()).collect();
+            *self.of_other_history.lock() = names;
         }
-        let found = self.all().into_iter().filter(|one| one.local_copy().contradicts(log));
-        found.map(|one| one.name.clone()).collect()
+        self.of_other_history.lock().clone()
+    }
+
+    /// Whether the last comparison with the log has found a database of another history.
+    pub fn has_other_history(&self) -> bool {
+        !self.of_other_history.lock().is_empty()
     }
 
     /// Fetches lost databases until none is left.
@@ -352,11 +363,15 @@ impl file_api::Databases for AllDatabases {
         let confirmation = self.shared().confirmation().filter(|_| timeout.is_none());
         let preparation =
             self.shared().after_pending(name, timeout.or(Some(STALL_TIMEOUT)), confirmation);
-        let is_killed = Arc::new(move || procfs::is_thread_ending(thread));
+        let shared = Arc::clone(self.shared());
+        let until_killed = Arc::new(move || shared.until_killed(Caller::Thread(thread)));
         let shared = Arc::clone(self.shared());
         let has_lost_lock = Arc::new(move || shared.has_lost_lock(thread));
-        let limit =
-            WaitLimit { timeout, is_killed: Some(is_killed), has_lost_lock: Some(has_lost_lock) };
+        let limit = WaitLimit {
+            timeout,
+            until_killed: Some(until_killed),
+            has_lost_lock: Some(has_lost_lock),
+        };
         self.shared().proposer.submit(preparation, make, limit, on_event);
     }
 

@@ -84,6 +84,8 @@ pub struct Tree {
     overlay: Mutex<Overlay>,
     pub(super) own_records: OwnRecords,
     pub(super) recent: Recent,
+    /// The calls that wait for a quorum form a line here.
+    pub(super) quorum_line: tokio::sync::Mutex<()>,
 }
 
 impl Tree {
@@ -111,6 +113,7 @@ impl Tree {
             overlay: Mutex::default(),
             own_records,
             recent: Recent::default(),
+            quorum_line: tokio::sync::Mutex::default(),
         }
     }
 
