@@ -205,6 +205,8 @@ def test_django_on_a_laptop(machine, tmp_path):
     production, _, laptop, *_ = blocks("django.md")
     machine.run("django-admin", "startproject", "mysite", ".")
     settings = machine.folder / "mysite/settings.py"
+    # Many projects have tuples.
+    append(settings, "INSTALLED_APPS, MIDDLEWARE = tuple(INSTALLED_APPS), tuple(MIDDLEWARE)\n")
     append(settings, "".join(production.splitlines(keepends=True)[:-2]))
     append(settings, 'LITEFS = {"MOUNT": BASE_DIR / "no-node"}\n')
     said = machine.run(*MANAGE, "migrate", check=False)

@@ -34,5 +34,6 @@ class LitefsConfig(AppConfig):
         register(checks.check_middleware, "litefs")
         register(checks.check_migrate, "litefs")
         register(checks.check_replication, "litefs", deploy=True)
+        register(checks.check_uploads, "litefs", checks.UPLOADS_TAG, deploy=True)
         register(checks.check_node, "litefs", deploy=True)
         request_started.connect(signals.listen)

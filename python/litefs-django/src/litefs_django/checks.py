@@ -13,7 +13,7 @@
 | litefs.W004 | the node does not answer (with --deploy) |
 | litefs.W005 | the node is not ready (with --deploy) |
 | litefs.W006 | no database is on the mount (with --deploy) |
-| litefs.W007 | uploads are stored outside the mount (with --deploy) |
+| litefs.W007 | uploads are stored outside the mount (with --deploy, and in `litefs_serve`) |
 | litefs.W008 | another application hides our `migrate` |
 
 W007 and W008 are errors, because data is at stake. Their ids must stay, since projects name them in
@@ -40,6 +40,7 @@ from litefs_py.framework import LITEFS_HOLDS_ONLY
 from litefs_django import conf, engines
 
 MIDDLEWARE = "litefs_django.middleware.LitefsMiddleware"
+UPLOADS_TAG = "litefs_uploads"
 OTHER_STORAGE = f"Use a storage that all nodes share, such as a bucket. {LITEFS_HOLDS_ONLY}."
 # A failover takes up to a second, and other writers may be queued first.
 LEAST_BUSY_TIMEOUT = 2.0
@@ -150,7 +151,7 @@ def check_migrate(app_configs: Any = None, **_: Any) -> list[CheckMessage]:
 
 
 def check_replication(app_configs: Any = None, **_: Any) -> list[CheckMessage]:
-    """Checks that the project keeps its data on the mount. It runs only with `--deploy`."""
+    """Checks that the project keeps a database on the mount. It runs only with `--deploy`."""
     if check_settings():
         return []
     if not conf.litefs().enabled:
@@ -162,23 +163,38 @@ def check_replication(app_configs: Any = None, **_: Any) -> list[CheckMessage]:
     except LitefsError:
         # `check_node` reports that.
         return []
-    found: list[CheckMessage] = []
-    if not any(_is_replicated(database, mount) for database in settings.DATABASES.values()):
-        message = f"no database is on the mount {mount}, so none is replicated"
-        hint = f"Set NAME to a full path in {mount}, and check that no later setting replaces DATABASES."
-        found.append(Warning(message, hint=hint, id="litefs.W006"))
-    for directory in sorted(_upload_directories()):
-        if not _is_within(mount, directory):
-            message = (
-                f"uploads in {directory} are not on the mount {mount}, so no other node has them"
-            )
-            hint = (
-                OTHER_STORAGE
-                if conf.is_engine_litefs()
-                else "Set MEDIA_ROOT to a directory on the mount, or use a storage that all nodes share."
-            )
-            found.append(Error(message, hint=hint, id="litefs.W007"))
-    return found
+    if any(_is_replicated(database, mount) for database in settings.DATABASES.values()):
+        return []
+    message = f"no database is on the mount {mount}, so none is replicated"
+    hint = (
+        f"Set NAME to a full path in {mount}, and check that no later setting replaces DATABASES."
+    )
+    return [Warning(message, hint=hint, id="litefs.W006")]
+
+
+def check_uploads(app_configs: Any = None, **_: Any) -> list[CheckMessage]:
+    """Checks that the project keeps its uploads on the mount. It runs with `--deploy`, and in `litefs_serve`."""
+    if check_settings() or not conf.litefs().enabled:
+        return []
+    try:
+        mount = conf.mount().path
+    except LitefsError:
+        # `check_node` reports that.
+        return []
+    hint = (
+        OTHER_STORAGE
+        if conf.is_engine_litefs()
+        else "Set MEDIA_ROOT to a directory on the mount, or use a storage that all nodes share."
+    )
+    return [
+        Error(
+            f"uploads in {directory} are not on the mount {mount}, so no other node has them",
+            hint=hint,
+            id="litefs.W007",
+        )
+        for directory in sorted(_upload_directories())
+        if not _is_within(mount, directory)
+    ]
 
 
 def _is_replicated(database: dict[str, Any], mount: Path) -> bool:

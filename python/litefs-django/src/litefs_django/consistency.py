@@ -150,7 +150,8 @@ def idempotent(view: F) -> F:
     """Marks a view as safe to run twice with the same request.
 
     A failure of the cluster then gives 503 instead of an error page even if the request has or may have committed,
-    so that a load balancer tries another node.
+    so that a load balancer tries another node. A GET that loses the race for its first write runs again with the write
+    lock, and one that writes on a replica of LiteFS is forwarded.
     """
     view.litefs_idempotent = True  # type: ignore[attr-defined]
     return view

@@ -9,6 +9,7 @@ from contextvars import ContextVar
 import litefs_py
 from django.db.utils import OperationalError
 from litefs_py import LitefsError
+from litefs_py.framework import writes
 
 
 class NodeDown(litefs_py.NodeDown, OperationalError):
@@ -66,7 +67,8 @@ def watching() -> Iterator[list[LitefsError]]:
 
 
 def raised(error: LitefsError) -> LitefsError:
-    """Records the error for `watching`, and returns it."""
+    """Records the error for `watching` and for `writes.watching`, and returns it."""
+    writes.raised(error)
     found = _seen.get()
     if found is not None:
         found.append(error)

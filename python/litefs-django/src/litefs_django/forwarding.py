@@ -47,9 +47,9 @@ def before(request: HttpRequest, primary: str | None) -> Forward | Answer | None
     return rules().before(_headers(request), primary)
 
 
-def after(request: HttpRequest, error: BaseException) -> Forward | Answer:
+def after(request: HttpRequest, error: BaseException, is_idempotent: bool) -> Forward | Answer:
     """Decides on a request that failed here without committing anything."""
-    return rules().after(_method(request), _path(request), _headers(request), error)
+    return rules().after(_method(request), _path(request), _headers(request), error, is_idempotent)
 
 
 def is_write(request: HttpRequest) -> bool:

@@ -43,6 +43,7 @@ class LitefsMiddleware:
 
     def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
         self.get_response = get_response
+        self._routes = writes.WritingRoutes()
         self._awaits = iscoroutinefunction(get_response)
         if self._awaits:
             markcoroutinefunction(self)
@@ -66,11 +67,11 @@ class LitefsMiddleware:
         except (NodeDown, WaitTimeout) as error:
             return forwarding.do(request, forwarding.rules().failed(error))
         for mode in _modes(request):
-            with _attempt(request, mode) as raised:
+            with _attempt(request, mode, self._routes) as raised:
                 response = self.get_response(request)
             _detect_session_failure(request, response, raised)
             _fail_if_committed(request, response)
-            if not _was_overtaken(request):
+            if not _runs_again(request):
                 break
         step = _step_after(request, response)
         if step is not None:
@@ -89,11 +90,11 @@ class LitefsMiddleware:
         except (NodeDown, WaitTimeout) as error:
             return forwarding.do(request, forwarding.rules().failed(error))
         for mode in _modes(request):
-            with _attempt(request, mode) as raised:
+            with _attempt(request, mode, self._routes) as raised:
                 response = await self.get_response(request)
             _detect_session_failure(request, response, raised)
             _fail_if_committed(request, response)
-            if not _was_overtaken(request):
+            if not _runs_again(request):
                 break
         step = _step_after(request, response)
         if step is not None:
@@ -122,7 +123,9 @@ def _modes(request: HttpRequest) -> tuple[str | None, ...]:
 
 
 @contextmanager
-def _attempt(request: HttpRequest, mode: str | None) -> Iterator[list[LitefsError]]:
+def _attempt(
+    request: HttpRequest, mode: str | None, routes: writes.WritingRoutes
+) -> Iterator[list[LitefsError]]:
     """Surrounds one attempt at a request, and yields the errors that the backend raises in it.
 
     A reading request takes no write lock, because with ATOMIC_REQUESTS the cluster would serve only one page at a time.
@@ -131,17 +134,30 @@ def _attempt(request: HttpRequest, mode: str | None) -> Iterator[list[LitefsErro
         writes.watching() as written,
         errors.watching() as raised,
         transaction.mode(mode),
-        transaction.reading_until_written(written, not forwarding.is_write(request)),
+        routes.watching(
+            lambda: _route(request), written, forwarding.is_write(request)
+        ) as only_reads,
+        transaction.reading_while(only_reads),
     ):
         begin_attempt(request, written)
         yield raised
 
 
-def _was_overtaken(request: HttpRequest) -> bool:
-    """Returns whether a reading request lost a race for its first write, and can be retried with the write lock."""
+def _route(request: HttpRequest) -> str | None:
+    """Returns the pattern of the request's URL, or None before Django has found its view."""
+    return request.resolver_match.route if request.resolver_match else None
+
+
+def _is_idempotent(request: HttpRequest) -> bool:
+    match = request.resolver_match
+    return match is not None and getattr(match.func, "litefs_idempotent", False)
+
+
+def _runs_again(request: HttpRequest) -> bool:
+    """Returns whether an idempotent view lost the race for its first write, and can be repeated with the write lock."""
     attempt = attempt_of(request)
-    overtaken = isinstance(attempt.error, SerializationFailure)
-    return overtaken and not attempt.written and not forwarding.has_body(request)
+    was_overtaken = isinstance(attempt.error, SerializationFailure) and not attempt.written
+    return was_overtaken and _is_idempotent(request) and not forwarding.has_body(request)
 
 
 def _step_after(request: HttpRequest, response: HttpResponseBase) -> Forward | Answer | None:
@@ -149,7 +165,7 @@ def _step_after(request: HttpRequest, response: HttpResponseBase) -> Forward | A
     error = attempt_of(request).error
     if error is None:
         return None
-    step = forwarding.after(request, error)
+    step = forwarding.after(request, error, _is_idempotent(request))
     if isinstance(step, Forward) or response.status_code in (400, 500):
         return step
     # The response of `process_exception` stays, with the headers that other middleware has added to it.
@@ -215,8 +231,7 @@ def _answer(
 
 
 def _may_be_repeated(request: HttpRequest, error: BaseException | None) -> bool:
-    match = request.resolver_match
-    if match and getattr(match.func, "litefs_idempotent", False):
+    if _is_idempotent(request):
         return isinstance(error, (*SAFE_TO_REPEAT, CommitOutcomeUnknown))
     # The error describes only the last transaction of the request.
     return isinstance(error, SAFE_TO_REPEAT) and not attempt_of(request).written.committed

@@ -29,7 +29,7 @@ urlpatterns.append(path("upload", lambda _: default_storage.save("a.txt", Conten
 
 
 @contextlib.contextmanager
-def served(site, *command):
+def served(site, *command, **settings):
     """Servers on a replica and on the primary. Provides both URLs and both nodes."""
     leader, replica = site.cluster.leader(), site.cluster.followers()[0]
     ports = {}
@@ -41,7 +41,9 @@ def served(site, *command):
     forward = {name: f"http://127.0.0.1:{port}" for name, port in ports.items()}
     with (
         site.served(leader, *command, port=ports[leader.name], FORWARD=forward) as there,
-        site.served(replica, *command, port=ports[replica.name], FORWARD=forward) as here,
+        site.served(
+            replica, *command, port=ports[replica.name], FORWARD=forward, **settings
+        ) as here,
     ):
         yield here, there, replica, leader
 
@@ -52,17 +54,18 @@ def served(site, *command):
     ids=["wsgi", "asgi"],
 )
 def test_a_browser_on_a_replica_reads_its_forwarded_writes(one_writer, command, prefix):
-    """The browser reads its forwarded writes at once, including that of a GET that turns out to write."""
+    """The browser reads its forwarded writes at once, including that of an idempotent GET that turns out to write."""
     with served(one_writer, *command) as (here, there, replica, leader):
         written = 0
         for url in (here, there):
             with httpx.Client(base_url=url, timeout=TIMEOUT) as browser:
-                for method in ["POST", "GET"] * 8:
-                    answer = browser.request(method, f"{prefix}/add/x")
+                for method, path in [("POST", f"{prefix}/add/x"), ("GET", "/add-again/x")] * 8:
+                    answer = browser.request(method, path)
                     assert (answer.status_code, answer.text) == (200, "added")
                     written += 1
                     assert "litefs_position" in browser.cookies
                     assert browser.get(f"{prefix}/count").text == str(written)
+        assert httpx.get(f"{here}{prefix}/add/x", timeout=TIMEOUT).status_code == 503
         wait_for(replica.mount.is_replica, 10, "attached")
         leader.client.switchover(replica.name)
         wait_for(replica.mount.is_primary, 15, "primary")
@@ -73,8 +76,11 @@ def test_a_browser_on_a_replica_reads_its_forwarded_writes(one_writer, command, 
 
 
 def test_sessions_work_on_a_replica(one_writer):
-    """Sessions are saved even by views that only read."""
-    with served(one_writer) as (here, there, *_), httpx.Client(timeout=TIMEOUT) as browser:
+    """A GET that changes its session writes."""
+    with (
+        served(one_writer, WRITE_PATHS=["/session"]) as (here, there, *_),
+        httpx.Client(timeout=TIMEOUT) as browser,
+    ):
         seen = [browser.get(f"{url}/session").text for url in (here, there, here, here)]
         assert seen == ["1", "2", "3", "4"]
         assert browser.get(f"{here}/admin/login/").status_code == 200

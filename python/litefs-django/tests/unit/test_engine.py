@@ -9,6 +9,7 @@ import pytest
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import call_command
 from django.db import OperationalError, connection, transaction
+from django.db.backends.signals import connection_created
 from django.test.utils import override_settings
 from litefs_django import errors
 from litefs_django.db.transaction import deferred
@@ -216,3 +217,30 @@ def test_code_that_visits_every_model_works():
         assert list(model._default_manager.all()) == list(model._base_manager.all()) == []
     call_command("dumpdata", stdout=io.StringIO())
     call_command("makemigrations", "litefs_django", "--check", "--dry-run", verbosity=0)
+
+
+def test_a_connection_with_temp_objects_is_reopened_only_after_it_was_closed(
+    database, litefs_mount, monkeypatch
+):
+    def on_connection(connection, **_):
+        connection.cursor().execute("CREATE TEMP VIEW everywhere AS SELECT 1")
+
+    def restart():
+        device = litefs_mount.device()
+        monkeypatch.setattr(litefs_mount, "device", lambda: device + 1)
+
+    monkeypatch.setattr(litefs_mount, "barrier", lambda _: None)
+    database.cursor().execute("CREATE TEMP TABLE orders(x)")
+    restart()
+    for _ in range(2):
+        with pytest.raises(errors.NodeDown, match="TEMP"):
+            database.cursor().execute("DELETE FROM orders")
+    # Django does this between requests.
+    database.close_if_unusable_or_obsolete()
+    connection_created.connect(on_connection)
+    try:
+        database.ensure_connection()
+        restart()
+        assert database.cursor().execute("SELECT * FROM everywhere").fetchall() == [(1,)]
+    finally:
+        connection_created.disconnect(on_connection)

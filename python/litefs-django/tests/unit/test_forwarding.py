@@ -6,6 +6,8 @@ import http.server
 import pytest
 from django.http import HttpResponse
 from django.test import AsyncRequestFactory, RequestFactory
+from django.urls import ResolverMatch
+from litefs_django.consistency import idempotent
 
 from harness.processes import wait_for
 
@@ -67,6 +69,8 @@ def ask(request, litefs, monkeypatch):
 
         def view(request):
             if request.path == "/writes":
+                request.resolver_match = ResolverMatch(idempotent(lambda _: None), (), {})
+            if request.path in ("/writes", "/mails"):
                 # As the handler does with an exception of a view.
                 return middleware.process_exception(
                     request, errors.NotPrimaryError("it writes", "n1")
@@ -139,8 +143,10 @@ def test_a_request_is_forwarded_at_most_once(ask, primary):
     assert primary.got == []
 
 
-def test_a_get_that_writes_is_forwarded(ask, primary):
+def test_a_get_that_writes_is_forwarded_only_if_it_is_idempotent(ask, primary, caplog):
     run = ask(FORWARD={"n1": primary.url})
+    assert run("GET", "/mails")[0].status_code == 503
+    assert "write_paths" in caplog.text
     assert run("GET", "/writes")[0].status_code == 201
     assert [got[:2] for got in primary.got] == [("GET", "/writes")]
     assert run("GET", "/writes", b"a body")[0].status_code == 503

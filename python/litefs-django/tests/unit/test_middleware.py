@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import sqlite3
 import time
 
 import pytest
@@ -295,45 +294,6 @@ def test_how_the_transactions_of_a_request_begin(monkeypatch, method, configured
     LitefsMiddleware(view)(getattr(RequestFactory(), method)("/"))
     connection.close()
     assert [one.split()[1] for one in statements if one.startswith("BEGIN")] == modes
-
-
-def test_a_get_that_reads_and_then_writes_is_retried():
-    """Another writer is faster. The retry takes the write lock from the start, so it waits instead."""
-    from django.contrib.auth.models import User
-    from django.db import connection
-    from litefs_django import errors
-    from litefs_django.middleware import LitefsMiddleware
-
-    user = User.objects.create(username="counted")
-    connection.ensure_connection()
-    path = connection.connection.execute("PRAGMA database_list").fetchone()[2]
-    times = []
-
-    def view(request):
-        times.append(1)
-        with transaction.atomic():
-            found = User.objects.get(pk=user.pk)
-            if len(times) == 1:
-                other = sqlite3.connect(path)
-                other.execute("UPDATE auth_user SET last_name = 'other' WHERE id = ?", [user.pk])
-                other.commit()
-                other.close()
-            found.first_name = "x"
-            found.save(update_fields=["first_name"])
-        return HttpResponse("x")
-
-    def as_django(request):
-        """A handler calls the middlewares where a view fails."""
-        try:
-            return view(request)
-        except errors.SerializationFailure as error:
-            return middleware.process_exception(request, error)
-
-    middleware = LitefsMiddleware(as_django)
-    assert middleware(RequestFactory().get("/")).status_code == 200
-    user.refresh_from_db()
-    assert (len(times), user.first_name, user.last_name) == (2, "x", "other")
-    user.delete()
 
 
 @pytest.mark.parametrize(("which", "errors"), [("NodeDown", 0), ("CommitOutcomeUnknown", 1)])

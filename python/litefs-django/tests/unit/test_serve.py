@@ -5,6 +5,7 @@ import sys
 
 import pytest
 from django.core.management import CommandError, call_command
+from django.test.utils import override_settings
 
 SERVER = ["--", "gunicorn", "--bind", ":8000"]
 
@@ -51,3 +52,14 @@ def test_a_laptop_needs_no_cluster(litefs, serve, settings):
     litefs(**settings)
     with pytest.raises(CommandError, match="start the server itself"):
         serve(*SERVER)
+
+
+def test_uploads_outside_the_mount_are_refused(litefs, serve):
+    litefs(PEERS=["n1", "n2"])
+    with override_settings(MEDIA_ROOT="/litefs/media"):
+        assert serve(*SERVER)
+    with override_settings(MEDIA_ROOT="/app/media"):
+        with pytest.raises(CommandError, match=r"W007\) uploads in /app/media"):
+            serve(*SERVER)
+        with override_settings(SILENCED_SYSTEM_CHECKS=["litefs.W007"]):
+            assert serve(*SERVER)

@@ -1,7 +1,7 @@
 """Middleware for any ASGI application. It provides read-your-writes, and answers 503 while the node cannot serve.
 
 With `engine: litefs`, it forwards requests that write to the primary's application. Bodies pass through unchanged in
-both directions. Reading requests begin their transactions DEFERRED until they have written (see
+both directions. Reading requests begin their transactions DEFERRED until their route has written (see
 `litefs_fastapi.sqlalchemy`).
 """
 
@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, MutableMapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, MutableMapping
 from contextlib import aclosing
 from typing import Any
 
@@ -20,7 +20,7 @@ from litefs_py.framework.forwarding import Answer, Forward, Hop
 
 from litefs_fastapi import failures
 from litefs_fastapi.cookies import Cookies
-from litefs_fastapi.mode import reading_until_written
+from litefs_fastapi.mode import reading_while
 
 log = logging.getLogger("litefs_fastapi")
 
@@ -41,6 +41,7 @@ class LitefsMiddleware:
         self.litefs = litefs
         self.cookies = Cookies(litefs.settings)
         self.rules: forwarding.Rules = litefs.settings.rules
+        self._routes = writes.WritingRoutes()
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         """Handles one request."""
@@ -66,7 +67,7 @@ class LitefsMiddleware:
         kept = dict(scope)
         if await self._serve(scope, receive, send, mount, token):
             return
-        # A reading request lost the race for its first write. Retry it with the write lock from the start.
+        # An idempotent request lost the race for its first write. It gets the write lock from the start.
         scope.clear()
         scope.update(kept)
         await self._serve(scope, _replay_empty_body(receive), send, mount, token, again=True)
@@ -80,7 +81,7 @@ class LitefsMiddleware:
         token: Token,
         again: bool = False,
     ) -> bool:
-        """Serves the request. Returns false if it had no effect and should be retried."""
+        """Serves the request. Returns false if it has to run again."""
         begun = False
         write = again or self.rules.is_write(scope["method"], self._path(scope))
 
@@ -98,7 +99,11 @@ class LitefsMiddleware:
             if failure is None:
                 await send(message)
 
-        with writes.watching() as names, reading_until_written(names, not write):
+        with (
+            writes.watching() as names,
+            self._routes.watching(lambda: _route(scope), names, write) as only_reads,
+            reading_while(only_reads),
+        ):
             try:
                 await self.app(scope, receive, with_position)
             except Exception as error:
@@ -109,9 +114,11 @@ class LitefsMiddleware:
             return True
         if names.committed:
             raise failure
-        if failures.was_overtaken(failure, names, scope["headers"]) and not write:
+        if failures.runs_again(failure, names, scope["headers"]) and not write:
             return False
-        step = self.rules.after(scope["method"], self._path(scope), scope["headers"], failure)
+        step = self.rules.after(
+            scope["method"], self._path(scope), scope["headers"], failure, names.is_idempotent
+        )
         await self._forward_or_answer(step, scope, receive, send)
         return True
 
@@ -169,6 +176,11 @@ class LitefsMiddleware:
 
 class _ClientGone(Exception):
     """The client disconnected while it was sending its request."""
+
+
+def _route(scope: Message) -> Hashable:
+    """Identifies the request's endpoint, which Starlette's router adds to the scope. Otherwise the path has to do."""
+    return id(scope["endpoint"]) if "endpoint" in scope else str(scope["path"])
 
 
 async def _relay(send: Send, answer: forwarding.AsyncIncoming) -> None:

@@ -22,15 +22,12 @@ def behind_error_page(status: int, written: Written) -> BaseException | None:
     return safe_to_repeat(written.last_error) if status == 500 and not written.committed else None
 
 
-def was_overtaken(
-    error: BaseException | None, written: set[str], headers: Iterable[tuple[bytes, bytes]]
+def runs_again(
+    error: BaseException | None, written: Written, headers: Iterable[tuple[bytes, bytes]]
 ) -> bool:
-    """Returns whether a request lost a race for its first write and left nothing behind, so that it can be retried."""
-    return (
-        isinstance(error, SerializationFailure)
-        and not written
-        and not forwarding.has_body(list(headers))
-    )
+    """Returns whether an idempotent request lost the race for its first write, and can be repeated with the write lock."""
+    was_overtaken = isinstance(error, SerializationFailure) and not written
+    return was_overtaken and written.is_idempotent and not forwarding.has_body(list(headers))
 
 
 def _chain(error: BaseException | None) -> Iterator[BaseException]:

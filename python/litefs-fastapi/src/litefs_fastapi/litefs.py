@@ -9,7 +9,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from litefs_py import AsyncClient, Mount, Token
-from litefs_py.framework import AppSettings
+from litefs_py.framework import AppSettings, writes
 from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
@@ -112,6 +112,13 @@ class Litefs:
         """`Depends(litefs.barrier)`: what follows sees all that was committed, anywhere, before the request."""
         if self.settings.enabled:
             await self.client.barrier()
+
+    def idempotent(self) -> None:
+        """`Depends(litefs.idempotent)`, or a call at the start of a view: the middleware may run this request twice.
+
+        It does so if a GET loses the race for its first write, or writes on a replica of LiteFS.
+        """
+        writes.mark_idempotent()
 
     def token(self, *names: str) -> Token:
         """Returns a token with this node's positions, for which another node can wait with `mount.wait`."""

@@ -2,8 +2,8 @@
 
 With `isolation_level="READ COMMITTED"`, a transaction takes the cluster's write lock at its first write. By default, it
 begins with the lock, and releases it if it becomes idle after only reading (see `litefs_fastapi.transaction`). Under
-our middleware, GET, HEAD and OPTIONS requests begin without the lock until they have written. You can also choose the
-mode explicitly, at both levels:
+our middleware, GET, HEAD and OPTIONS requests begin without the lock until their route has written. You can also choose
+the mode explicitly, at both levels:
 
     with engine.connect().execution_options(litefs_begin="DEFERRED") as connection: …
 
@@ -25,6 +25,7 @@ from litefs_py import LitefsError, Mount, NodeDown, UnsafeMigration
 from litefs_py.framework import writes
 from litefs_py.framework.sql import (
     ReopenReason,
+    TempObjects,
     catch_up,
     dropped_table,
     first_word,
@@ -127,6 +128,7 @@ class _Hooks:
         self.mount.require_database(self.name)
         self.mount.make_directory(self.name)
         record.info["litefs"] = (device, os.getpid())
+        record.info["litefs_temp_objects"] = TempObjects()
 
     def connect(self, connection: Any, record: Any) -> None:
         cursor = connection.cursor()
@@ -147,10 +149,16 @@ class _Hooks:
 
     def checkout(self, connection: Any, record: Any, proxy: Any) -> None:
         device, process = record.info.get("litefs", (0, os.getpid()))
+        # After any error of this handler, the pool discards the connection.
+        temp_objects = _temp_objects(record.info)
         if retain_if_inherited(connection, process):
             record.dbapi_connection = proxy.dbapi_connection = None
+            temp_objects.require_none()
             raise exc.DisconnectionError("the connection was opened by the parent process")
         reason = reason_to_reopen(self.mount, device, bool(record.info.get("litefs_replica")))
+        if reason is not None:
+            temp_objects.recount(connection)
+            temp_objects.require_none()
         if reason is ReopenReason.RESTARTED:
             raise exc.InvalidatePoolError(reason.value)
         if reason is ReopenReason.PROMOTED:
@@ -273,6 +281,7 @@ class _Hooks:
         many: bool,
     ) -> None:
         _commits(connection.info).settle()
+        _temp_objects(connection.info).after(connection.connection.dbapi_connection, statement)
         if not only_reads(statement) and first_word(statement) != "BEGIN":
             writes.wrote(self.name)
 
@@ -317,6 +326,10 @@ class _Hooks:
 
 def _commits(info: dict[str, Any]) -> writes.Commits:
     return info.get("litefs_commits") or writes.Commits()
+
+
+def _temp_objects(info: dict[str, Any]) -> TempObjects:
+    return info.get("litefs_temp_objects") or TempObjects()
 
 
 def _require_no_rebuild(cursor: Any, table: str) -> None:

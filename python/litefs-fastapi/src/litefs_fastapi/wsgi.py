@@ -14,7 +14,7 @@ from litefs_py.framework.forwarding import Answer, Forward, Hop
 
 from litefs_fastapi import failures
 from litefs_fastapi.cookies import Cookies
-from litefs_fastapi.mode import reading_until_written
+from litefs_fastapi.mode import reading_while
 
 log = logging.getLogger("litefs_fastapi")
 
@@ -29,6 +29,7 @@ class LitefsWsgiMiddleware:
         self.litefs = litefs
         self.cookies = Cookies(litefs.settings)
         self.rules: forwarding.Rules = litefs.settings.rules
+        self._routes = writes.WritingRoutes()
 
     def __call__(self, environ: dict[str, Any], start_response: Start) -> Iterable[bytes]:
         """Handles one request."""
@@ -49,7 +50,7 @@ class LitefsWsgiMiddleware:
         kept = dict(environ)
         answer = self._serve(environ, start_response, token)
         if answer is None:
-            # A reading request lost the race for its first write. Retry it with the write lock from the start.
+            # An idempotent request lost the race for its first write. It gets the write lock from the start.
             environ.clear()
             environ.update(kept)
             answer = self._serve(environ, start_response, token, again=True)
@@ -58,7 +59,7 @@ class LitefsWsgiMiddleware:
     def _serve(
         self, environ: dict[str, Any], start_response: Start, token: Token, again: bool = False
     ) -> Iterable[bytes] | None:
-        """Serves the request. Returns None if it had no effect and should be retried."""
+        """Serves the request. Returns None if it has to run again."""
         mount = self.litefs.mount
         method = environ["REQUEST_METHOD"]
         path = self._path(environ)
@@ -77,7 +78,11 @@ class LitefsWsgiMiddleware:
             position = self.cookies.write(mount, names, token, secure)
             return start_response(status, [*headers, *position], *rest)
 
-        with writes.watching() as names, reading_until_written(names, not write):
+        with (
+            writes.watching() as names,
+            self._routes.watching(lambda: _route(environ), names, write) as only_reads,
+            reading_while(only_reads),
+        ):
             try:
                 body = self.app(environ, with_position)
             except Exception as error:
@@ -93,9 +98,9 @@ class LitefsWsgiMiddleware:
                 if names.committed:
                     raise failure
         headers = forwarding.of_environ(environ)
-        if failures.was_overtaken(failure, names, headers) and not write:
+        if failures.runs_again(failure, names, headers) and not write:
             return None
-        step = self.rules.after(method, path, headers, failure)
+        step = self.rules.after(method, path, headers, failure, names.is_idempotent)
         return self._forward_or_answer(step, environ, start_response)
 
     def _path(self, environ: dict[str, Any]) -> str:
@@ -127,6 +132,12 @@ class LitefsWsgiMiddleware:
             return _answer(environ, start_response, forwarding.no_answer())
         start_response(_status(answer.status), _text(answer.headers))
         return answer
+
+
+def _route(environ: dict[str, Any]) -> str:
+    """Returns the pattern of the request's URL, which Flask keeps in Werkzeug's request. Otherwise the path has to do."""
+    rule = getattr(environ.get("werkzeug.request"), "url_rule", None)
+    return str(rule or environ.get("PATH_INFO", ""))
 
 
 def _decoded(path: str) -> str:

@@ -7,7 +7,7 @@ import threading
 import httpx
 import pytest
 import uvicorn
-from fastapi import FastAPI, Request
+from fastapi import Depends, FastAPI, Request
 from litefs_fastapi import Litefs
 from sqlalchemy import text
 
@@ -25,7 +25,7 @@ def application(node, database, **settings):
     litefs.install(app)
 
     @app.post("/notes")
-    @app.get("/visit")
+    @app.get("/visit", dependencies=[Depends(litefs.idempotent)])
     def add():
         with engine.begin() as connection:
             connection.execute(text("INSERT INTO note(text) VALUES ('x')"))

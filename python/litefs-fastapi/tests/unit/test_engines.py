@@ -199,3 +199,36 @@ def test_the_clusters_errors_are_also_sqlalchemys(engine, refuse, kind, failing)
         assert str(error) == str(ours)
         assert vars(ours).items() <= vars(error).items()
         assert error.connection_invalidated == isinstance(ours, NodeDown)
+
+
+@pytest.mark.parametrize("is_dropped", [False, True])
+def test_a_pooled_connection_with_temp_objects_is_not_replaced_silently(
+    litefs_mount, monkeypatch, is_dropped
+):
+    engine = create_engine(litefs_mount, "app.db")
+    with engine.begin() as connection:
+        connection.execute(text("CREATE TEMP TABLE note(x)"))
+        if is_dropped:
+            connection.execute(text("DROP TABLE note"))
+    device = litefs_mount.device()
+    monkeypatch.setattr(litefs_mount, "device", lambda: device + 1)
+    monkeypatch.setattr(litefs_mount, "barrier", lambda _: None)
+    if not is_dropped:
+        with pytest.raises(OperationalError, match="TEMP") as raised:
+            engine.connect()
+        assert isinstance(raised.value, NodeDown)
+    with engine.connect() as connection:
+        assert one(connection, "SELECT count(*) FROM sqlite_temp_master") == 0
+    engine.dispose()
+
+
+def test_temp_objects_work_with_asyncio(litefs):
+    async def work():
+        engine = litefs.create_async_engine("app.db")
+        async with engine.begin() as connection:
+            await connection.execute(text("CREATE TEMP TABLE note AS SELECT 7 AS x"))
+            found = await connection.scalar(text("SELECT x FROM note"))
+        await engine.dispose()
+        return found
+
+    assert asyncio.run(work()) == 7

@@ -101,6 +101,8 @@ def asgi(litefs):
     async def serve(request: Request):
         await request.body()
         if request.url.path == "/writes":
+            litefs.idempotent()
+        if request.url.path in ("/writes", "/mails"):
             raise ValueError from NotPrimaryError("it writes", "n1")
         return "here"
 
@@ -121,6 +123,8 @@ def wsgi(litefs):
     def serve(path):
         flask.request.get_data()
         if path == "writes":
+            litefs.idempotent()
+        if path in ("writes", "mails"):
             raise ValueError from NotPrimaryError("it writes", "n1")
         return "here"
 
@@ -187,8 +191,10 @@ def test_a_request_is_forwarded_at_most_once(make, primary):
 
 
 @both
-def test_a_get_that_writes_is_forwarded(make, primary):
+def test_a_get_that_writes_is_forwarded_only_if_it_is_idempotent(make, primary, caplog):
     ask = make(litefs_of(forward={"n1": primary.url}))
+    assert ask("GET", "/mails").status_code == 503
+    assert "write_paths" in caplog.text
     assert ask("GET", "/writes").status_code == 201
     assert [got[:2] for got in primary.got] == [("GET", "/writes")]
     answer = ask("GET", "/writes", content=b"a body")

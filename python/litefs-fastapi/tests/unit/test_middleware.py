@@ -52,6 +52,7 @@ def asgi(litefs, hit=None, has_error_page=False):
         app.add_exception_handler(sqlite3.Error, lambda *_: Response("sorry", 500))
     app.add_middleware(LitefsMiddleware, litefs=litefs)
     app.get("/hit")(hit or (lambda: None))
+    app.api_route("/hit/{number}", methods=["GET", "POST"])(lambda number: hit())
 
     @app.post("/write")
     def write():
@@ -80,6 +81,7 @@ def wsgi(litefs, hit=None, has_error_page=False):
     app.wsgi_app = LitefsWsgiMiddleware(app.wsgi_app, litefs)
     app.config["PROPAGATE_EXCEPTIONS"] = not has_error_page
     app.get("/hit")(lambda: hit() or "x")
+    app.add_url_rule("/hit/<number>", "one", lambda number: hit() or "x", methods=["GET", "POST"])
 
     @app.post("/write")
     def write():
@@ -248,8 +250,11 @@ def test_a_missing_secret_is_an_error():
 
 @both
 @pytest.mark.parametrize("has_error_page", [False, True])
-def test_a_get_that_reads_and_then_writes_is_retried(make, litefs, tmp_path, has_error_page):
-    """Another writer is faster each time. The retry takes the write lock from the start, so it waits instead."""
+@pytest.mark.parametrize("is_idempotent", [False, True])
+def test_a_get_that_is_overtaken_runs_again_only_if_it_is_idempotent(
+    make, litefs, tmp_path, has_error_page, is_idempotent
+):
+    """Another writer is faster each time. The second run takes the write lock from the start, so it waits instead."""
     plain = Litefs(enabled=False, folder=tmp_path)
     engine = plain.create_engine("app.db")
     with engine.begin() as connection:
@@ -258,6 +263,8 @@ def test_a_get_that_reads_and_then_writes_is_retried(make, litefs, tmp_path, has
     modes = []
 
     def hit():
+        if is_idempotent:
+            litefs.idempotent()
         modes.append(only_reads())
         with engine.connect() as connection:
             n = connection.execute(text("SELECT n FROM hits")).scalar()
@@ -269,11 +276,28 @@ def test_a_get_that_reads_and_then_writes_is_retried(make, litefs, tmp_path, has
             connection.execute(text(f"UPDATE hits SET n = {n + 1}"))
             connection.commit()
 
-    assert make(litefs, hit, has_error_page)("GET", "/hit").status_code == 200
+    ask = make(litefs, hit, has_error_page)
+    if not is_idempotent:
+        assert (ask("GET", "/hit/1").status_code, modes) == (503, [True])
+    assert ask("GET", "/hit/2").status_code == 200
     assert modes == [True, False]
     with engine.connect() as connection:
         assert connection.execute(text("SELECT n FROM hits")).scalar() == 101
     engine.dispose()
+
+
+@both
+def test_a_route_whose_get_has_written_begins_with_the_lock(make, litefs):
+    modes = []
+
+    def hit():
+        modes.append(only_reads())
+        writes.wrote("app.db")
+
+    ask = make(litefs, hit)
+    for method, path in [("POST", "/hit/1"), ("GET", "/hit/1"), ("GET", "/hit/2"), ("GET", "/hit")]:
+        assert ask(method, path).status_code == 200
+    assert modes == [False, True, False, True]
 
 
 @both

@@ -52,6 +52,9 @@ def test_a_connection_is_reopened_after_a_restart(litefs_cluster, table):
     node = litefs_cluster.followers()[0]
     connection = node.connect(table, busy_timeout=1)
     assert one(connection, "SELECT count(*) FROM t") == 0
+    with_temp, formerly_with_temp = node.connect(table), node.connect(table)
+    with_temp.execute("CREATE TEMP TABLE t(x)")
+    formerly_with_temp.executescript("CREATE TEMP TABLE t(x); DROP TABLE t; SELECT * FROM t")
     litefs_cluster.kill(node)
     wait_for(lambda: node.mount.stale(connection._device), 5, "the kernel notices")
     with pytest.raises(NodeDown):
@@ -62,8 +65,11 @@ def test_a_connection_is_reopened_after_a_restart(litefs_cluster, table):
     litefs_cluster.restart(node)
     with connection:
         connection.execute("INSERT INTO t VALUES (1, 'x')")
-    assert one(connection, "SELECT count(*) FROM t") == 1
-    connection.close()
+    with pytest.raises(NodeDown, match="TEMP"):
+        with_temp.execute("DELETE FROM t")
+    for each in (connection, formerly_with_temp):
+        assert one(each, "SELECT count(*) FROM t") == 1
+        each.close()
 
 
 def test_a_transaction_ends_with_the_daemon(litefs_cluster, table):

@@ -82,6 +82,35 @@ def test_the_applications_pragmas_outlast_a_reopening(
     assert connection.execute(question).fetchone() == {"value": answer}
 
 
+@pytest.mark.parametrize(
+    ("script", "is_lost"),
+    [
+        ("CREATE TEMP TABLE t(a)", True),
+        ('/* hides t */ create view "temp".t AS SELECT 1', True),
+        ("CREATE TEMPORARY TRIGGER noted AFTER INSERT ON t BEGIN SELECT 1; END", True),
+        ("CREATE TEMP TABLE t(a);\nDROP TABLE temp.t", False),
+        ("CREATE TABLE weather(temp)", False),
+    ],
+)
+@pytest.mark.parametrize("as_script", [False, True])
+def test_a_connection_with_temp_objects_is_not_reopened(
+    litefs_mount, monkeypatch, script, is_lost, as_script
+):
+    with closing(connect("app.db", mount=litefs_mount)) as connection:
+        connection.execute("CREATE TABLE t(a)")
+        for statement in [script] if as_script else script.split(";\n"):
+            (connection.executescript if as_script else connection.execute)(statement)
+        monkeypatch.setattr(litefs_mount, "stale", lambda _: True)
+        if not is_lost:
+            assert one(connection, "SELECT count(*) FROM t") == 0
+            return
+        with pytest.raises(NodeDown, match="TEMP"):
+            connection.execute("DELETE FROM t")
+        # The error stays, and waiting for the node would not help.
+        with pytest.raises(NodeDown, match="TEMP"):
+            connection.run_in_transaction(lambda _: None, sleep=pytest.fail)
+
+
 def test_a_write_begins_immediately(connection, path):
     connection.execute("INSERT INTO t VALUES (1)")
     assert connection.in_transaction

@@ -89,10 +89,12 @@ ELSEWHERE = NotPrimaryError("it writes", "n1")
     ],
 )  # fmt: skip
 def test_the_decision_after_the_application_failed(method, path, headers, error, expected):
-    step = Rules(URL, local_paths=("/here",)).after(method, path, headers, error)
+    rules = Rules(URL, local_paths=("/here",))
+    step = rules.after(method, path, headers, error, is_idempotent=True)
     assert (step.status if isinstance(step, Answer) else step) == expected
+    assert rules.after(method, path, headers, error).status == 503
     # Without a URL, nothing is forwarded.
-    assert isinstance(Rules().after(method, path, headers, error), Answer)
+    assert isinstance(Rules().after(method, path, headers, error, is_idempotent=True), Answer)
 
 
 def test_a_socket_that_writes_is_refused_on_a_replica():

@@ -6,29 +6,26 @@ A transaction that only reads needs no lock:
         with transaction.atomic():
             …one snapshot for several queries…
 
-The middleware does this for GET, HEAD and OPTIONS requests, until they have written. It leaves a database alone that
-has a `transaction_mode` in its OPTIONS.
+The middleware does this for GET, HEAD and OPTIONS requests, until their route has written. It leaves a database alone
+that has a `transaction_mode` in its OPTIONS.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
-from litefs_py.framework.writes import Written
-
 _mode: ContextVar[str | None] = ContextVar("litefs_django_mode", default=None)
-# What the current request has written, if it is expected only to read.
-_reading_request: ContextVar[Written | None] = ContextVar("litefs_django_reading", default=None)
+# The middleware's function that tells whether the current request is expected only to read.
+_only_reads: ContextVar[Callable[[], bool]] = ContextVar(
+    "litefs_django_reading", default=lambda: False
+)
 
 
 def mode_to_begin(configured: str | None) -> str:
     """Returns the mode of a transaction that begins now. `configured` is the database's `transaction_mode`."""
-    written = _reading_request.get()
-    # A request that has written cannot be run again, so it must not lose the race for a later write.
-    only_reads = written is not None and not written and not written.committed
-    return _mode.get() or configured or ("DEFERRED" if only_reads else "IMMEDIATE")
+    return _mode.get() or configured or ("DEFERRED" if _only_reads.get()() else "IMMEDIATE")
 
 
 def mode_of_this_context() -> str | None:
@@ -54,10 +51,10 @@ def mode(name: str | None) -> Iterator[None]:
 
 
 @contextmanager
-def reading_until_written(written: Written, yes: bool = True) -> Iterator[None]:
-    """For the middleware: transactions inside this block are DEFERRED by default, until it has written."""
-    before = _reading_request.set(written if yes else None)
+def reading_while(only_reads: Callable[[], bool]) -> Iterator[None]:
+    """For the middleware: transactions inside this block are DEFERRED by default, as long as the function returns true."""
+    before = _only_reads.set(only_reads)
     try:
         yield
     finally:
-        _reading_request.reset(before)
+        _only_reads.reset(before)

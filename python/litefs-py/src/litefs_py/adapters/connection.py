@@ -2,7 +2,8 @@
 
 - It uses WAL mode and a busy timeout that outlasts a failover. It runs BEGIN IMMEDIATE before the first write,
   so that a transaction never fails halfway because another one wrote first.
-- After a restart of the daemon or a fork, it reopens itself as soon as no transaction is open.
+- After a restart of the daemon or a fork, it reopens itself as soon as no transaction is open. With TEMP objects, it
+  raises `NodeDown` instead.
 - With `engine: litefs`, a write on a replica fails at the statement, because `PRAGMA query_only` follows the node's
   role.
 - It raises specific errors: `NodeDown`, `QuorumLost`, `CommitOutcomeUnknown` and `NotPrimaryError`.
@@ -24,6 +25,7 @@ from litefs_py.adapters import pragmas
 from litefs_py.adapters.http.client import DEFAULT_ENDPOINT
 from litefs_py.adapters.mount import Mount, mount_above
 from litefs_py.adapters.reconnection import catch_up, reason_to_reopen, retain_if_inherited
+from litefs_py.adapters.temp_objects import TempObjects
 from litefs_py.domain.position import Token
 from litefs_py.domain.sqlite_codes import (
     Code,
@@ -148,6 +150,7 @@ class Connection:
         # The reads of a transaction that began without the write lock.
         self._reads: Reads | None = None
         self._commits = writes.Commits()
+        self._temp_objects = TempObjects()
         self._ready()
 
     # PEP 249
@@ -419,12 +422,14 @@ class Connection:
         if self._raw is not None and not self._raw.in_transaction:
             role_matters = self._tracks_role and may_write(statement)
             if reason_to_reopen(self.mount, self._device, role_matters and self._replica):
+                self._temp_objects.recount(self._raw)
                 self._drop()
             elif role_matters and not self._replica and self.mount.is_replica():
                 # On a replica, a write should fail at the statement rather than at COMMIT.
                 self._raw.execute("PRAGMA query_only = ON")
                 self._replica = True
         if self._raw is None:
+            self._temp_objects.require_none()
             previous_device = self._device
             self._raw = self._open()
             catch_up(self.mount, previous_device, self._device)
@@ -524,6 +529,7 @@ class Cursor:
             try:
                 cursor.executescript(script)
             finally:
+                self.connection._temp_objects.after(cursor.connection, script, is_script=True)
                 self.connection._keep_pragmas(cursor.connection, script)
 
         return self._run("COMMIT", work)
@@ -552,6 +558,8 @@ class Cursor:
             writes.wrote(self.connection.name)
         elif sets_pragma(statement):
             self.connection._keep_pragmas(raw, statement)
+        else:
+            self.connection._temp_objects.after(raw, statement)
         return self
 
     def fetchone(self) -> Any:

@@ -9,10 +9,14 @@ import os
 import sqlite3
 import subprocess
 import threading
+from collections.abc import Iterator
 
 from litefs_py.adapters.binary import find_program
 from litefs_py.domain.errors import BinaryNotFound
 
+_SWITCH = "LITEFS_PY_NATIVE"
+# This is the newest SQLite of tests/sqlite_programs. A newer one may write its WAL in a way that the library misjudges.
+_NEWEST_TESTED_SQLITE = (3, 55, 0)
 _PROGRAM_SECONDS = 5.0
 # From <linux/memfd.h>.
 _MFD_CLOEXEC = 1
@@ -22,10 +26,13 @@ _FIRST = threading.Lock()
 
 def use_native_library() -> None:
     """Loads the library once. If that fails, everything still works, but reads are slower."""
-    if os.environ.get("LITEFS_PY_NATIVE") == "0" or not _FIRST.acquire(blocking=False):
+    if os.environ.get(_SWITCH) == "0" or not _FIRST.acquire(blocking=False):
         return
     try:
-        _install(_library())
+        library = _library()
+        is_tested = sqlite3.sqlite_version_info <= _NEWEST_TESTED_SQLITE
+        with contextlib.nullcontext() if is_tested else _limited_to_reads():
+            _install(library)
     except (
         AttributeError,
         BinaryNotFound,
@@ -35,6 +42,20 @@ def use_native_library() -> None:
         subprocess.SubprocessError,
     ) as error:
         logging.getLogger("litefs_py").info("reading without the native library: %s", error)
+
+
+@contextlib.contextmanager
+def _limited_to_reads() -> Iterator[None]:
+    """Limits a library that is loaded in this block, when it reads the variable. Later child processes are not affected."""
+    before = os.environ.get(_SWITCH)
+    os.environ[_SWITCH] = "reads"
+    try:
+        yield
+    finally:
+        if before is None:
+            del os.environ[_SWITCH]
+        else:
+            os.environ[_SWITCH] = before
 
 
 def _library() -> str:

@@ -33,6 +33,10 @@ class NodeDown(LitefsError, sqlite3.OperationalError):
     """The node's daemon does not answer, or its mount is not there. Nothing was committed."""
 
 
+class TempObjectsLost(NodeDown):
+    """A connection with TEMP objects would have to be reopened. A retry needs a new connection."""
+
+
 class QuorumLost(LitefsError, sqlite3.OperationalError):
     """There is no leader with a quorum, so no node can write. Nothing was committed."""
 

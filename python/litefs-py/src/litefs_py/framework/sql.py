@@ -7,6 +7,7 @@ from litefs_py.adapters.reconnection import (
     reason_to_reopen,
     retain_if_inherited,
 )
+from litefs_py.adapters.temp_objects import TempObjects
 from litefs_py.domain.sqlite_codes import (
     Code,
     belongs_outside,
@@ -27,6 +28,7 @@ __all__ = [
     "Code",
     "Reads",
     "ReopenReason",
+    "TempObjects",
     "belongs_outside",
     "catch_up",
     "changes_rows",

@@ -36,6 +36,10 @@ _HOP_BY_HOP = {
 _SERVER_HEADERS = {b"date", b"server"}
 # The characters that stay unescaped in a request target: those of RFC 3986, and `%` for existing escapes.
 _TARGET = "/?:@!$&'()*+,;=-._~%[]"
+_NOT_FORWARDED = (
+    "The request was not forwarded, because its code would run twice. "
+    "Add its path to the setting write_paths, or mark it as idempotent"
+)
 
 
 @dataclass(frozen=True)
@@ -113,18 +117,21 @@ class Rules:
         path: str,
         headers: Iterable[tuple[bytes, bytes]],
         error: BaseException,
+        is_idempotent: bool = False,
     ) -> Forward | Answer:
         """Decides on a request that failed with an error in `SAFE_TO_REPEAT`.
 
-        A request with a safe method that turned out to write is forwarded once, unless it has a body, which was
-        consumed here.
+        A request with a safe method that turned out to write would run a second time on the primary. So it is
+        forwarded only if it `is_idempotent`, and has no body, which was consumed here.
         """
         if isinstance(error, NotPrimaryError):
             headers = list(headers)
             url = self._url(error.primary)
             once = not has_hopped(headers) and not has_body(headers)
             if url is not None and once and self._may_run_twice(method, path):
-                return Forward(url, body=False)
+                if is_idempotent:
+                    return Forward(url, body=False)
+                return self.not_here(error.primary, f"{_describe(error)}. {_NOT_FORWARDED}")
         return self.failed(error)
 
     def failed(self, error: BaseException) -> Answer:

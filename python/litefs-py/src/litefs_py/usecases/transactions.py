@@ -13,6 +13,7 @@ from litefs_py.domain.errors import (
     NotPrimaryError,
     QuorumLost,
     SerializationFailure,
+    TempObjectsLost,
 )
 from litefs_py.domain.sqlite_codes import Code, code_of
 from litefs_py.usecases import writes
@@ -84,5 +85,7 @@ def _should_retry(error: Exception, retry_unknown: bool) -> bool:
         return retry_unknown
     if isinstance(error, NotPrimaryError):
         return error.passed
+    if isinstance(error, TempObjectsLost):
+        return False
     again = (NodeDown, QuorumLost, SerializationFailure)
     return isinstance(error, again) or code_of(error) is Code.BUSY

@@ -23,6 +23,8 @@ class Written(set[str]):
         self._commits: list[None] = []
         # The last error that a backend has reported with `raised`.
         self.last_error: BaseException | None = None
+        # Whether the application has called `mark_idempotent`.
+        self.is_idempotent = False
 
     @property
     def committed(self) -> bool:
@@ -62,6 +64,12 @@ def committed() -> None:
     """Reports an effect that must not happen twice, such as a payment or a commit to another kind of database."""
     for written in _watchers.get():
         written._commits.append(None)
+
+
+def mark_idempotent() -> None:
+    """Reports that it does no harm if the code of the current request runs twice."""
+    for written in _watchers.get():
+        written.is_idempotent = True
 
 
 def raised(error: BaseException) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from litefs_py import BinaryNotFound, find_program
 
-from litefs_django import conf
+from litefs_django import checks, conf
 
 
 class Command(BaseCommand):
@@ -35,6 +35,7 @@ class Command(BaseCommand):
             raise CommandError(
                 "LITEFS has DEV or ENABLED = False, which need no cluster; start the server itself"
             )
+        self.check(tags=[checks.UPLOADS_TAG], include_deployment_checks=True)
         try:
             program = str(find_program())
         except BinaryNotFound as error:

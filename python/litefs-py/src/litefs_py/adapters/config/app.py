@@ -127,8 +127,8 @@ class AppSettings(BaseModel):
     )
     safe_methods: list[str] = Field(
         default=["GET", "HEAD", "OPTIONS"],
-        description="Requests with other methods count as writes. If one with these methods writes, it is forwarded to the primary, as long as"
-        " it has no body.",
+        description="Requests with other methods count as writes. If one with these methods writes, it is forwarded to the primary only if"
+        " it is marked as idempotent and has no body.",
     )
     write_paths: list[str] = Field(
         default=[],

@@ -3,7 +3,8 @@
 - A relative NAME is a database on the mount or, without a node, in the configured directory.
 - It uses WAL mode and a busy timeout that outlasts a failover. BEGIN IMMEDIATE prevents "database is locked"
   in the middle of a transaction.
-- After a restart of the daemon or a fork, a connection is reopened as soon as no transaction is open.
+- After a restart of the daemon or a fork, a connection is reopened as soon as no transaction is open. With TEMP
+  objects, it raises `NodeDown` instead, until it is closed.
 - With `engine: litefs`, transactions on a replica are DEFERRED and read-only.
 - It raises the specific errors of `litefs_django.errors`.
 """
@@ -25,7 +26,13 @@ from django.db.utils import DatabaseError, DatabaseErrorWrapper
 from django.utils.functional import cached_property
 from litefs_py import AccessDenied, LitefsError, SettingsError
 from litefs_py.framework import make_folder
-from litefs_py.framework.sql import catch_up, prepare, reason_to_reopen, retain_if_inherited
+from litefs_py.framework.sql import (
+    TempObjects,
+    catch_up,
+    prepare,
+    reason_to_reopen,
+    retain_if_inherited,
+)
 
 from litefs_django import conf
 from litefs_django.db.backends.litefs.client import DatabaseClient
@@ -82,6 +89,12 @@ class DatabaseWrapper(base.DatabaseWrapper):
             raise ImproperlyConfigured(f"DATABASES[{self.alias!r}]: {error}.") from error
 
     # Opening and closing
+
+    def connect(self) -> None:
+        """Connects. The TEMP objects that receivers of `connection_created` make do not count, as each connection gets them."""
+        super().connect()
+        if self.connection is not None:
+            self.connection.temp_objects = TempObjects()
 
     def get_connection_params(self) -> Any:
         """Returns Django's parameters, with the file on the mount."""
@@ -166,6 +179,10 @@ class DatabaseWrapper(base.DatabaseWrapper):
     def _cursor(self, name: Any = None) -> Any:
         raw = self.connection
         if raw is not None and not self._in_transaction(raw) and not self._is_current(raw):
+            if raw.process == os.getpid():
+                raw.temp_objects.recount(raw)
+            with self.wrap_database_errors:
+                raw.temp_objects.require_none()
             autocommit = self.autocommit
             self.close()
             self.ensure_connection()

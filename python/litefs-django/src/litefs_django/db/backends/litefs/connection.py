@@ -12,6 +12,7 @@ from django.db.backends.sqlite3.base import SQLiteCursorWrapper
 from litefs_py.framework import writes
 from litefs_py.framework.sql import (
     Reads,
+    TempObjects,
     changes_rows,
     is_read,
     may_write,
@@ -28,6 +29,7 @@ class Connection(sqlite3.Connection):
     device: int
     process: int
     commits: writes.Commits
+    temp_objects: TempObjects
     began = 0.0
     committing = False
     # If the role matters, `is_replica` looks it up. `replica` is its result when the last transaction began.
@@ -43,6 +45,7 @@ class Connection(sqlite3.Connection):
         self.device = device
         self.process = os.getpid()
         self.commits = writes.Commits()
+        self.temp_objects = TempObjects()
 
     def before(self, statement: str, many: bool = False) -> None:
         """A statement is about to run, with `many` once for each set of parameters."""
@@ -96,7 +99,8 @@ class Connection(sqlite3.Connection):
         return self.reads.run(statement, parameters, attempt)
 
     def after(self, statement: str) -> None:
-        """Reports a write after a statement has run."""
+        """A statement has run. This reports its write, and looks for TEMP objects."""
+        self.temp_objects.after(self, statement)
         if writes_rows(statement) or self.total_changes != self._changes:
             writes.wrote(self.name)
 
@@ -131,7 +135,10 @@ class Cursor(SQLiteCursorWrapper):
         """Executes a script, which counts as committed even if it fails halfway."""
         require_lock_if_migrating()
         writes.committed()
-        return super().executescript(script)
+        try:
+            return super().executescript(script)
+        finally:
+            self.connection.temp_objects.after(self.connection, script, is_script=True)
 
     def fetchone(self) -> Any:
         """Returns the next row."""
