@@ -143,9 +143,9 @@ def _attempt(
         yield raised
 
 
-def _route(request: HttpRequest) -> str | None:
-    """Returns the pattern of the request's URL, or None before Django has found its view."""
-    return request.resolver_match.route if request.resolver_match else None
+def _route(request: HttpRequest) -> str:
+    """Returns the pattern of the request's URL, or its path before Django has found the view."""
+    return f"/{request.resolver_match.route}" if request.resolver_match else request.path
 
 
 def _is_idempotent(request: HttpRequest) -> bool:

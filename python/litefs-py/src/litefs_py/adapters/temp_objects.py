@@ -6,12 +6,15 @@ trigger would no longer fire. So such a connection is not reopened.
 
 from __future__ import annotations
 
+import re
 import sqlite3
 from contextlib import closing
 from typing import Any
 
 from litefs_py.domain.errors import TempObjectsLost
 from litefs_py.domain.sqlite_codes import first_word
+
+_TEMP = re.compile(r"\btemp(orary)?\b", re.IGNORECASE)
 
 
 class TempObjects:
@@ -23,7 +26,7 @@ class TempObjects:
     def after(self, connection: Any, sql: str, is_script: bool = False) -> None:
         """Looks for TEMP objects after SQL that may have created one."""
         may_create = is_script or first_word(sql) == "CREATE"
-        if may_create and not self._may_exist and "temp" in sql.lower():
+        if may_create and not self._may_exist and _TEMP.search(sql):
             self._may_exist = _may_have_any(connection)
 
     def recount(self, connection: Any) -> None:

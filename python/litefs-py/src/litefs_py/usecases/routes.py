@@ -31,13 +31,15 @@ class WritingRoutes:
         `route` is called late, because a framework finds the route only after the middleware has begun. A request with
         `is_write` always takes the lock, and says nothing about a GET of the same route.
         """
-        seen: set[Hashable] = set()
+        # The route at the start of the last transaction without the lock. Flask has forgotten it by the end.
+        lockless_route: Hashable = None
 
         def only_reads() -> bool:
-            if is_write:
+            nonlocal lockless_route
+            if is_write or written or written.committed or route() in self._routes:
                 return False
-            seen.add(current := route())
-            return not written and not written.committed and current not in self._routes
+            lockless_route = route()
+            return True
 
         try:
             yield only_reads
@@ -45,4 +47,4 @@ class WritingRoutes:
             if not is_write and (written or isinstance(written.last_error, SerializationFailure)):
                 if len(self._routes) >= _MAX_ROUTES:
                     self._routes.clear()
-                self._routes.update(seen or [route()])
+                self._routes.add(lockless_route or route())
