@@ -67,11 +67,11 @@ test: ## the tests that need only Rust, a C compiler and Python
 	@python3 tests/scripts/steps.py test $(STEPS)
 
 verify: ## the other tests and lints that CI runs; needs root, /dev/fuse and apt
-	@tests/scripts/setup.sh verify system rust lints web restic go litefs s3 ntfy packages
+	@tests/scripts/setup.sh verify system rust lints web restic go litefs s3 ntfy packages nixpkgs
 	@python3 tests/scripts/steps.py verify $(STEPS)
 
 torture: ## a fresh sample of the grids and long runs, for two hours; PART=nemesis-3 for one part, PART=--all for all
-	@tests/scripts/setup.sh system rust python uv web restic go litefs s3 ntfy static packages images aarch64
+	@tests/scripts/setup.sh system rust python uv web restic go litefs s3 ntfy static packages nixpkgs images aarch64
 	@python3 tests/scripts/torture.py $(PART)
 
 bench: static ## measures beside plain SQLite, into tests/bench/results; about an hour, 40 GB; PART='writes --quick'

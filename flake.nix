@@ -1,7 +1,7 @@
 {
   description = "SQLite on more than one machine: Raft, a FUSE mount, and any unmodified program";
 
-  inputs.nixpkgs.url = "github:NixOS/nixpkgs/nixos-26.05";
+  inputs.nixpkgs.url = "github:NixOS/nixpkgs/nixos-26.11";
 
   outputs =
     { self, nixpkgs }:

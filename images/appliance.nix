@@ -20,6 +20,7 @@ let
     pkgs.util-linux
   ];
   inherit (cfg) configFile;
+  mountsFor = import ../nixos/modules/mounts-for.nix;
   # Where cloud-init, the installer and images/machine/read-seed put it.
   seed = "/etc/litefs-py/seed";
   readsMedia = cfg.seedFile == seed;
@@ -58,7 +59,7 @@ in
 
   services.litefs-py = {
     enable = true;
-    openFirewall = true;
+    openFirewall = lib.mkDefault true;
     seedFile = lib.mkIf (cfg.join == null && !cfg.declarative) (lib.mkDefault seed);
   };
   # Its package has Compose and Buildx.
@@ -90,10 +91,17 @@ in
 
   systemd.services.litefs-py-first-boot = {
     description = "Make this machine a node, as /etc/litefs-py/first-boot says";
-    unitConfig.ConditionPathExists = [
-      "/etc/litefs-py/first-boot"
-      "!${configFile}"
-    ];
+    unitConfig =
+      mountsFor [
+        (dirOf configFile)
+        cfg.settings.data_dir
+      ]
+      // {
+        ConditionPathExists = [
+          "/etc/litefs-py/first-boot"
+          "!${configFile}"
+        ];
+      };
     wants = [ "network-online.target" ];
     # The files that cloud-init writes have to exist first.
     after = [
@@ -133,13 +141,13 @@ in
     };
   };
 
-  users.mutableUsers = false;
-  users.allowNoPasswordLogin = true;
+  users.mutableUsers = lib.mkDefault false;
+  users.allowNoPasswordLogin = lib.mkDefault true;
   services.openssh = {
-    enable = true;
+    enable = lib.mkDefault true;
     # The seed, cloud-init and the installer write /root/.ssh/authorized_keys.
     authorizedKeysInHomedir = lib.mkDefault true;
-    settings.PermitRootLogin = "prohibit-password";
+    settings.PermitRootLogin = lib.mkDefault "prohibit-password";
   };
 
   image.modules = {
@@ -150,5 +158,6 @@ in
     raw-efi = ./disk.nix;
   };
 
+  # Installed machines are upgraded with this module, so it stays at the release of the first images.
   system.stateVersion = lib.mkDefault "26.05";
 }

@@ -11,12 +11,12 @@ let
   earlyStage = lib.recursiveUpdate stage { serviceConfig.TimeoutSec = lib.mkForce "5min"; };
 in
 {
-  networking.useNetworkd = true;
+  networking.useNetworkd = lib.mkDefault true;
   services.cloud-init = {
     enable = true;
     network.enable = true;
     # The image has no host keys, and a machine keeps its own when it gets another seed.
-    settings.ssh_deletekeys = false;
+    settings.ssh_deletekeys = lib.mkDefault false;
   };
   environment.etc."cloud/ds-identify.cfg".text = builtins.readFile ./debian/etc/cloud/ds-identify.cfg;
   systemd.services = {
@@ -25,5 +25,5 @@ in
     cloud-config = stage;
     cloud-final = stage;
   };
-  boot.growPartition = true;
+  boot.growPartition = lib.mkDefault true;
 }

@@ -6,7 +6,7 @@ let
 in
 {
   # This has virtio, SATA, NVMe, USB controllers, VMware's LSI controller, and all firmware that may be redistributed.
-  hardware.enableAllHardware = true;
+  hardware.enableAllHardware = lib.mkDefault true;
   boot.initrd.availableKernelModules = [
     "usb_storage"
   ]

@@ -32,7 +32,7 @@ let
 in
 lib.mkMerge [
   {
-    networking.firewall.enable = true;
+    networking.firewall.enable = lib.mkDefault true;
     networking.nftables.enable = lib.mkDefault true;
   }
 

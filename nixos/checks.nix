@@ -18,6 +18,7 @@ let
       buildPhase = "CARGO_BUILD_JOBS=$NIX_BUILD_CORES ${command}";
       installPhase = "touch $out";
       dontFixup = true;
+      doInstallCheck = false;
     });
 
   over =

@@ -19,7 +19,7 @@ let
             nixpkgs.hostPlatform = pkgs.stdenv.hostPlatform.system;
             boot.isContainer = true;
             documentation.enable = false;
-            system.stateVersion = "26.05";
+            system.stateVersion = "26.11";
           }
         ];
       };

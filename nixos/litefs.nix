@@ -1,11 +1,12 @@
-# The LiteFS of nixpkgs as the wheel and the container carry it: the static program with our patch, and the licences of all its modules.
+# LiteFS as the wheel and the container carry it: the static program with our patch, and the licences of all its modules.
 {
   binutils,
-  litefs,
+  callPackage,
   runCommand,
 }:
 
 let
+  litefs = callPackage ./pinned-litefs.nix { };
   patched = import ./patch-litefs.nix litefs;
 in
 runCommand "litefs-py-litefs-${litefs.version}" { nativeBuildInputs = [ binutils ]; } ''

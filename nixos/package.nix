@@ -5,6 +5,7 @@
   installShellFiles,
   stdenv,
   testers,
+  versionCheckHook,
   pkgs,
   musl,
   python3,
@@ -29,6 +30,9 @@ rustPlatform.buildRustPackage (finalAttrs: {
 
   # The tests need to mount. nixos/checks.nix runs them in virtual machines.
   doCheck = false;
+  doInstallCheck = true;
+  nativeInstallCheckInputs = [ versionCheckHook ];
+  versionCheckProgramArg = "--version";
 
   postInstall = ''
     install -Dm644 -t $out/lib/systemd/system images/packaging/litefs-py*
@@ -65,7 +69,12 @@ rustPlatform.buildRustPackage (finalAttrs: {
 
   meta = {
     inherit (manifest.package) description;
+    longDescription = ''
+      litefs-py serves SQLite databases and ordinary files through a FUSE mount, and replicates them to several machines
+      with Raft. Programs need no change, and can fail over together with their data.
+    '';
     license = lib.licenses.mit;
+    sourceProvenance = [ lib.sourceTypes.fromSource ];
     maintainers = [ ];
     mainProgram = "litefs-py";
     platforms = lib.platforms.linux;

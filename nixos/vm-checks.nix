@@ -31,7 +31,7 @@ let
     };
     # The daemon finds LiteFS on its PATH. The scenarios write the engine into the configuration.
     systemd.services.litefs-py.path = [
-      (import ./patch-litefs.nix pkgs.litefs)
+      (import ./patch-litefs.nix (pkgs.callPackage ./pinned-litefs.nix { }))
       pkgs.fuse3
     ];
     # What scenarios use; and the Django site of one.
@@ -129,14 +129,20 @@ let
         ${driver}/bin/nixos-test-driver -o $out
       '';
 
-  # The build of a driver runs its type check and its linter on `testScript`. These drivers are built only for that.
+  # The build of a driver runs its type check and its linter on the script. That needs only the names of the machines
+  # (`typeHints` in nixos/lib/testing/driver.nix of nixpkgs), so these drivers have no systems.
   linted = lib.mapAttrs (
     name: file:
-    driver.overrideAttrs {
+    (pkgs.testers.runNixOSTest {
       name = "litefs-py-linted-${name}";
+      nodes = { };
+      driverConfiguration.vms = lib.genAttrs (said "machines" file) (name: {
+        inherit name;
+        start_script = "/dev/null";
+      });
       testScript = scriptOf "embedded" file;
-    }
-  ) forThree;
+    }).driver
+  ) scenarios;
 
   isFor =
     engine: file:

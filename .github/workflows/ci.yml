@@ -36,7 +36,10 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       - run: tests/scripts/setup.sh system
       - run: make test
+      # Without nixpkgs, `make verify` would skip the tests of the NixOS module.
+      - run: tests/scripts/setup.sh packages nixpkgs && test -e target/tools/nixpkgs/source/flake.nix
       - run: make verify
+      - run: .venv/bin/pytest -m slow tests/packaging/test_nix_flake.py tests/packaging/test_nix_manual.py
       - if: github.ref_type == 'tag'
         run: make release
       - if: github.ref_type == 'tag'

@@ -16,11 +16,10 @@
     apps.vaultwarden = {
       listen = ":8080";
       to = "127.0.0.1:8222";
+      openFirewall = true;
       health = "http://127.0.0.1:8222/alive";
       address = "192.168.1.50/24";
       inherit (config.services.vaultwarden.package) version;
     };
   };
-
-  networking.firewall.allowedTCPPorts = [ 8080 ];
 }

@@ -13,12 +13,15 @@ let
   inherit (lib) mkOption optional types;
   cfg = config.services.litefs-py;
   read = import ./units.nix { inherit config lib; };
+  isInMemory = import ./is-in-memory.nix config;
+  mountsFor = import ./mounts-for.nix;
 
   option =
     type: default: description:
     mkOption { inherit type default description; };
   optionalText = option (types.nullOr types.str) null;
   texts = option (types.listOf types.str) [ ];
+  addresses = option (types.nullOr (types.either types.str (types.listOf types.str))) null;
   number = option (types.nullOr types.ints.unsigned);
 
   # Paperless has no service of its own name.
@@ -84,10 +87,40 @@ let
           application. Services that have the application's name in theirs and the same user need not be listed, nor does
           `redis-<name>`.
         '';
-        listen = optionalText "Where each machine accepts clients, such as `:3000`.";
-        to = optionalText "Where the service listens, such as `127.0.0.1:3001`.";
+        listen = addresses "Where each machine accepts clients, such as `:3000`. A list names several.";
+        to = addresses "Where the service listens, such as `127.0.0.1:3001`. A list has the order of `listen`.";
+        openFirewall = option types.bool false "Whether to open the ports of `listen`.";
+        proxyProtocol = option types.bool false ''
+          Whether the service is told each client's address, with version 1 of the PROXY protocol.
+        '';
         address = optionalText "A floating address, such as `192.168.1.50/24`.";
+        interface = optionalText "The interface for `address`. By default, it is the one in that network.";
         health = optionalText "A URL that answers while the service is healthy.";
+        healthCommand = optionalText ''
+          A shell command that exits with 0 while the service is healthy. Name its programs by their full paths.
+        '';
+        healthInterval = optionalText "The pause between two health checks, such as `10s`.";
+        healthTimeout = optionalText "How long a health check may take, such as `30s`.";
+        healthFailures = number null "After how many failed health checks in a row the service moves.";
+        keepRunning = option types.bool false ''
+          Whether the service keeps running without a quorum, although it cannot write.
+        '';
+        writeBehind =
+          option
+            (types.nullOr (
+              types.enum [
+                "files"
+                "all"
+              ]
+            ))
+            null
+            ''
+              Which changes return before a quorum has them, and so can be lost with the machine
+              (docs/applications/write-behind.md).
+            '';
+        lease = optionalText "How long it may run without an answer from the cluster, such as `4s`.";
+        startTimeout = optionalText "How long it may take to become healthy, such as `2m`.";
+        stopTimeout = optionalText "How long it may take to stop before it is killed, such as `10s`.";
         prefer = optionalText "The node that should run it whenever it can.";
         runsWith = texts "Applications that run on the same machine as this one, and start before it.";
         version = optionalText "Its version. A machine with an older one does not take over.";
@@ -137,6 +170,13 @@ let
     }
   ) guarded;
 
+  listOf = values: lib.remove null (lib.toList values);
+  portsOf =
+    app:
+    map lib.toInt (
+      lib.concatMap (address: listOf (builtins.match ".*:([0-9]+)" address)) (listOf app.listen)
+    );
+
   commandOf =
     app:
     let
@@ -146,18 +186,27 @@ let
           listen
           to
           address
+          interface
           health
+          lease
           prefer
           replicate
           local
           ;
         "with" = app.runsWith;
+        health-command = app.healthCommand;
+        health-interval = app.healthInterval;
+        health-timeout = app.healthTimeout;
+        health-failures = app.healthFailures;
+        write-behind = app.writeBehind;
+        start-timeout = app.startTimeout;
+        stop-timeout = app.stopTimeout;
         app-version = app.version;
         data = "${cfg.settings.mount.path}/${app.directory}";
         data-at = app.home;
         unit = map (service: "${service}.service") ([ app.service ] ++ started) ++ app.triggers;
       };
-      given = flag: values: map (value: "--${flag}=${value}") (lib.remove null (lib.toList values));
+      given = flag: values: map (value: "--${flag}=${toString value}") (listOf values);
     in
     [
       program
@@ -165,6 +214,8 @@ let
       app.name
     ]
     ++ lib.concatLists (lib.mapAttrsToList given flags)
+    ++ optional app.proxyProtocol "--proxy-protocol"
+    ++ optional app.keepRunning "--keep-running"
     ++ app.extraArguments;
 
   guard = app: {
@@ -184,7 +235,10 @@ let
         fi
       ''
       + "exec ${lib.escapeShellArgs (commandOf app)}";
-    unitConfig.StartLimitIntervalSec = 0;
+    # A disk that is mounted later would hide what the guard has mounted there.
+    unitConfig = mountsFor ([ app.home ] ++ app.replicate ++ app.local) // {
+      StartLimitIntervalSec = 0;
+    };
     serviceConfig = {
       Type = "notify";
       ExecStopPost = "-${program} cleanup ${app.name}";
@@ -192,6 +246,8 @@ let
       KillMode = "mixed";
       Restart = "always";
       RestartSec = 1;
+      # The guard applies `stopTimeout` itself.
+      TimeoutStopSec = "10min";
     };
   };
 
@@ -288,6 +344,14 @@ let
   problems = map problemsOf all;
   withUid = make: lib.mkMerge (map make (lib.filter (app: app.uid != null) (lib.attrValues guarded)));
   allowsGuards = cfg.engine == "embedded";
+
+  # These hold the installations and undo copies of added applications, Compose's overrides, and the projects of a seed.
+  hasDocker = config.virtualisation.docker.enable or false;
+  stateOfAdded = [
+    "/var/lib/litefs-py-apps"
+  ]
+  ++ optional hasDocker "/var/lib/litefs-py-compose"
+  ++ optional (hasDocker && cfg.seedFile != null) "/var/lib/litefs-py-seed";
 in
 {
   imports = [ ./native.nix ];
@@ -323,6 +387,10 @@ in
           assertion = app.stated == [ ];
           message = "services.litefs-py.apps.${name}: with `everyMachine` there is no guard, so remove ${lib.concatStringsSep ", " app.stated}.";
         }) unguarded
+        ++ map (app: {
+          assertion = app.openFirewall -> portsOf app != [ ];
+          message = "services.litefs-py.apps.${app.name}: `openFirewall` opens the ports of `listen`, which names none; set `listen` and `to`, or open the service's own port.";
+        }) all
         ++ map (message: {
           assertion = false;
           inherit message;
@@ -332,6 +400,9 @@ in
         systemd.services = lib.mapAttrs' (
           name: _: lib.nameValuePair "litefs-py-app-${name}" (guard apps.${name})
         ) guarded;
+        networking.firewall.allowedTCPPorts = lib.concatMap portsOf (
+          lib.filter (app: app.openFirewall) all
+        );
         systemd.packages = lib.concatMap dropInsOf all;
         systemd.tmpfiles.rules = lib.concatMap rulesOf all;
       }
@@ -366,13 +437,22 @@ in
       }
 
       (lib.mkIf cfg.addedApps.enable {
+        assertions = map (directory: {
+          assertion = !isInMemory directory;
+          message = "services.litefs-py: ${directory} is in memory, so what added applications keep there is lost with each boot: mount a file system there that stays, or set `addedApps.enable = false`.";
+        }) stateOfAdded;
         # The unit comes from the package. Its guards get the same PATH, which has tar, and Docker if that is enabled.
         systemd.services.litefs-py-apps = {
           wantedBy = [ "litefs-py.target" ];
           path = [ system ];
           environment.LITEFS_PY_CONFIG = cfg.configFile;
           stopIfChanged = false;
+          unitConfig = mountsFor stateOfAdded;
         };
+        systemd.services.litefs-py-seed = lib.mkIf (cfg.seedFile != null) {
+          unitConfig = mountsFor stateOfAdded;
+        };
+        systemd.services.litefs-py-covers.unitConfig = mountsFor stateOfAdded;
         # Its work is done once, at boot.
         systemd.services.litefs-py-covers.restartIfChanged = false;
       })

@@ -87,10 +87,6 @@ let
   usualFile = options.services.litefs-py.configFile.default;
   # For programs that would look in /etc/litefs-py.
   elsewhere = lib.optionalAttrs (cfg.configFile != usualFile) { LITEFS_PY_CONFIG = cfg.configFile; };
-
-  fixedEtc =
-    (config.system.etc.overlay.enable or false) && !(config.system.etc.overlay.mutable or true);
-  isInMemory = import ./is-in-memory.nix config;
 in
 {
   options.services.litefs-py = {
@@ -109,7 +105,8 @@ in
       example = "/persist/litefs-py/config.yml";
       description = ''
         The machine's own configuration, with certificates and key in `tls` beside it. A node that loses them has to join
-        again, so if `/etc` is read-only or does not survive a boot, name a directory that does.
+        again, so if `/etc` is read-only or does not survive a boot, name a directory that does. `/etc/litefs-py` then
+        becomes a link to it, unless that exists.
       '';
     };
 
@@ -136,15 +133,6 @@ in
 
   config = mkIf cfg.enable (
     lib.mkMerge [
-      {
-        assertions = [
-          {
-            assertion = !isInMemory cfg.settings.data_dir;
-            message = "services.litefs-py: ${cfg.settings.data_dir} is in memory, so the node's data is lost with each boot: mount a file system there that stays, or set `settings.data_dir`.";
-          }
-        ];
-      }
-
       (mkIf cfg.declarative {
         services.litefs-py.settings.engine = lib.mkDefault cfg.engine;
         environment.etc."litefs-py/config.yml".source = configuration;
@@ -157,14 +145,6 @@ in
           {
             assertion = !lib.any (key: given ? ${key}) identityKeys;
             message = "services.litefs-py.settings: ${lib.concatStringsSep ", " identityKeys} are given to a machine by `litefs-py init` or `join`; with `declarative` alone they stand here.";
-          }
-          {
-            assertion = !(fixedEtc && lib.hasPrefix "/etc/" cfg.configFile);
-            message = "services.litefs-py: /etc of this system cannot be written, and the node's identity would be in ${cfg.configFile}: name another configFile, or use `declarative`.";
-          }
-          {
-            assertion = !isInMemory (dirOf cfg.configFile);
-            message = "services.litefs-py: ${dirOf cfg.configFile} is in memory, so the node's identity is lost with each boot: name a configFile on a file system that stays.";
           }
         ];
 

@@ -20,6 +20,7 @@ in
     ./configuration.nix
     ./joining.nix
     ./secrets.nix
+    ./state.nix
   ];
 
   options.services.litefs-py = {
@@ -39,7 +40,12 @@ in
       '';
     };
 
-    litefsPackage = lib.mkPackageOption pkgs "litefs" { nullable = true; };
+    litefsPackage = mkOption {
+      type = types.nullOr types.package;
+      default = pkgs.callPackage ../pinned-litefs.nix { };
+      defaultText = lib.literalMD "LiteFS 0.5.14, whichever version nixpkgs has";
+      description = "The package of LiteFS, to which the module applies its patch. With `null`, the machine has no LiteFS.";
+    };
 
     ioUring = mkOption {
       type = types.bool;

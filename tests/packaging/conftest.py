@@ -19,6 +19,7 @@ sys.path[:0] = [
     str(ROOT / "images" / "packaging"),
     str(ROOT / "vm-tests"),
 ]
+sys.path.append(str(ROOT / "tests" / "scripts"))
 
 # tests/scripts/setup.sh puts promtool there.
 os.environ["PATH"] += f":{ROOT / 'target' / 'tools' / 'bin'}"
@@ -53,11 +54,10 @@ def image(packaged_program):
 
 
 def named_nixpkgs():
-    """The copy of nixpkgs that LITEFS_PY_TEST_NIXPKGS names."""
-    nixpkgs = os.environ.get("LITEFS_PY_TEST_NIXPKGS")
-    if not nixpkgs:
-        pytest.skip("LITEFS_PY_TEST_NIXPKGS names no copy of nixpkgs")
-    return nixpkgs
+    """The copy of nixpkgs that LITEFS_PY_TEST_NIXPKGS names, or else the locked one."""
+    import nixpkgs
+
+    return nixpkgs.find() or pytest.skip(nixpkgs.MISSING)
 
 
 def copy_checkout(directory):

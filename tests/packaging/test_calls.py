@@ -12,7 +12,7 @@ from conftest import ROOT, SCENARIOS, named_nixpkgs
 PRELUDE = ROOT / "vm-tests" / "prelude.py"
 DRIVER = "nixos/lib/test-driver/src/test_driver"
 
-# Calls of a machine of the NixOS test driver (nixpkgs 26.05) with their parameters, as far as scenarios
+# Calls of a machine of the NixOS test driver (nixpkgs 26.11) with their parameters, as far as scenarios
 # may use them; where LITEFS_PY_TEST_NIXPKGS names a nixpkgs they are compared with its source.
 MACHINE = {
     "block": [],

@@ -1,4 +1,4 @@
-"""Each Nix file parses. If LITEFS_PY_TEST_NIXPKGS names a copy of nixpkgs (its `lib` is enough), the module is also
+"""Each Nix file parses. With a copy of nixpkgs (its `lib` is enough), the module is also
 evaluated for each example and for invalid options. test_nix_flake.py evaluates the whole flake."""
 
 import base64
@@ -19,6 +19,7 @@ from harness.processes import TIMEOUT_FACTOR
 
 sys.path.insert(0, str(ROOT / "tests" / "scripts"))
 import nix_options  # noqa: E402
+from nixpkgs import instantiate  # noqa: E402
 
 FILES = sorted(p for part in ("nixos", "images") for p in (ROOT / part).rglob("*.nix"))
 FILES.append(ROOT / "flake.nix")
@@ -34,7 +35,7 @@ JOIN = 'join = { tokenFile = "/run/t"; servers = [ "a:1" ]; address = "n1:5000";
 def nix(*arguments, timeout=120):
     need("nix-instantiate")
     return subprocess.run(
-        ["nix-instantiate", *arguments],
+        [instantiate(), *arguments],
         capture_output=True,
         text=True,
         timeout=timeout * TIMEOUT_FACTOR,
@@ -91,6 +92,32 @@ def test_the_deepest_mount_decides_whether_a_path_is_in_memory(file_systems, mou
     given = ("--argstr", "config", json.dumps(config))
     done = nix("--eval", "--strict", "--json", *given, "--expr", expression)
     assert json.loads(done.stdout) == [expected, True], done.stderr
+
+
+@pytest.mark.parametrize("archive", ["locked", "other", "missing"])
+def test_the_setup_takes_only_the_locked_nixpkgs_and_goes_on_without_it(tmp_path, archive):
+    need("nix-instantiate", "nix-hash")
+    (tmp_path / "tests/scripts").mkdir(parents=True)
+    setup = shutil.copy(ROOT / "tests/scripts/setup.sh", tmp_path / "tests/scripts")
+    for name in ("locked", "other"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "flake.nix").write_text(name)
+        run("tar", "czf", tmp_path / f"{name}.tar.gz", "-C", tmp_path, name)
+    digest = bytes.fromhex(run("nix-hash", "--type", "sha256", tmp_path / "locked").stdout)
+    locked = {"rev": "0", "narHash": f"sha256-{base64.b64encode(digest).decode()}"}
+    (tmp_path / "flake.lock").write_text(json.dumps({"nodes": {"nixpkgs": {"locked": locked}}}))
+    # The cache has the newer Nix already.
+    (tmp_path / "cache/litefs-py/tools/nix-debian-13/.complete").mkdir(parents=True)
+    environment = {
+        "PATH": os.environ["PATH"],
+        "XDG_CACHE_HOME": str(tmp_path / "cache"),
+        "LITEFS_PY_TEST_NIXPKGS_URL": f"file://{tmp_path}/{archive}.tar.gz",
+    }
+    done = subprocess.run([setup, "nixpkgs"], env=environment, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    is_locked = archive == "locked"
+    assert (tmp_path / "target/tools/nixpkgs/source/flake.nix").exists() == is_locked, done.stderr
+    assert ("missing: the locked nixpkgs" in done.stdout) != is_locked
 
 
 def test_the_workflow_builds_what_the_flakes_checks_only_evaluate():
@@ -184,7 +211,7 @@ def test_a_seed_takes_the_place_of_the_file_in_the_units_of_the_package(evaluate
     service, path = told["services"]["litefs-py-seed"], told["paths"]["litefs-py-seed"]
     command = "/nix/store/litefs-py/bin/litefs-py apply-seed '/run/my seed'"
     assert service["serviceConfig"] == {"ExecStart": ["", command]}
-    assert service["unitConfig"] == {"ConditionPathExists": ["", "/run/my seed"]}
+    assert service["unitConfig"]["ConditionPathExists"] == ["", "/run/my seed"]
     assert path == {
         "wantedBy": ["paths.target"],
         "pathConfig": {"PathChanged": ["", "/run/my seed"]},
@@ -451,6 +478,7 @@ def test_the_identity_must_be_on_persistent_storage(evaluate):
     disks = 'fileSystems."/persist".fsType = "ext4"; fileSystems."/var/lib".fsType = "none";'
     told = evaluate(module(f"{kept} {JOIN}", fixed + wiped + disks))
     assert (told["failed"], told["warnings"]) == ([], [])
+    assert told["link"] == "/persist/litefs-py"
     assert told["folders"] == [
         "d /persist/litefs-py 0750 root litefs-py -",
         "r /persist/litefs-py/config.override.yml",
@@ -461,6 +489,65 @@ def test_the_identity_must_be_on_persistent_storage(evaluate):
         assert told["services"][name]["environment"] == found
     unit = told["services"]["litefs-py-join"]["unitConfig"]
     assert unit["ConditionPathExists"] == "!/persist/litefs-py/config.yml"
+
+
+WIPED = 'fileSystems."/".fsType = "tmpfs"; fileSystems."/persist".fsType = "ext4";'
+PERSISTED = 'configFile = "/persist/a/config.yml"; settings.data_dir = "/persist/my data";'
+
+
+def test_the_keys_of_a_seed_lie_beside_the_configuration(evaluate, tmp_path):
+    """The program writes them to /etc/litefs-py. A directory there is kept, and stops the seed if it is in memory."""
+    need("systemd-tmpfiles", root=True)
+    told = evaluate(module(f'{PERSISTED} seedFile = "/run/s"; addedApps.enable = false;', WIPED))
+    assert told["failed"] == []
+    (rule,) = [rule for rule in told["folders"] if "/etc/litefs-py" in rule]
+    usual, beside = tmp_path / "etc/litefs-py", tmp_path / "persist/a"
+    beside.mkdir(parents=True)
+
+    def here(text):
+        return re.sub("/etc/|/persist/", rf"{tmp_path}\g<0>", text)
+
+    def boot():
+        (tmp_path / "rules.conf").write_text(here(rule))
+        run("systemd-tmpfiles", "--create", tmp_path / "rules.conf")
+        script = here(told["services"]["litefs-py-seed"]["preStart"])
+        return subprocess.run(["bash", "-ec", script], capture_output=True, text=True)
+
+    assert boot().returncode == 0
+    (usual / "backup.key").write_text("key")
+    shutil.rmtree(tmp_path / "etc")
+    assert boot().returncode == 0
+    assert (usual / "backup.key").read_text() == (beside / "backup.key").read_text() == "key"
+    usual.unlink()
+    usual.mkdir()
+    (usual / "earlier.key").touch()
+    refused = boot()
+    assert refused.returncode == 1 and "move its files" in refused.stderr
+    assert (usual / "earlier.key").exists()
+
+
+def test_what_added_applications_keep_must_be_on_persistent_storage(evaluate):
+    docker = f"{WIPED} virtualisation.docker.enable = true;"
+    failed = evaluate(module(f'{PERSISTED} seedFile = "/run/s";', docker))["failed"]
+    named = [re.search(r"/var/lib/(\S+) is in memory", message)[1] for message in failed]
+    assert named == ["litefs-py-apps", "litefs-py-compose", "litefs-py-seed"]
+
+
+def test_the_units_wait_for_the_disks_of_their_directories(evaluate):
+    def awaited(options):
+        services = evaluate(module(f"{PERSISTED} {options}"))["services"]
+        return {
+            name: set(unit.get("unitConfig", {}).get("RequiresMountsFor", []))
+            for name, unit in services.items()
+        }
+
+    own = {'"/persist/a"', '"/persist/my data"'}
+    seeded = awaited('seedFile = "/secrets/s"; settings.mount.path = "/srv/litefs";')
+    assert seeded["litefs-py"] == own | {'"/srv"'}
+    assert seeded["litefs-py-upgrade"] == own
+    assert seeded["litefs-py-apps"] == seeded["litefs-py-covers"] == {'"/var/lib/litefs-py-apps"'}
+    assert seeded["litefs-py-seed"] == own | {'"/secrets/s"', '"/var/lib/litefs-py-apps"'}
+    assert awaited(JOIN)["litefs-py-join"] == own | {'"/run/t"'}
 
 
 def test_the_configuration_is_checked_with_the_program_of_the_builder(evaluate):

@@ -7,7 +7,7 @@ import pytest
 from conftest import ROOT, named_nixpkgs, need
 from test_nix import nix_options
 
-from harness import run
+from harness import PROGRAM, run
 
 # What the module of nixpkgs declares and defines, as far as the example touches it.
 VAULTWARDEN = """{ lib, ... }: {
@@ -71,6 +71,7 @@ def test_the_example_puts_the_unchanged_service_under_a_guard(evaluate):
         "unit": ["vaultwarden.service"],
     }
     assert "litefs-py-apps" not in told["services"]
+    assert sorted(told["ports"]) == [4321, 8080]
 
 
 @pytest.mark.parametrize(
@@ -94,6 +95,29 @@ def test_the_directories_are_derived(evaluate, service, options, home, further):
     told = evaluate(f"apps.web = {{ {options} }};", web(service))
     assert (told["failed"], told["warnings"]) == ([], [])
     assert (guard(told)["data-at"], guard(told).get("replicate", [])) == ([home], further)
+
+
+def test_the_options_become_those_of_the_guard(evaluate):
+    options = """apps.web = {
+      listen = [ ":80" "[::]:443" ]; to = [ ":8080" ":8443" ]; openFirewall = true; proxyProtocol = true;
+      address = "192.168.1.50/24"; interface = "eth1"; healthCommand = "test -e 'a b'"; healthInterval = "1s";
+      healthTimeout = "2s"; healthFailures = 60; keepRunning = true; writeBehind = "all"; lease = "5s";
+      startTimeout = "3m"; stopTimeout = "4m"; local = [ "/srv/a" ];
+    };"""
+    told = evaluate(options, web('StateDirectory = "web";'))
+    assert (told["failed"], told["ports"]) == ([], [80, 443])
+    flags = guard(told)
+    assert flags == {
+        "listen": [":80", "[::]:443"], "to": [":8080", ":8443"], "proxy-protocol": [""],
+        "address": ["192.168.1.50/24"], "interface": ["eth1"], "health-command": ["test -e 'a b'"],
+        "health-interval": ["1s"], "health-timeout": ["2s"], "health-failures": ["60"], "keep-running": [""],
+        "write-behind": ["all"], "lease": ["5s"], "start-timeout": ["3m"], "stop-timeout": ["4m"],
+        "local": ["/srv/a"], "data": ["/litefs/web"], "data-at": ["/var/lib/web"], "unit": ["web.service"],
+    }  # fmt: skip
+    unit = told["services"]["litefs-py-app-web"]
+    assert unit["unitConfig"]["RequiresMountsFor"] == ['"/var/lib/web"', '"/srv/a"']
+    # The program refuses an option that it does not know, before it comes to the last one.
+    run(PROGRAM, *shlex.split(unit["script"])[2:], "--help")
 
 
 def test_an_application_is_tied_to_others(evaluate):
@@ -163,6 +187,7 @@ STATE = 'StateDirectory = "web";'
         ),
         ('apps.web = { everyMachine = true; address = "a"; };', STATE, "so remove address"),
         ('apps.web.companions = [ "backup.service" ];', STATE, "without `.service`"),
+        ("apps.web.openFirewall = true;", STATE, "set `listen` and `to`"),
         ("apps.wbe = { };", STATE, "there is no service wbe"),
         ("apps.web = { };", 'WorkingDirectory = "/opt/web";', "set `stateDirectory`"),
         ("apps.web = { };", f'{STATE} BindPaths = [ "/srv/a:/a" ];', "can write to /srv/a;"),

@@ -1,11 +1,12 @@
 """Every output of the flake, evaluated down to its derivations with a whole nixpkgs. Each part has a process of its own,
-because all together would need more than 16 GB. Nothing is built."""
+because all together would need more than 16 GB. Nothing is built. It takes too long for `make verify`."""
 
 import json
 import os
 import re
 import shutil
 import subprocess
+import sys
 from functools import cache
 from pathlib import Path
 
@@ -13,6 +14,8 @@ import pytest
 from conftest import ROOT, SCENARIOS, copy_checkout, need
 from test_nix import nix, scenarios, shared_scenarios, whole_nixpkgs
 from test_nix_apps import flags_of
+
+pytestmark = pytest.mark.slow
 
 WHOLE = ROOT / "tests" / "packaging" / "nix" / "whole.nix"
 # The part of the output of `nixos-generate-config` that a system needs.
@@ -128,10 +131,16 @@ def test_the_template_evaluates(told):
     assert set(told("fleet")) == {"n1", "n2", "n3"}
 
 
-def test_the_manual_names_every_output():
-    pages = [ROOT / "docs/install/nixos.md", ROOT / "docs/internals/nix.md"]
-    text = "".join(page.read_text() for page in pages)
-    assert [name for name in {*PACKAGES, *BUILT_CHECKS, *NAMED} if f"`{name}`" not in text] == []
+def test_litefs_does_not_come_from_nixpkgs(told):
+    assert told("litefs") == "litefs-0.5.14"
+
+
+def test_the_package_checks_its_version_and_the_checks_without_a_program_do_not(told):
+    for name in ("package", "clippy", "tests"):
+        path = told("checks")[name]
+        text = Path(f"{told.store}{path}").read_text()
+        assert ("version-check-hook" in text) == (name == "package"), name
+        assert (variable_of(text, "doInstallCheck") == "1") == (name == "package"), name
 
 
 def test_the_checks_compile_the_program_once(told):
@@ -170,14 +179,28 @@ def test_clippy_is_strict_only_in_the_pinned_version(told):
 
 
 def test_the_interactive_driver_has_its_scenario(told, source):
-    path = told("interactive")
-    assert script_of(needed_by(told, [path])[path]).endswith(
-        (source / "vm-tests/scenarios/kill_daemon.py").read_text()
-    )
+    _, script = script_of(told, told("interactive"))
+    assert script.endswith((source / "vm-tests/scenarios/kill_daemon.py").read_text())
 
 
-def script_of(derivation):
-    return json.loads(re.search(r'\("testScript",("(?:[^"\\]|\\.)*")\)', derivation)[1])
+def variable_of(derivation, name):
+    """The value of a variable in the text of a derivation, which may have structured attributes."""
+    pairs = re.findall(r'\("(\w+)",("(?:[^"\\]|\\.)*")\)', derivation)
+    variables = {key: json.loads(value) for key, value in pairs if key in (name, "__json")}
+    return json.loads(variables["__json"])[name] if "__json" in variables else variables[name]
+
+
+def inputs_of(told, path):
+    """The text of the derivations that this one needs itself, by their paths."""
+    paths = re.findall(r'\("(/nix/store/[^"]+\.drv)",\[', Path(f"{told.store}{path}").read_text())
+    return {path: Path(f"{told.store}{path}").read_text(errors="replace") for path in paths}
+
+
+def script_of(told, driver):
+    """The path in the store and the text of the script that a driver is built with."""
+    inputs = inputs_of(told, driver)
+    (text,) = [text for path, text in inputs.items() if path.endswith("-test-script.drv")]
+    return re.search(r'"out","(.+?)"', text)[1], variable_of(text, "text")
 
 
 @pytest.mark.parametrize("name", ["wheels", "container"])
@@ -191,14 +214,37 @@ def test_what_leaves_nix_has_the_static_program_and_litefs(told, name):
     )
 
 
-def test_the_driver_checks_the_text_of_each_scenario(told, source):
-    needed = needed_by(told, [told("checks")["scenarios"]])
-    for scenario in SCENARIOS:
-        if not scenario.read_text().startswith("# machines: n1 n2 n3\n"):
-            continue
-        (text,) = [needed[path] for path in needed if path.endswith(f"-linted-{scenario.stem}.drv")]
-        assert script_of(text).endswith((source / scenario.relative_to(ROOT)).read_text())
-        assert "ruff check" in text and "ty check" in text
+@pytest.mark.parametrize(
+    ("name", "mistake", "said"),
+    [
+        *((scenario.stem, "", None) for scenario in SCENARIOS),
+        ("kill_daemon", "n1.succeeed('true')\n", "succeeed"),
+        ("kill_daemon", "n4.crash()\n", "n4"),
+        ("witness", "import base64\n", "F401"),
+    ],
+)
+def test_the_check_of_a_scenario_passes_only_without_a_mistake(
+    told, source, tmp_path, name, mistake, said
+):
+    """It runs the commands of the driver's build up to its installation, with the `ty` and `ruff` of the tests."""
+    drivers = inputs_of(told, told("checks")["scenarios"])
+    (driver,) = [path for path in drivers if path.endswith(f"-linted-{name}.drv")]
+    path, script = script_of(told, driver)
+    (scenario,) = [one for one in SCENARIOS if one.stem == name]
+    assert script.endswith((source / scenario.relative_to(ROOT)).read_text())
+    (tmp_path / "script").write_text(script + mistake)
+    commands = variable_of(drivers[driver], "buildCommand").partition("\ncp ")[0]
+    commands = commands.replace(path, "script").replace("/nix/store", f"{told.store}/nix/store")
+    environment = {
+        "out": "out",
+        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+        "PYTHONPATH": f"{whole_nixpkgs()}/nixos/lib/test-driver/src",
+    }
+    done = subprocess.run(
+        ["bash", "-ec", commands], cwd=tmp_path, env=environment, capture_output=True, text=True
+    )
+    assert (done.returncode == 0) == (said is None), done.stdout + done.stderr
+    assert said is None or said in done.stdout
 
 
 @pytest.mark.parametrize("name", [*APPLIANCES, "iso"])
@@ -252,6 +298,15 @@ def test_each_appliance_keeps_its_dhcp_identity_has_only_root_and_mounts_a_nas(t
     assert "ClientIdentifier=mac" in system["networks"]["99-ethernet-default-dhcp.network"]
     assert system["networkd"].count("DUIDType=link-layer") == 2
     assert system["people"] == []
+    assert system["access"] == {
+        "mutableUsers": False,
+        "KbdInteractiveAuthentication": False,
+        "PasswordAuthentication": False,
+        "PermitRootLogin": "prohibit-password",
+        "hasFirewall": True,
+    }
+    assert system["disks"] == {"/": "/dev/disk/by-label/nixos", "/boot": "/dev/disk/by-label/ESP"}
+    assert system["growsPartition"]
     assert {"nfs-utils", "cifs-utils"} <= set(system["mounters"])
 
 

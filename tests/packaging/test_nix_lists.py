@@ -212,6 +212,31 @@ def test_the_drop_ins_of_the_module_replace_those_of_the_guard():
     assert f'.d/{names["DROP_IN"]}"' in text_of("nixos/modules/apps.nix")
 
 
+def test_the_module_and_the_program_agree_on_the_directories_in_var_lib():
+    # It holds only mount points.
+    without_state = {"/var/lib/litefs-py-volumes"}
+    constant = re.compile(r'const \w+: &str = "(/var/lib/litefs-py-\w+)"')
+    sources = [(ROOT / name).read_text() for name in steps.git_files("src/*.rs")]
+    wanted = {path for source in sources for path in constant.findall(source)} - without_state
+    assert set(re.findall(r"/var/lib/litefs-py-\w+", text_of("nixos/modules/apps.nix"))) == wanted
+
+
+def test_a_declared_application_has_each_option_of_an_added_service():
+    not_for_services = {"compose", "env-file", "apart", "copy-images", "user"}
+    only_for_the_command = {"definition", "no-address", "yes"}
+    renamed = {"data": "directory", "unit": "service", "with": "runsWith", "app-version": "version"}
+    page = (ROOT / "docs/reference/commands.md").read_text()
+    section = page.partition("### litefs-py app add\n")[2].partition("\n### ")[0]
+    flags = set(re.findall(r"^- `(?:-\w, )?--([\w-]+)", section, re.MULTILINE))
+    assert flags > not_for_services | only_for_the_command
+    wanted = {
+        renamed.get(flag) or re.sub(r"-(\w)", lambda found: found[1].upper(), flag)
+        for flag in flags - not_for_services - only_for_the_command
+    }
+    options = (ROOT / "docs/reference/nix-options.md").read_text()
+    assert wanted - set(re.findall(r"apps\.<name>\.(\w+)`", options)) == set()
+
+
 # The module. docs/reference/nix-options.md is made from it, and docs/reference/configuration.md from the program's types.
 
 

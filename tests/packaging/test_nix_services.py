@@ -18,11 +18,12 @@ let
       nixpkgs.hostPlatform = "x86_64-linux";
       boot.isContainer = true;
       documentation.enable = false;
-      system.stateVersion = "26.05";
+      system.stateVersion = "26.11";
       services = lib.genAttrs names (_: { enable = true; });
     } {
       services.litefs-py.enable = true;
       services.home-assistant.config = { };
+      services.gitea.settings.server.ROOT_URL = "http://gitea.example/";
       services.forgejo.dump.enable = true;
       services.vaultwarden.backupDir = "/var/backup/vaultwarden";
       services.grafana.dataDir = "/srv/grafana";
@@ -68,7 +69,7 @@ WANTED = {
     "paperless": (
         "/var/lib/paperless",
         "paperless-web.service paperless-consumer.service paperless-scheduler.service "
-        "paperless-task-queue.service redis-paperless.service",
+        "paperless-secret-key.service paperless-task-queue.service redis-paperless.service",
     ),
     "uptime-kuma": ("/var/lib/private/uptime-kuma", "uptime-kuma.service"),
 }

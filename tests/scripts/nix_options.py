@@ -1,8 +1,8 @@
 """Prints docs/reference/nix-options.md, the options of the NixOS module.
 
-    LITEFS_PY_TEST_NIXPKGS=/path/to/nixpkgs tests/scripts/nix_options.py > docs/reference/nix-options.md
+    tests/scripts/nix_options.py > docs/reference/nix-options.md
 
-The `lib` of nixpkgs is enough. A test compares the page with the module.
+It needs a copy of nixpkgs (nixpkgs.py), whose `lib` is enough. A test compares the page with the module.
 """
 
 import json
@@ -12,6 +12,8 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
+
+from nixpkgs import MISSING, find, instantiate
 
 ROOT = Path(__file__).resolve().parents[2]
 EVALUATE = ROOT / "tests/packaging/nix/evaluate.nix"
@@ -46,7 +48,7 @@ def evaluate(nixpkgs, module, scratch, cross=False, entry=ROOT / "nixos/module.n
     ]
     arguments += ["--arg", "cross", "true" if cross else "false", str(EVALUATE)]
     done = subprocess.run(
-        ["nix-instantiate", *store, "--eval", "--strict", "--json", *arguments],
+        [instantiate(), *store, "--eval", "--strict", "--json", *arguments],
         capture_output=True,
         text=True,
         timeout=120,
@@ -75,9 +77,9 @@ def page(options):
 
 
 def main():
-    nixpkgs = os.environ.get("LITEFS_PY_TEST_NIXPKGS")
+    nixpkgs = find()
     if not nixpkgs:
-        sys.exit("LITEFS_PY_TEST_NIXPKGS names no copy of nixpkgs")
+        sys.exit(MISSING)
     with tempfile.TemporaryDirectory() as scratch:
         print(page(evaluate(nixpkgs, MODULE, scratch)["options"]), end="")
 

@@ -23,7 +23,8 @@
 #     packages  what packages are built and tried with
 #     images  what the disk image is made of, and started with
 #     nix     deadnix and nixfmt in target/tools
-#     sandbox  a Nix that can evaluate all of nixpkgs, and the tools that are lent to its sandbox; needs root
+#     nixpkgs  the locked nixpkgs if Nix can fetch it, and then a Nix that can evaluate all of it; needs root
+#     sandbox  that Nix, and the tools that are lent to its sandbox; needs root
 #     actions  actionlint in target/tools; without micromamba, Go builds it
 #     deny    cargo-deny in target/tools
 #     posix   pjdfstest and fsx in target/tools, always compiled
@@ -54,7 +55,7 @@ NTFY=2.21.0
 ACTIONLINT=1.7.12
 DEADNIX=1.3.1
 NIXFMT=0.5.3
-NIX_PYTHON=3.13
+NIX_PYTHON=3.14
 ZIG=0.17.1
 ZIGBUILD=0.24.1
 PJDFSTEST=0.2.2
@@ -440,6 +441,31 @@ unpack_nix() {
             "$libraries"/ld-linux-*.so.? "$libraries:$1/debian/usr/lib" "$name" "$1/debian/usr/bin/nix" >"$1/bin/$name"
         chmod +x "$1/bin/$name"
     done
+}
+
+# Prints a field of the lock of nixpkgs.
+locked() {
+    python3 -c 'import json, sys; print(json.load(open("flake.lock"))["nodes"]["nixpkgs"]["locked"][sys.argv[1]])' "$1"
+}
+
+# Nix compares the tree with the lock's hash, so a mirror may serve it. Without a network, it gives up within seconds.
+fetch_nixpkgs() {
+    local path url
+    url=${LITEFS_PY_TEST_NIXPKGS_URL:-https://github.com/$(locked owner)/$(locked repo)/archive/$(locked rev).tar.gz}
+    path=$(nix-instantiate --store "$1/store" --option build-users-group "" --option fsync-metadata false \
+        --option connect-timeout 5 --option stalled-download-timeout 15 --option download-attempts 1 \
+        --option substituters "" --read-write-mode --eval --argstr url "$url" --argstr sha256 "$(locked narHash)" \
+        --expr '{ url, sha256 }: fetchTarball { inherit url sha256; }') || return
+    mv "$1/store${path//\"/}" "$1/source" && chmod -R u+w "$1" && rm -rf "$1/store"
+}
+
+setup_nixpkgs() {
+    if [[ -z ${LITEFS_PY_TEST_NIXPKGS:-} ]] && ! cached nixpkgs "$(locked rev)" fetch_nixpkgs; then
+        rm -f target/tools/nixpkgs
+        say "missing: the locked nixpkgs, so the tests of the NixOS module are skipped. LITEFS_PY_TEST_NIXPKGS can name a copy."
+        return
+    fi
+    cached nix debian-13 unpack_nix
 }
 
 locked_packages_into() {

@@ -118,7 +118,7 @@ def wheels() -> Part:
 
 
 def nix_sandbox() -> Part:
-    """The flake's builds and its installer, with the nixpkgs that LITEFS_PY_TEST_NIXPKGS names."""
+    """The flake's builds and its installer, with the nixpkgs of nixpkgs.py."""
     files = [f"tests/packaging/test_{name}.py" for name in ("nixos_install", "sandbox")]
     step = Step("", [[str(VENV / "pytest"), "-q", "-ra", *files]], count_junit)
     inputs = (*MACHINES, "flake.nix", "nixos", "python", "tests")
@@ -190,7 +190,8 @@ def parts(seed: int, scale: int = 1) -> dict[str, Part]:
         "pythons": script(15, "tests/scripts/pythons.py", inputs=("python",)),
         "wheels": wheels(),
         "packages": replace(
-            suite(5, "tests/packaging"), inputs=(*MACHINES, "nixos", "tests/packaging")
+            suite(30, "tests/packaging"),
+            inputs=(*MACHINES, "flake.nix", "nixos", "tests/packaging"),
         ),
         "nix": nix_sandbox(),
         "release": replace(

@@ -2,7 +2,6 @@
 want `modules`; the machines' own systemd shows whether they work together."""
 
 import json
-import os
 import shlex
 import shutil
 import sys
@@ -13,6 +12,7 @@ from .debian import ROOT
 
 sys.path.append(str(ROOT / "tests" / "scripts"))
 import nix_options  # noqa: E402
+import nixpkgs  # noqa: E402
 
 UNITS = "etc/systemd/system"
 # Where the module finds the programs.
@@ -30,8 +30,8 @@ systemctl restart litefs-py
 
 def missing():
     """Returns the reason why the units cannot be generated, or nothing."""
-    if not os.environ.get("LITEFS_PY_TEST_NIXPKGS"):
-        return "LITEFS_PY_TEST_NIXPKGS names no copy of nixpkgs"
+    if not nixpkgs.find():
+        return nixpkgs.MISSING
     if not shutil.which("nix-instantiate"):
         return "there is no nix-instantiate"
     return None
@@ -41,7 +41,7 @@ def set_up(root, name, modules):
     """The machine of this name, as `modules` has it, in its directory `root`."""
     module = f'{{ imports = [ (import {modules}).{name} ]; networking.hostName = "{name}"; }}'
     with tempfile.TemporaryDirectory() as scratch:
-        told = nix_options.evaluate(os.environ["LITEFS_PY_TEST_NIXPKGS"], module, scratch)
+        told = nix_options.evaluate(nixpkgs.find(), module, scratch)
     if told["failed"]:
         raise ValueError(f"{modules}, {name}: {told['failed']}")
     for path, program in STORE.items():

@@ -1,7 +1,7 @@
 {
   description = "Vaultwarden on three machines, behind TLS and with a backup";
 
-  inputs.nixpkgs.url = "github:NixOS/nixpkgs/nixos-26.05";
+  inputs.nixpkgs.url = "github:NixOS/nixpkgs/nixos-26.11";
   # A checkout of litefs-py.
   inputs.litefs-py.url = "git+file:///srv/src/litefs-py";
   inputs.litefs-py.inputs.nixpkgs.follows = "nixpkgs";

@@ -8,5 +8,5 @@
   };
   # Your public SSH keys, one on each line.
   users.users.root.openssh.authorizedKeys.keyFiles = [ ./authorized_keys ];
-  system.stateVersion = "26.05";
+  system.stateVersion = "26.11";
 }

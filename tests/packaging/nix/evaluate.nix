@@ -18,6 +18,12 @@ let
     type = types.listOf types.anything;
     default = [ ];
   };
+  # As in NixOS, the lists of several definitions are joined.
+  unitOption = types.oneOf [
+    (types.attrsOf unitOption)
+    (types.listOf types.anything)
+    types.anything
+  ];
   yaml =
     let
       value =
@@ -45,12 +51,16 @@ let
   };
   pkgs = {
     litefs-py = package;
-    litefs = package // {
-      name = "litefs";
-      version = "0.5.14";
-      outPath = "/nix/store/unpatched-litefs";
-      overrideAttrs = change: package // change { } // { outPath = "/nix/store/litefs"; };
-    };
+    # It stands for nixos/pinned-litefs.nix.
+    callPackage =
+      _: _:
+      package
+      // {
+        name = "litefs";
+        version = "0.5.14";
+        outPath = "/nix/store/unpatched-litefs";
+        overrideAttrs = change: package // change { } // { outPath = "/nix/store/litefs"; };
+      };
     fuse3 = package // {
       name = "fuse3";
       outPath = "/nix/store/fuse3";
@@ -97,9 +107,12 @@ let
           systemd.mounts = list;
           systemd.packages = list;
           systemd.paths = anything;
-          systemd.services = anything;
+          systemd.services = anything // {
+            type = types.attrsOf unitOption;
+          };
           systemd.tmpfiles.rules = list;
           system = anything;
+          virtualisation = anything;
           users.groups = anything;
           users.users = anything;
         };
@@ -129,6 +142,7 @@ in
   inherit (config.users) users groups;
   inherit (config.environment) sessionVariables;
   inherit (config.systemd) paths;
+  link = config.environment.etc.litefs-py.source or null;
   folders = config.systemd.tmpfiles.rules;
   dropIns = lib.filter (each: each ? text) config.systemd.packages;
   ports = config.networking.firewall.allowedTCPPorts;

@@ -15,6 +15,17 @@ let
 in
 {
   initrd = initrd.availableKernelModules ++ initrd.kernelModules;
+  disks = mapAttrs (_: fileSystem: fileSystem.device) config.fileSystems;
+  growsPartition = config.boot.growPartition;
+  access = {
+    inherit (config.users) mutableUsers;
+    inherit (config.services.openssh.settings)
+      KbdInteractiveAuthentication
+      PasswordAuthentication
+      PermitRootLogin
+      ;
+    hasFirewall = firewall.enable;
+  };
   hasFirmware = config.hardware.enableRedistributableFirmware;
   generations = config.boot.loader.systemd-boot.configurationLimit;
   units = mapAttrs (_: unit: unit.text) (removeAttrs config.systemd.units others);

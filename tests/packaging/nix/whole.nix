@@ -8,25 +8,7 @@
 }:
 
 let
-  # What a flake is told of itself and of its input.
-  known = {
-    lastModified = 1;
-    lastModifiedDate = "19700101000001";
-    shortRev = "0000000";
-    rev = "0000000000000000000000000000000000000000";
-    narHash = "";
-  };
-  flake =
-    path: inputs:
-    let
-      self =
-        known
-        // {
-          outPath = path;
-        }
-        // (import (path + "/flake.nix")).outputs (inputs // { inherit self; });
-    in
-    self;
+  flake = import ./flake-of.nix;
   ours = flake source { nixpkgs = flake nixpkgs { }; };
   derivationOf = output: builtins.unsafeDiscardStringContext output.drvPath;
   derivations = builtins.mapAttrs (_: derivationOf);
@@ -41,6 +23,15 @@ in
   checks = derivations ours.checks.${system};
   packages = derivations ours.packages.${system};
   named = derivations named;
+  # What the module runs as LiteFS on a machine whose nixpkgs has another version.
+  litefs =
+    let
+      newer = _: prev: { litefs = prev.litefs.overrideAttrs { version = "0.6.0"; }; };
+      machine = fleet.nixosConfigurations.n1.extendModules {
+        modules = [ { nixpkgs.overlays = [ newer ]; } ];
+      };
+    in
+    (builtins.head machine.config.systemd.services.litefs-py.path).name;
   interactive = derivationOf ours.checks.${system}.vm-kill_daemon.driverInteractive;
   fleet = builtins.mapAttrs (
     _: machine: derivationOf machine.config.system.build.toplevel
@@ -64,6 +55,6 @@ in
     checks = ours.checks.${system};
     packages = ours.packages.${system};
     modules = ours.nixosModules;
-    outputs = removeAttrs ours (builtins.attrNames known ++ [ "outPath" ]);
+    outputs = ours.outputs;
   };
 }

@@ -4,7 +4,7 @@
   machine,
   shell,
 }:
-final: prev:
+final: _:
 
 let
   inherit (final) lib runCommand;
@@ -113,11 +113,17 @@ in
     };
   };
 
-  litefs = forBuild "litefs" {
-    passthru = {
-      inherit (prev.litefs) version;
-      src = final.litefs.goModules;
+  # LiteFS is the only program in Go.
+  buildGoModule =
+    attributes:
+    let
       goModules = forBuild "litefs-modules" { } "install -D ${machine.litefs.licences} $out/LICENSE";
-    };
-  } "install -D ${machine.litefs.program} $out/bin/litefs";
+    in
+    forBuild "litefs" {
+      passthru = {
+        inherit (lib.fix attributes) version;
+        inherit goModules;
+        src = goModules;
+      };
+    } "install -D ${machine.litefs.program} $out/bin/litefs";
 }
