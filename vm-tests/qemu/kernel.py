@@ -10,7 +10,7 @@ from nspawn.debian import KEPT
 
 from .guest import quiet
 
-# NixOS 26.05 has this series.
+# NixOS 26.11 has this series.
 VERSION = "6.18.15+deb13-amd64"
 SOURCES = [
     "deb http://deb.debian.org/debian trixie main",

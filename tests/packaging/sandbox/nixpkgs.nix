@@ -52,13 +52,15 @@ let
       };
       patchelf = nixpkgs + "/pkgs/development/tools/misc/patchelf/setup-hook.sh";
       stage = stdenv: { inherit config overlays stdenv; };
-      cross = import (nixpkgs + "/pkgs/stdenv/cross") arguments;
+      bootStages = [
+        (_: stage stdenvNoCC // { allowCustomOverrides = true; })
+        (before: stage (stdenvNoCC.override { cc = before.gcc; }) // { allowCustomOverrides = true; })
+      ];
     in
-    [
-      (_: stage stdenvNoCC // { allowCustomOverrides = true; })
-      (before: stage (stdenvNoCC.override { cc = before.gcc; }) // { allowCustomOverrides = true; })
-    ]
-    ++ lib.optionals (arguments.crossSystem != localSystem) (lib.takeEnd 2 cross);
+    if lib.systems.equals arguments.crossSystem localSystem then
+      bootStages
+    else
+      import (nixpkgs + "/pkgs/stdenv/cross") (arguments // { inherit bootStages; });
 
   pkgs = import nixpkgs {
     inherit system stdenvStages;
