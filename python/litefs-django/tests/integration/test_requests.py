@@ -93,15 +93,15 @@ def test_requests_recover_after_a_daemon_restart(migrated):
 
 
 def refuses_writers(node, database):
-    with closing(node.connect(database, busy_timeout=0.1)) as connection:
-        try:
+    """Opening can find the database locked too, until the node has missed its quorum."""
+    try:
+        with closing(node.connect(database, busy_timeout=0.1)) as connection:
             connection.begin()
-        except QuorumLost:
-            return True
-        except sqlite3.OperationalError:
-            return False
-        connection.rollback()
-        return False
+    except QuorumLost:
+        return True
+    except sqlite3.OperationalError:
+        pass
+    return False
 
 
 def test_writes_fail_without_a_quorum(migrated):
