@@ -203,7 +203,7 @@ impl Replay {
 
     /// The capture of this hold, begun when it is needed; `None` for the writes of a checkpoint.
     fn journal(&mut self) -> Option<&mut JournalCapture> {
-        let journal = self.files.get(&JOURNAL).map(Vec::as_slice).unwrap_or_default();
+        let journal = self.files.get(&JOURNAL).map_or_default(Vec::as_slice);
         let is_wal = DatabaseHeader::parse(&self.image).is_ok_and(|header| header.is_wal());
         let checkpoint = is_wal && journal.is_empty() && self.files.contains_key(&WAL);
         if self.journal.is_none() && !checkpoint {
@@ -217,7 +217,7 @@ impl Replay {
     /// The image after a write to the WAL, if that is a commit point.
     fn wal_write(&mut self, offset: u64, data: &[u8]) -> Option<Vec<u8>> {
         let capture = self.wal.as_mut().expect("a write under byte 120");
-        let wal = self.files.get(&WAL).map(Vec::as_slice).unwrap_or_default();
+        let wal = self.files.get(&WAL).map_or_default(Vec::as_slice);
         let event = capture.write(&wal, offset, data).unwrap();
         self.tip = capture.tip();
         match event {
@@ -258,7 +258,7 @@ impl Replay {
             Some(JournalEvent::Refuse(refusal)) => return Err(refusal),
             Some(JournalEvent::CommitPoint(commit)) => commit,
         };
-        let raw = self.files.get(&DATABASE).map(Vec::as_slice).unwrap_or_default();
+        let raw = self.files.get(&DATABASE).map_or_default(Vec::as_slice);
         let size = commit.page_size as usize;
         let pages = DatabaseHeader::parse(raw).map_or(0, |header| {
             assert_eq!(header.page_size, commit.page_size);

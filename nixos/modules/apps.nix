@@ -444,7 +444,10 @@ in
         # The unit comes from the package. Its guards get the same PATH, which has tar, and Docker if that is enabled.
         systemd.services.litefs-py-apps = {
           wantedBy = [ "litefs-py.target" ];
-          path = [ system ];
+          path = [
+            system
+            pkgs.nftables
+          ];
           environment.LITEFS_PY_CONFIG = cfg.configFile;
           stopIfChanged = false;
           unitConfig = mountsFor stateOfAdded;

@@ -102,7 +102,7 @@ impl Api {
     }
 
     async fn post(&self, path: &str, token: Option<&str>, body: &str) -> Answer {
-        let token = token.map(|t| format!("authorization: {t}\r\n")).unwrap_or_default();
+        let token = token.map_or_default(|t| format!("authorization: {t}\r\n"));
         let more = format!("{token}content-length: {}\r\n\r\n{body}", body.len());
         self.send("POST", path, &more).await
     }
@@ -615,7 +615,7 @@ async fn the_configuration_is_shown_and_changed() {
     assert_eq!(api.get("/config").await.json()["running"]["write"]["lock_wait"], "50ms");
     let change = "{\"write\": {\"lock_wait\": \"20ms\"}}";
     let send = async |token: Option<&str>, body: &str| {
-        let token = token.map(|t| format!("authorization: Bearer {t}\r\n")).unwrap_or_default();
+        let token = token.map_or_default(|t| format!("authorization: Bearer {t}\r\n"));
         let more = format!("{token}content-length: {}\r\n\r\n{body}", body.len());
         api.send("PATCH", "/config", &more).await
     };

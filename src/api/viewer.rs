@@ -232,6 +232,7 @@ impl Withhold for ApplicationStatus {
             port: _,
             index: _,
             proven_on: _,
+            is_halted: _,
             release,
             operation,
         } = self;

@@ -180,8 +180,7 @@ fn newest_moment(target: &Target, catalog: &Catalog, findings: &mut Findings) ->
         let (time_ms, positions) = search
             .moment
             .as_ref()
-            .map(|moment| (moment.time_ms, moment.positions.clone()))
-            .unwrap_or_default();
+            .map_or_default(|moment| (moment.time_ms, moment.positions.clone()));
         let verdict = Offer { target, catalog, search: &search, is_needed, positions, time_ms }
             .judge(None)?;
         Ok((search.moment, verdict))

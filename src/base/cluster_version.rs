@@ -16,9 +16,11 @@ impl ClusterVersion {
     pub const V4: Self = Self(4);
     /// That of release 0.5.0.
     pub const V5: Self = Self(5);
+    /// That of release 0.6.0, whose operations name the state that they have saved.
+    pub const V6: Self = Self(6);
 
     /// The newest version that this program knows.
-    pub const NEWEST: Self = Self::V5;
+    pub const NEWEST: Self = Self::V6;
     /// This program shares a cluster only with releases that know at least this version.
     pub const OLDEST: Self = Self::V5;
 

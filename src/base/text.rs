@@ -104,20 +104,38 @@ pub fn printable(line: &str) -> String {
     line.replace(char::is_control, "?")
 }
 
-/// Reads a file that holds one token, key or URL.
+/// Reads a file that holds one token or URL.
 ///
 /// # Errors
 /// It has none or several, or characters that HTTP does not allow.
 pub fn token(bytes: &[u8]) -> Result<String, TokenTextError> {
     let text = decode(bytes)?;
-    let whole = text.trim_matches(is_around);
-    let mut lines = lines(whole);
+    let line = only_line(&text)?;
     // A random secret may begin with `#`, so a file of one word has no comment.
-    let line = lines.next().unwrap_or(if whole.contains(is_around) { "" } else { whole });
-    if lines.next().is_some() {
-        return Err(TokenTextError::Lines);
-    }
-    let token = value(line);
+    checked(if line.starts_with('#') && line.contains(is_around) { "" } else { value(line) })
+}
+
+/// Reads a file that holds the key of stored data. Its line has no comment, because a passphrase may have any characters,
+/// and the data open only with all of them.
+///
+/// # Errors
+/// As for [`token`].
+pub fn key(bytes: &[u8]) -> Result<String, TokenTextError> {
+    let text = decode(bytes)?;
+    let line = only_line(&text)?;
+    let unquoted =
+        ['"', '\''].into_iter().find_map(|quote| line.strip_prefix(quote)?.strip_suffix(quote));
+    checked(unquoted.unwrap_or(line).trim_matches(is_around))
+}
+
+/// The one line that is no comment, or else the whole text.
+fn only_line(text: &str) -> Result<&str, TokenTextError> {
+    let mut lines = lines(text);
+    let line = lines.next().unwrap_or(text.trim_matches(is_around));
+    if lines.next().is_some() { Err(TokenTextError::Lines) } else { Ok(line) }
+}
+
+fn checked(token: &str) -> Result<String, TokenTextError> {
     if token.is_empty() {
         return Err(TokenTextError::Empty);
     }
@@ -180,6 +198,15 @@ mod tests {
             assert_eq!(token(file.as_bytes()).as_deref(), Ok(expected), "{file:?}");
         }
         assert_eq!(token(b"# put the token here"), Err(TokenTextError::Empty));
+    }
+
+    #[test]
+    fn a_key_has_all_of_its_line() {
+        for (file, expected) in
+            [("a # b\n", "a # b"), ("#a b", "#a b"), ("# the key\r\n'a # b'\r\n", "a # b")]
+        {
+            assert_eq!(key(file.as_bytes()).as_deref(), Ok(expected), "{file:?}");
+        }
     }
 
     #[test]

@@ -233,7 +233,7 @@ impl Client {
         if let Some((_, kind)) = &body {
             request = request.header(CONTENT_TYPE, *kind);
         }
-        let body = Full::new(body.map(|(bytes, _)| bytes).unwrap_or_default());
+        let body = Full::new(body.map_or_default(|(bytes, _)| bytes));
         let request = request.body(body).map_err(|_| {
             Failure::new(
                 Exit::Usage,

@@ -29,6 +29,8 @@ pub enum Exit {
     NoPermission = 77,
     /// `EX_CONFIG`: the configuration is wrong.
     Config = 78,
+    /// A release has failed, and the one before it does not run again by itself.
+    ReleaseFailed = 79,
 }
 
 /// Why a command did not do what it was asked for.

@@ -39,7 +39,6 @@ mod named_files;
 mod native;
 mod node;
 mod notify;
-mod operation;
 mod output;
 mod progress;
 mod recover;

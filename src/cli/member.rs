@@ -159,7 +159,7 @@ fn change(
     Ok(match told {
         Told::Done { name, id } => format!("{name} (number {id}) {done}\n"),
         Told::Witness { address, note } => {
-            let note = note.map(|note| format!("; {note}")).unwrap_or_default();
+            let note = note.map_or_default(|note| format!("; {note}"));
             format!("the witness at {address} {done}{note}\n")
         }
         Told::Accepted { what } => format!("{what}\n"),

@@ -2,7 +2,7 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use super::dev::Machine;
+use super::dev::machine_of;
 use super::target::Target;
 use super::{Exit, Failure};
 use litefs_py_base::DatabaseName;
@@ -24,7 +24,7 @@ pub fn within(given: &Path, target: &Target) -> Result<PathBuf, Failure> {
         let config = target.settings().map_err(|failure| {
             wrong(&format!("is absolute, and the mount is unknown ({})", failure.message))
         })?;
-        let mounts = Machine::of(&config).map_or(vec![config.mount.path], |dev| dev.mounts);
+        let mounts = machine_of(&config).map_or(vec![config.mount.path], |dev| dev.mounts);
         below_any(given, &mounts).ok_or_else(|| wrong("is not on the mount"))?
     } else {
         on_dev_mount(given, target).unwrap_or_else(|| given.to_owned())

@@ -42,7 +42,7 @@ pub fn drawing(lines: &[String]) -> String {
 /// Lays out as much as fits into the terminal's width and height. `databases` is the table of the databases.
 pub fn page(view: &ClusterView, databases: &str, size: Size) -> Vec<String> {
     let Size { columns, lines } = size;
-    let change = view.history.last().map(change).unwrap_or_default();
+    let change = view.history.last().map_or_default(change);
     let moving: Vec<String> = running(&view.status).iter().map(|line| cut(line, columns)).collect();
     let mut page = wrapped(&summary(&view.status), columns, lines);
     page.push(cut(&safety(&view.status), columns));

@@ -138,7 +138,7 @@ async fn status_by_the_socket_of_the_configuration() {
          NAME  ROLE      STATE      ADDRESS        MATCHED  LAG   RTT  SYNC\n\
          n1    leader    reachable  10.0.0.1:4321      120    0     -   5ms\n\
          n2    follower  reachable  10.0.0.2:4321      120    0  70ms   5ms\n\n\
-         version: 0.1.0, cluster version 5\n\
+         version: 0.1.0, cluster version 6\n\
          safety: unknown\n\n\
          app.db is locked by n2: python3 1234, for 5 s\n"
     );

@@ -5,7 +5,8 @@ use std::fmt::Write as _;
 use unicode_width::UnicodeWidthStr;
 
 use super::output::{or_dash, size, table, time, utc};
-use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
+pub use litefs_py_applications::start::{notes, trouble};
+use litefs_py_base::applications::ApplicationStatus;
 use litefs_py_base::engine::{
     BackupStatus, BlockStatus, DatabaseStatus, JournalMode, MemberRole, RaftRole, Role,
     SnapshotProgress, SnapshotStage, Status, WitnessStatus,
@@ -35,7 +36,7 @@ pub fn cluster(status: &Status) -> String {
     }
     text.extend(status.backups.iter().map(backup));
     for webhook in &status.webhooks {
-        let failure = webhook.failure.as_ref().map(|why| format!("; {why}")).unwrap_or_default();
+        let failure = webhook.failure.as_ref().map_or_default(|why| format!("; {why}"));
         let behind = time(webhook.behind_ms / 1000);
         let _ = writeln!(text, "webhook {}: {behind} behind{failure}", webhook.url);
     }
@@ -141,7 +142,7 @@ pub fn members(status: &Status) -> String {
         })
         .collect();
     table(["NAME", "ROLE", "STATE", "ADDRESS", ">MATCHED", ">LAG", ">RTT", ">SYNC"], &rows)
-        + &status.witness.as_ref().map(witness).unwrap_or_default()
+        + &status.witness.as_ref().map_or_default(witness)
 }
 
 fn witness(witness: &WitnessStatus) -> String {
@@ -150,7 +151,7 @@ fn witness(witness: &WitnessStatus) -> String {
         None if witness.votes => "it votes".to_owned(),
         None => "it has no vote, because it votes only beside two nodes that reach it".to_owned(),
     };
-    let problem = witness.problem.as_ref().map(|why| format!("; {why}")).unwrap_or_default();
+    let problem = witness.problem.as_ref().map_or_default(|why| format!("; {why}"));
     format!("witness {}: {vote}{problem}\n", witness.address)
 }
 
@@ -196,36 +197,6 @@ pub fn applications(status: &Status) -> String {
         let _ = writeln!(text, "{node} is drained; litefs-py app undrain {node} ends that");
     }
     text
-}
-
-/// What its guards want the user to know.
-pub fn notes(application: &ApplicationStatus) -> impl Iterator<Item = String> {
-    application.machines.iter().flat_map(move |(node, findings)| {
-        findings.notes.iter().map(move |note| format!("{}: on {node}, {note}", application.name))
-    })
-}
-
-/// What is wrong with an application, and what to do about it.
-pub fn trouble(application: &ApplicationStatus) -> Option<String> {
-    let ApplicationStatus { name, state, guards, standbys, failure, .. } = application;
-    Some(match (state, failure) {
-        (ApplicationState::Failed, Some(why)) => {
-            format!(
-                "it failed on every machine, last {why}; the cluster keeps trying, and litefs-py app start {name} tries at once"
-            )
-        }
-        (ApplicationState::Waiting, _) if guards.is_empty() => {
-            "no guard is running; start litefs-py-apps.service or litefs-py run on a machine"
-                .to_owned()
-        }
-        (ApplicationState::Waiting, _) if standbys.is_empty() => {
-            format!(
-                "each machine with a guard is unfit, or has an older version than the last one that ran; upgrade one, or run litefs-py app start {name} --reset-version"
-            )
-        }
-        (_, Some(why)) => format!("it last failed {why}"),
-        _ => return None,
-    })
 }
 
 /// A line about a target of the backup, and one for each thing that is wrong with it.
@@ -290,7 +261,7 @@ pub fn long_holds(databases: &[DatabaseStatus]) -> String {
 pub fn long_holder(database: &DatabaseStatus) -> Option<String> {
     let writer = database.writer.as_ref().filter(|writer| writer.held_ms > LONG_HOLD_MS)?;
     let program = writer.program.as_deref().unwrap_or("a program");
-    let pid = writer.pid.map(|pid| format!(" {pid}")).unwrap_or_default();
+    let pid = writer.pid.map_or_default(|pid| format!(" {pid}"));
     Some(format!("{}: {program}{pid}, for {} s", writer.node, writer.held_ms / 1000))
 }
 

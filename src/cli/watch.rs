@@ -79,7 +79,7 @@ fn line(view: &ClusterView) -> String {
         }
     }
     for application in &status.applications {
-        let node = application.node.as_ref().map(|node| format!(" on {node}")).unwrap_or_default();
+        let node = application.node.as_ref().map_or_default(|node| format!(" on {node}"));
         let _ = write!(line, "; {} {}{node}", application.name, application.state.word());
     }
     for work in running(status) {

@@ -108,7 +108,7 @@ impl Difference {
                 // If the first version is unknown or has expired, all but zeros counts as their change.
                 let mut base = match base_id.map(|id| tables.pieces().read(id)) {
                     None | Some(Err(FileError::PieceGone)) => {
-                        self.base_copies.get(&index).map(|copy| copy.to_vec()).unwrap_or_default()
+                        self.base_copies.get(&index).map_or_default(|copy| copy.to_vec())
                     }
                     Some(piece) => piece?,
                 };

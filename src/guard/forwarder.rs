@@ -23,6 +23,7 @@ use super::settings::Settings;
 use litefs_py_base::applications::ClientSources;
 use litefs_py_mesh::client_source::connect_for;
 use litefs_py_mesh::open_port_with;
+use litefs_py_mesh::open_requests::{Exchange, OpenRequests};
 use litefs_py_mesh::relay::{Side, relay};
 
 /// How long a connection waits for an instance, besides the time of an operation.
@@ -52,6 +53,12 @@ pub struct Route {
     pub has_operation: bool,
 }
 
+/// Where one connection has gone.
+enum Destination {
+    Local(Exchange),
+    Remote { epoch: u64 },
+}
+
 /// The ports of the present definition.
 #[derive(Default)]
 struct Ports {
@@ -68,8 +75,8 @@ pub struct Forwarder {
     pub sources: watch::Sender<Option<ClientSources>>,
     /// The output gate of the last instance on this machine that had one.
     pub(super) gate: watch::Sender<Option<Arc<GuardGate>>>,
-    /// How many connections are open.
-    pub open: watch::Sender<usize>,
+    /// The requests that this process has forwarded to the instance on its own machine.
+    pub(super) requests: Arc<OpenRequests>,
     opening: Semaphore,
     /// Clients that find no place wait in the backlog.
     places: Arc<Semaphore>,
@@ -88,7 +95,6 @@ pub fn listen(address: SocketAddr, is_shared: bool) -> Result<TcpListener, Guard
 impl Forwarder {
     pub fn new(node: Arc<dyn Node>) -> Arc<Self> {
         let route = watch::Sender::default();
-        let open = watch::Sender::default();
         // A connection takes two descriptors.
         let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) as usize;
         let places = descriptors.saturating_sub(RESERVED_DESCRIPTORS) / 2;
@@ -98,7 +104,7 @@ impl Forwarder {
             route,
             sources: watch::Sender::default(),
             gate: watch::Sender::default(),
-            open,
+            requests: Arc::default(),
             opening: Semaphore::new(OPENING_MAX),
             places: Arc::new(Semaphore::new(places.clamp(1, Semaphore::MAX_PERMITS))),
         })
@@ -124,11 +130,9 @@ impl Forwarder {
             let place = Arc::clone(&self.places).acquire_owned().await;
             let forwarder = Arc::clone(&self);
             tokio::spawn(async move {
-                forwarder.open.send_modify(|open| *open += 1);
                 if let Err(error) = forwarder.forward(client, port).await {
                     tracing::debug!(%error, "a connection ended early");
                 }
-                forwarder.open.send_modify(|open| *open -= 1);
                 drop(place);
             });
         }
@@ -139,7 +143,7 @@ impl Forwarder {
         sockopt::set_socket_keepalive(&client, true)?;
         sockopt::set_tcp_keepidle(&client, CLIENT_IDLE_TIME)?;
         let client_ip = client.peer_addr()?.ip();
-        let (mut instance, remote_epoch) = tokio::select! {
+        let (mut instance, destination) = tokio::select! {
             biased;
             connected = self.connect(port, client_ip) => connected,
             () = self.until_hopeless() => return Err(io::ErrorKind::TimedOut.into()),
@@ -148,6 +152,10 @@ impl Forwarder {
             let header = proxy_header(client.peer_addr()?, client.local_addr()?);
             instance.send(&header).await?;
         }
+        let (exchange, remote_epoch) = match destination {
+            Destination::Local(exchange) => (Some(exchange), None),
+            Destination::Remote { epoch } => (None, Some(epoch)),
+        };
         // A local instance closes its connections by ending. A remote one may be frozen, or behind a network partition.
         let epoch_ends = async {
             let is_over = |route: &Route| {
@@ -156,7 +164,7 @@ impl Forwarder {
             self.until(is_over).await;
             sleep(LINGER_TIME).await;
         };
-        relay(Side::Tcp(client), instance, epoch_ends).await;
+        relay(Side::Tcp(client), instance, exchange, epoch_ends).await;
         Ok(())
     }
 
@@ -172,8 +180,8 @@ impl Forwarder {
         }
     }
 
-    /// Waits until an instance has accepted a connection. Returns its epoch, too, if it is on another machine.
-    async fn connect(&self, port: SocketAddr, client: IpAddr) -> (Side, Option<u64>) {
+    /// Waits until an instance has accepted a connection.
+    async fn connect(&self, port: SocketAddr, client: IpAddr) -> (Side, Destination) {
         loop {
             let route = *self.route.borrow();
             let attempt = async {
@@ -195,7 +203,7 @@ impl Forwarder {
         route: Route,
         port: SocketAddr,
         client: IpAddr,
-    ) -> Option<(Side, Option<u64>)> {
+    ) -> Option<(Side, Destination)> {
         let (port, to) = {
             let ports = self.ports.borrow();
             let position = ports.listen.iter().position(|at| *at == port)?;
@@ -208,12 +216,19 @@ impl Forwarder {
             {
                 let sources = self.sources.borrow().clone();
                 let gate = self.gate.borrow().clone().filter(|gate| gate.epoch == own);
+                let exchange = self.requests.follow();
                 let instance = connect_for(Some(client), to, sources.as_ref()).await.ok()?;
-                Some((Side::instance(instance, gate.map(|gate| gate as _)), None))
+                Some((
+                    Side::instance(instance, gate.map(|gate| gate as _)),
+                    Destination::Local(exchange),
+                ))
             }
             Route { remote: Some((epoch, true)), .. } => {
                 let _place = self.opening.acquire().await;
-                Some((self.node.connect(epoch, port, client).await.ok()?, Some(epoch)))
+                Some((
+                    self.node.connect(epoch, port, client).await.ok()?,
+                    Destination::Remote { epoch },
+                ))
             }
             _ => std::future::pending().await,
         }

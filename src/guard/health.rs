@@ -48,6 +48,9 @@ pub enum Condition {
     Degraded(String),
     /// Somebody is restarting it, so it gets the time of a start. A stop looks the same until it has ended.
     Restarting(String),
+    /// A container of a release on trial has exited, and no other part is still on its way up. Docker has restarted it so
+    /// often, or will not do that.
+    Crashed(Option<u32>, String),
     Down(String),
     /// Somebody has stopped it or a part of it, as a backup does. Other parts may fail because of that.
     Stopped(String),
@@ -118,17 +121,6 @@ pub enum Probe {
     Url(HealthUrl),
     /// A command of the shell exits with 0.
     Command(OsString),
-}
-
-impl Probe {
-    /// Whether its host or its command contains this text.
-    pub fn mentions(&self, text: &str) -> bool {
-        match self {
-            Self::Port => false,
-            Self::Url(url) => url.host.contains(text),
-            Self::Command(command) => command.to_string_lossy().contains(text),
-        }
-    }
 }
 
 impl fmt::Debug for Probe {
@@ -212,8 +204,12 @@ impl Drop for ProcessGroup {
     }
 }
 
+/// The addresses from which the checks of a release on trial have connected.
+pub type Checks = tokio::sync::watch::Sender<Vec<SocketAddr>>;
+
 /// The check of one instance.
 pub struct Check<'a> {
+    pub checks: Option<&'a Checks>,
     pub health: &'a Health,
     pub to: &'a [SocketAddr],
     /// Connections to `to` begin with a header.
@@ -247,6 +243,10 @@ impl Check<'_> {
     async fn connect(&self, address: &str) -> io::Result<TcpStream> {
         let mut stream = TcpStream::connect(address).await?;
         let server = stream.peer_addr()?;
+        if let Some(checks) = self.checks {
+            let own = stream.local_addr()?;
+            checks.send_modify(|all| all.push(own));
+        }
         if self.proxy_protocol && self.to.iter().any(|to| to.port() == server.port()) {
             stream.write_all(proxy_header(stream.local_addr()?, server).as_bytes()).await?;
         }

@@ -14,9 +14,9 @@ use tokio::time::{Instant, sleep, timeout};
 use super::address::{FloatingAddress, Vacancy};
 use super::blocking;
 use super::compose::Retire;
+use super::compose::frozen;
 use super::compose::images;
 use super::compose::layer::Layers;
-use super::definition::editable;
 use super::error::GuardError;
 use super::gaps::databases_outside;
 use super::health::first_in_use;
@@ -82,7 +82,7 @@ pub async fn check_start(
 fn changed_copy(payload: &Payload) -> Option<String> {
     let directories: Vec<_> = payload.project()?.directories().collect();
     let [copy, own] = directories[..] else { return None };
-    let changed = editable::first_changed(&payload.mode.observation()?.frozen, own, copy)?;
+    let changed = frozen::first_changed(&payload.mode.observation()?.frozen, own, copy)?;
     Some(format!(
         "{} has changed, but the containers read a copy; run litefs-py app update there, or replicate it",
         own.join(changed).display()

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 
 use super::app_version;
 use super::confinement::{LastRefusal, Writable};
-use super::definition::transfer;
+use super::incomplete_copy;
 use super::isolation::{self, Isolation};
 use super::paths::is_mounted;
 use super::payload::{Kind, Payload};
@@ -73,7 +73,7 @@ pub fn make_directory(settings: &Settings, payload: &Payload) -> io::Result<()> 
         return Err(io::Error::other("the node's mount is gone"));
     }
     if settings.mode.policy().has_copied_data {
-        transfer::finish(&settings.data())?;
+        incomplete_copy::finish(&settings.data())?;
     }
     payload.prepare(&settings.data())?;
     isolation::prepare(settings)?;

@@ -4,14 +4,15 @@
 //! [`heartbeat`] reports to the node, and so gets and renews the grant. [`supervisor`] starts and stops the instance,
 //! and holds the floating [`address`], while a [`monitor`] checks its [`health`]. The instance runs below a [`watchdog`], a
 //! second process that kills it if the guard dies or freezes. [`forwarder`] forwards the connections of clients to wherever
-//! the instance runs. The ports belong to the [`station`], which outlasts a definition, and [`holding`] says whether all
-//! clients come that way. The watchdog also lets root [`exec`] a command in what is [`running`].
+//! the instance runs. The ports belong to the [`station`], which outlasts a definition, and [`holding`] keeps all
+//! other clients from an instance that is on trial. A stop waits for open requests, with the help of [`drain`]. The watchdog also lets root [`exec`] a command in what is [`running`].
 //!
 //! The [`payload`] is a command, some [`systemd`] units or a [`compose`] project, with the [`places`] where it keeps its
 //! data. Those appear at their [`usual_paths`], and belong to the same [`owners`] on each machine. Its
 //! [`confinement`] keeps it from writing elsewhere. The [`inspector`] reports
-//! which [`needs`] the machine does not meet, and what a failover would lose. A [`definition`] describes an application for
-//! all machines, with its [`options`] and an [`observation`] of how it ran. The [`mode`] says whether a guard has one.
+//! which [`needs`] the machine does not meet, and what a failover would lose. The crate `applications` defines an
+//! application for all machines, with its [`options`] and an [`observation`] of how it ran. The [`mode`] says whether a guard
+//! has such a definition.
 //!
 //! A clone runs beside its original, in [`isolation`].
 //!
@@ -20,50 +21,51 @@
 //!
 //! It reaches its node through the trait [`Node`], which `cli` implements.
 
-mod accounts;
-mod address;
-mod app_version;
+pub mod accounts;
+pub mod address;
+pub mod app_version;
 mod blocking;
 mod cgroup;
 mod clock;
 pub mod compose;
-mod confinement;
-pub mod definition;
-mod error;
+pub mod confinement;
+mod drain;
+pub mod error;
 pub mod exec;
 mod forwarder;
-mod gaps;
-mod health;
+pub mod gaps;
+pub mod health;
 mod heartbeat;
-mod holding;
+pub mod holding;
+pub mod incomplete_copy;
 mod inspector;
 mod instance;
-mod isolation;
-mod mode;
+pub mod isolation;
+pub mod mode;
 mod monitor;
-mod needs;
+pub mod needs;
 mod node;
-mod observation;
-mod options;
+pub mod observation;
+pub mod options;
 mod output_gate;
-mod owners;
-mod paths;
-mod payload;
-mod places;
+pub mod owners;
+pub mod paths;
+pub mod payload;
+pub mod places;
 mod preflight;
 mod processes;
 mod proof;
 mod restarts;
 mod run;
 mod running;
-mod settings;
+pub mod settings;
 mod signals;
 mod station;
 mod supervisor;
-mod systemd;
+pub mod systemd;
 pub mod tool;
-mod tree;
-mod usual_paths;
+pub mod tree;
+pub mod usual_paths;
 mod watchdog;
 
 pub use accounts::User;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::confinement::LastRefusal;
-use super::health::{Check, Condition, Inquiry, Probe, STEADY_TIME, Stage};
+use super::health::{Check, Checks, Condition, Inquiry, Probe, STEADY_TIME, Stage};
 use super::heartbeat::{Heartbeat, one_line};
 use super::payload::Payload;
 use super::settings::Settings;
@@ -40,6 +40,7 @@ pub struct Monitor<'a> {
     pub settings: &'a Arc<Settings>,
     pub payload: &'a Payload,
     pub heartbeat: &'a Heartbeat,
+    pub checks: &'a Checks,
     pub epoch: u64,
     /// The Unix time at which the instance was started.
     pub started_ms: u64,
@@ -120,7 +121,9 @@ impl Monitor<'_> {
             other => return other,
         };
         let environment = &instance::environment(self.settings, self.epoch);
-        let check = Check { health, to, proxy_protocol: options.proxy_protocol, environment };
+        let checks = (stage == Stage::Trial).then_some(self.checks);
+        let check =
+            Check { checks, health, to, proxy_protocol: options.proxy_protocol, environment };
         match check.run().await {
             Ok(()) => condition,
             Err(error) => Condition::Down(error.to_string()),
@@ -140,6 +143,7 @@ impl Monitor<'_> {
         // The limit counts from the end of the transition.
         let mut activated = began;
         let mut degraded_since = None;
+        let mut first_restarts = None;
         let mut has_waited = !self.is_unchecked();
         loop {
             let why = match self.check(stage).await {
@@ -158,6 +162,15 @@ impl Monitor<'_> {
                     }
                     why
                 }
+                // It may have crashed for want of a part that has only just come up, so it gets one more whole start.
+                Condition::Crashed(Some(restarts), why)
+                    if restarts <= *first_restarts.get_or_insert(restarts) + 1 =>
+                {
+                    why
+                }
+                Condition::Crashed(_, why) => {
+                    return Err(format!("it exits before it is ready ({why})"));
+                }
                 Condition::Restarting(why) if began.elapsed() < self.transition_time(stage) => {
                     activated = Instant::now();
                     why
@@ -173,7 +186,9 @@ impl Monitor<'_> {
                 | Condition::Unknown(why) => why,
             };
             if activated.elapsed() > limit {
-                return Err(format!("it was not ready within {limit:?} ({why})"));
+                return Err(format!(
+                    "it was not ready within its --start-timeout of {limit:?} ({why})"
+                ));
             }
             sleep((began.elapsed() / 20).clamp(START_CHECK_INTERVAL, START_CHECK_INTERVAL_MAX))
                 .await;
@@ -196,10 +211,12 @@ impl Monitor<'_> {
                     self.set_trouble(Some(&why));
                 }
                 Condition::Restarting(_) | Condition::Stopped(_) => return Ok(()),
-                Condition::Down(error) if failures + 1 >= health.failures_max => {
+                Condition::Down(error) | Condition::Crashed(_, error)
+                    if failures + 1 >= health.failures_max =>
+                {
                     return Err(format!("its health check fails ({error})"));
                 }
-                Condition::Down(error) => {
+                Condition::Down(error) | Condition::Crashed(_, error) => {
                     failures += 1;
                     self.set_trouble(Some(&error));
                     tracing::warn!(%error, failures, "a health check has failed");
@@ -231,6 +248,7 @@ impl Monitor<'_> {
                 Condition::Up | Condition::Unknown(_) => {}
                 Condition::Degraded(why)
                 | Condition::Restarting(why)
+                | Condition::Crashed(_, why)
                 | Condition::Down(why)
                 | Condition::Stopped(why) => {
                     up_since = Instant::now();

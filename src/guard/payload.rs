@@ -210,7 +210,7 @@ impl Payload {
     }
 
     /// The project, with how it was read. A payload that comes from its file lacks the second.
-    pub(crate) fn planned_project(&self) -> Option<(&Project, &(Model, Layout))> {
+    pub fn planned_project(&self) -> Option<(&Project, &(Model, Layout))> {
         self.project().zip(self.plan.as_deref())
     }
 

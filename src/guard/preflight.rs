@@ -1,9 +1,9 @@
 //! What a guard checks before it offers its machine: that it would lose no data, and take no port or address of another.
 
 use super::address::FloatingAddress;
-use super::definition::check_complete;
 use super::error::GuardError;
 use super::health::first_in_use;
+use super::incomplete_copy::check_complete;
 use super::isolation;
 use super::node::Node;
 use super::payload::{Payload, own_service};

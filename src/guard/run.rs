@@ -15,8 +15,9 @@ use super::blocking;
 use super::compose::Retire;
 use super::error::GuardError;
 use super::forwarder::Forwarder;
+use super::health::Checks;
 use super::heartbeat::{Heartbeat, Renewal, one_line};
-use super::holding::holds_clients;
+use super::holding;
 use super::inspector::Inspector;
 use super::instance;
 use super::node::Node;
@@ -269,8 +270,6 @@ impl Guard {
         self.install(&payload).await?;
         // It becomes a standby when the inspector has found no obstacle.
         self.heartbeat.report.send_modify(|report| report.port = payload.port(&self.settings));
-        self.heartbeat
-            .note(|findings| findings.holds_clients = holds_clients(&self.settings, &payload));
         on_start();
         let inspector =
             Inspector::new(&self.settings, &payload, &self.heartbeat, self.address.as_ref());
@@ -318,6 +317,8 @@ impl Guard {
     async fn serve_grants(&self, payload: &Arc<Payload>, mut last_epoch: u64) -> u64 {
         let mut failure = None;
         loop {
+            let can_close_ports = holding::obstacle(&self.settings, payload).is_none();
+            self.heartbeat.note(|findings| findings.can_close_ports = can_close_ports);
             self.heartbeat
                 .set_instance(InstanceReport::Idle { last_epoch, failure: failure.take() });
             let granted = self.until(|renewal| renewal.answer.epoch > Some(last_epoch)).await;
@@ -334,6 +335,8 @@ impl Guard {
                 signals: &self.signals,
                 open_files: self.open_files,
                 epoch,
+                closed_ports: tokio::sync::Mutex::default(),
+                checks: Checks::default(),
             };
             failure = supervisor.run().await.map(|why| one_line(&why));
             last_epoch = epoch;

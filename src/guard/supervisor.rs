@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use tokio::sync::{broadcast, watch};
+use tokio::sync::{Mutex, broadcast, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -14,11 +14,12 @@ use super::address::FloatingAddress;
 use super::clock::{CHECK_INTERVAL, since_boot};
 use super::compose::{habits, images};
 use super::confinement::LastRefusal;
+use super::drain::DirectClients;
 use super::error::GuardError;
 use super::forwarder::Forwarder;
-use super::health::{Stage, first_in_use};
+use super::health::{Checks, Stage, first_in_use};
 use super::heartbeat::{Heartbeat, Renewal, one_line};
-use super::holding::holds_clients;
+use super::holding::{ClosedPorts, remove_firewall};
 use super::inspector::check_start;
 use super::instance::{self, Instance};
 use super::monitor::{Monitor, Readiness};
@@ -35,8 +36,14 @@ const PREPARE_TIMEOUT: Duration = Duration::from_secs(10);
 
 const PARTNER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Before a planned stop, requests that are under way get this long to finish.
-const DRAIN_TIME: Duration = Duration::from_millis(100);
+/// How often a planned stop looks for open requests.
+const DRAIN_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Without a quorum, the node does not say whether it has open requests. A stop waits this long for its answer.
+const DRAIN_ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How often the closed ports follow an instance that is on trial.
+const HOLD_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The grant is no longer renewed if killed processes take longer than this to end.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -73,7 +80,8 @@ enum Outcome {
 ///
 /// 1. It waits until the node has prepared the directory, and until the applications of `--with` run.
 /// 2. It starts an [`Instance`], which a [`Monitor`] watches. One that exits is started again while [`Restarts`] allows it.
-/// 3. It comes to an [`End`]. Unless the grant is lost, the instance first gets time to stop by itself.
+/// 3. It comes to an [`End`]. Unless the grant is lost, the instance first gets time to stop by itself. Before a planned
+///    stop, it also gets time to answer its open requests.
 /// 4. It kills what is left, and removes the floating address.
 ///
 /// # Invariants
@@ -82,7 +90,8 @@ enum Outcome {
 /// - The watchdog's deadline is the end of the last renewal of this epoch, unless the user has given `--keep-running`.
 ///   The address lives no longer than that renewal in either case.
 /// - New clients are forwarded to the instance only while it is ready.
-/// - Rule 157: until the log says that a release on trial has passed, no client is forwarded, and the address is withheld.
+/// - Rule 157: until the log says that a release on trial has passed, no client is forwarded, and its ports are closed. If they
+///   cannot be, the log says so before the instance starts, or before its failure is reported.
 pub struct Supervisor<'a> {
     pub settings: Arc<Settings>,
     pub payload: Arc<Payload>,
@@ -95,6 +104,8 @@ pub struct Supervisor<'a> {
     pub signals: &'a broadcast::Sender<Signal>,
     pub open_files: Option<u64>,
     pub epoch: u64,
+    pub closed_ports: Mutex<Option<ClosedPorts>>,
+    pub checks: Checks,
 }
 
 impl Supervisor<'_> {
@@ -102,6 +113,13 @@ impl Supervisor<'_> {
     pub async fn run(&self) -> Option<String> {
         let end = self.run_instances().await;
         self.remove_address();
+        if self.is_on_trial()
+            && let Some(ports) = self.closed_ports.lock().await.as_mut()
+            && let Err(error) = ports.confirm(&self.checks()).await
+        {
+            self.report_exposure(&error).await;
+        }
+        self.open_ports().await;
         self.forwarder.gate.borrow().iter().for_each(|gate| gate.end());
         self.heartbeat.note(|findings| findings.trouble = None);
         match end {
@@ -126,6 +144,15 @@ impl Supervisor<'_> {
         if let Err(end) = self.prepare().await {
             return end;
         }
+        if self.is_on_trial() {
+            if let Err(error) = self.close_ports().await {
+                self.report_exposure(&error).await;
+            }
+        } else {
+            let name = self.settings.name.clone();
+            // The work itself cannot fail.
+            let _ = spawn_blocking(move || remove_firewall(&name)).await;
+        }
         let mut restarts = Restarts::default();
         let mut last_failure = None;
         loop {
@@ -133,13 +160,18 @@ impl Supervisor<'_> {
             self.kill().await;
             let (how, ready_for) = match ran {
                 Ok(Some(exit)) => exit,
-                Ok(None) => continue,
+                Ok(None) => {
+                    self.open_ports().await;
+                    continue;
+                }
                 Err(end) => return end,
             };
             if let Some(end) = self.end_by_renewal() {
                 return end;
             }
-            let Some(delay) = restarts.after_exit(ready_for) else {
+            // A release on trial gets one start, because each further one would run its migrations again.
+            let delay = if self.is_on_trial() { None } else { restarts.after_exit(ready_for) };
+            let Some(delay) = delay else {
                 let when =
                     if ready_for.is_some() { "keeps crashing" } else { "exits before it is ready" };
                 return End::Failed(format!("it {when} ({how})"));
@@ -227,6 +259,7 @@ impl Supervisor<'_> {
                 settings: &self.settings,
                 payload: &self.payload,
                 heartbeat: self.heartbeat,
+                checks: &self.checks,
                 epoch: self.epoch,
                 started_ms,
                 refusal: &instance.refusal,
@@ -239,6 +272,7 @@ impl Supervisor<'_> {
                 ready_since = ready_since.or(is_ready.then(Instant::now));
             }));
             let mut journal = pin!(self.watch_journal(&instance.refusal, started_ms));
+            let mut held = pin!(self.hold_until_passed());
             let mut replaced = pin!(self.watch_project());
             let is_new = |it: &Renewal| it.answer.restart.is_some_and(|new| Some(new) != restart);
             loop {
@@ -251,6 +285,7 @@ impl Supervisor<'_> {
                         return Outcome::Exited(instance.refusal.explain(how));
                     }
                     never = &mut journal => match never {},
+                    never = &mut held => match never {},
                     why = &mut unhealthy => return Outcome::Unhealthy(instance.refusal.explain(why)),
                     _ = self.heartbeat.until(is_new) => return Outcome::Restart,
                     why = &mut replaced => return Outcome::Replaced(why),
@@ -267,6 +302,7 @@ impl Supervisor<'_> {
         let end = match outcome {
             Ok(Outcome::Exited(how)) => return Ok(Some((how, ready_for))),
             Ok(Outcome::Restart) => {
+                self.drain(&instance).await;
                 self.stop(&instance, ready_for.is_some()).await;
                 return Ok(None);
             }
@@ -278,6 +314,9 @@ impl Supervisor<'_> {
             Ok(Outcome::Unhealthy(why)) => End::Failed(why),
             Err(end) => end,
         };
+        if matches!(end, End::Requested) {
+            self.drain(&instance).await;
+        }
         if !matches!(end, End::Lost) {
             self.stop(&instance, ready_for.is_some()).await;
         }
@@ -352,17 +391,133 @@ impl Supervisor<'_> {
         }
     }
 
+    fn checks(&self) -> Vec<std::net::SocketAddr> {
+        self.checks.borrow().clone()
+    }
+
+    async fn close_ports(&self) -> std::io::Result<()> {
+        self.heartbeat.note(|findings| findings.has_closed_ports = true);
+        self.pass_on_closed_ports();
+        let mut ports = self.closed_ports.lock().await;
+        if ports.is_none() {
+            *ports = Some(ClosedPorts::close(&self.settings, &self.payload).await?);
+        }
+        Ok(())
+    }
+
+    async fn open_ports(&self) {
+        let mut ports = self.closed_ports.lock().await;
+        if let Some(ports) = ports.as_ref() {
+            ports.open().await;
+        }
+        self.heartbeat.note(|findings| findings.has_closed_ports = false);
+        self.pass_on_closed_ports();
+        *ports = None;
+    }
+
+    /// This guard's own relays drain whenever its node's do.
+    fn pass_on_closed_ports(&self) {
+        self.forwarder.requests.set_draining(self.heartbeat.report.borrow().has_closed_ports());
+    }
+
+    /// Rule 158: returns when the log says that clients could reach the release, or when the grant is lost.
+    async fn report_exposure(&self, why: &std::io::Error) {
+        let can_close_ports =
+            |report: &GuardReport| report.findings.as_ref().is_some_and(|it| it.can_close_ports);
+        if can_close_ports(&self.heartbeat.report.borrow()) {
+            tracing::warn!("clients can reach the new release before it has passed: {why}");
+            self.heartbeat.note(|findings| findings.can_close_ports = false);
+        }
+        let mut logged = pin!(self.heartbeat.until(|renewal| !can_close_ports(&renewal.report)));
+        while !self.is_lost() && timeout(CHECK_INTERVAL, &mut logged).await.is_err() {}
+    }
+
+    /// Keeps the ports closed while the release is on trial, and opens them when it has passed.
+    async fn hold_until_passed(&self) -> Infallible {
+        let mut passed = pin!(self.heartbeat.until(|renewal| !renewal.answer.is_on_trial));
+        let renew = async {
+            loop {
+                if let Some(ports) = self.closed_ports.lock().await.as_mut()
+                    && let Err(error) = ports.renew(&self.checks()).await
+                {
+                    self.report_exposure(&error).await;
+                }
+                sleep(HOLD_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            _ = &mut passed => {}
+            () = renew => {}
+        }
+        self.open_ports().await;
+        std::future::pending().await
+    }
+
+    /// Makes new connections wait, and returns when the open requests are answered, or the stop timeout is over.
+    async fn drain(&self, instance: &Instance) {
+        let has_clients = self.forwarder.route.borrow().local.is_some();
+        if !has_clients {
+            return;
+        }
+        let stop_timeout = self.payload.stop_timeout(&self.settings, has_clients);
+        self.set_readiness(Readiness::NotReady);
+        let drained = timeout(stop_timeout, self.until_answered(stop_timeout));
+        let keep_running = async {
+            let mut renewals = self.heartbeat.renewal.subscribe();
+            while !self.is_lost() {
+                if timeout(CHECK_INTERVAL, renewals.changed()).await.is_ok() {
+                    // Without its address, the instance still answers the other clients.
+                    let _ = self.pass_on_renewal(Some(instance));
+                }
+            }
+        };
+        tokio::select! {
+            drained = drained => if drained.is_err() {
+                tracing::warn!(epoch = self.epoch, "the application has not answered all requests in time");
+            },
+            () = keep_running => {}
+            _ = instance.exited() => {}
+        }
+    }
+
+    /// Returns when no request is open, apart from those that have been silent for longer than `silence_max`.
+    async fn until_answered(&self, silence_max: Duration) {
+        if let Err(error) = self.close_ports().await {
+            tracing::debug!(%error, "direct clients can connect until the stop");
+        }
+        let (settings, payload) = (Arc::clone(&self.settings), Arc::clone(&self.payload));
+        let found = spawn_blocking(move || Arc::new(DirectClients::find(&settings, &payload)));
+        let Ok(direct) = found.await else { return };
+        loop {
+            let mut renewals = self.heartbeat.renewal.subscribe();
+            self.heartbeat.report.send_modify(|_| ());
+            let is_closed =
+                |it: &Option<Renewal>| it.as_ref().is_some_and(|it| it.report.has_closed_ports());
+            let answer = async {
+                renewals.changed().await.ok()?;
+                renewals.wait_for(is_closed).await.ok()?.as_ref()?.answer.request_silence_ms
+            };
+            let of_node = timeout(DRAIN_ANSWER_TIMEOUT, answer).await.ok().flatten();
+            let direct = Arc::clone(&direct);
+            let silences = [
+                of_node.map(Duration::from_millis),
+                spawn_blocking(move || direct.shortest_silence()).await.ok().flatten(),
+                self.forwarder.requests.shortest_silence(),
+            ];
+            if silences.into_iter().flatten().all(|silence| silence > silence_max) {
+                return;
+            }
+            sleep(DRAIN_INTERVAL).await;
+        }
+    }
+
     /// Lets the instance stop by itself, for as long as the grant and the stop timeout allow.
     async fn stop(&self, instance: &Instance, was_ready: bool) {
         tracing::info!(epoch = self.epoch, "stopping the application");
         // The address goes first. A client then repeats its SYN until the next machine has it, instead of being reset.
-        if self.address.is_some() {
-            let mut open = self.forwarder.open.subscribe();
-            let _ = timeout(DRAIN_TIME, open.wait_for(|open| *open == 0)).await;
-            self.remove_address();
-        }
+        self.remove_address();
         self.set_readiness(Readiness::NotReady);
-        sleep(DRAIN_TIME).await;
         instance.terminate();
         let deadline = Instant::now() + self.payload.stop_timeout(&self.settings, was_ready);
         while Instant::now() < deadline && !self.is_lost() {
@@ -427,9 +582,6 @@ impl Supervisor<'_> {
         instance.run_until(self.deadline());
         self.admit_clients();
         let Some(address) = self.address else { return Ok(()) };
-        if self.is_on_trial() && holds_clients(&self.settings, &self.payload) {
-            return Ok(());
-        }
         let held = address.hold(until.saturating_sub(since_boot()));
         held.map_err(|error| End::Failed(error.to_string()))
     }

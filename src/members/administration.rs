@@ -214,7 +214,7 @@ impl Membership {
             ));
         }
         let member = known.members.get(&id);
-        let address = member.map(|member| member.address.clone()).unwrap_or_default();
+        let address = member.map_or_default(|member| member.address.clone());
         let record = if part == Part::Removed && votes && !is_removed {
             Node::leaving(known.name_of(id))
         } else {

@@ -52,7 +52,7 @@ impl Membership {
             let why = "there is no other voter that could lead; add a node, or promote a learner";
             return Err(SwitchoverError::Refused(why.into()));
         }
-        let name = to.map(|to| self.roster.now().name_of(to)).unwrap_or_default();
+        let name = to.map_or_default(|to| self.roster.now().name_of(to));
         if let Some(to) = to.filter(|to| *to != self.me) {
             if !self.mesh.is_up(to) {
                 return Err(SwitchoverError::Refused(format!("{name} is not reachable")));

@@ -41,6 +41,7 @@ mod listen;
 mod listener_socket;
 mod members;
 mod node;
+pub mod open_requests;
 mod outgoing;
 pub mod output_gate;
 mod pinned;

@@ -18,6 +18,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
+use super::open_requests::Exchange;
 use super::output_gate::{Gated, OutputGate};
 
 const HEADER_BYTES: usize = 2;
@@ -179,11 +180,15 @@ impl Writer<'_> {
 async fn pass_requests(
     mut from: Reader<'_>,
     mut to: Writer<'_>,
+    exchange: Option<&Exchange>,
     ended: &CancellationToken,
 ) -> io::Result<()> {
     let mut buffer = vec![0; BUFFER_BYTES];
     while let len @ 1.. = from.read(&mut buffer).await? {
         if !ended.is_cancelled() {
+            if let Some(exchange) = exchange {
+                exchange.note_request(&buffer[HEADER_BYTES..][..len]);
+            }
             to.pass_on(&mut buffer[..HEADER_BYTES + len]).await;
         }
     }
@@ -200,6 +205,7 @@ async fn pass_requests(
 async fn pass_answers(
     mut from: Reader<'_>,
     mut to: Writer<'_>,
+    exchange: Option<&Exchange>,
     ended: &CancellationToken,
 ) -> io::Result<()> {
     let mut buffer = vec![0; BUFFER_BYTES];
@@ -213,20 +219,36 @@ async fn pass_answers(
             () = async { ended.cancelled().await; sleep_until(deadline).await } => return Ok(()),
         };
         if len == 0 {
+            if let Some(exchange) = exchange {
+                exchange.note_end();
+            }
             to.finish(&mut from).await;
             return Ok(());
         }
         let left = deadline.saturating_duration_since(Instant::now());
         earned = (left + WAIT_PER_BYTE * len as u32).min(WAIT_MAX);
         late_bytes += if ended.is_cancelled() || to.marks.deaf.is_cancelled() { len } else { 0 };
-        to.pass_on(&mut buffer[..HEADER_BYTES + len]).await;
+        let answer = &buffer[HEADER_BYTES..][..len];
+        let status_bytes = exchange.and_then(|exchange| exchange.note_answer(answer));
+        if let Some(status_bytes) = status_bytes {
+            for part in [&answer[..status_bytes], b"Connection: close\r\n"] {
+                to.pass_on(&mut [&[0; HEADER_BYTES], part].concat()).await;
+            }
+        }
+        to.pass_on(&mut buffer[status_bytes.unwrap_or(0)..HEADER_BYTES + len]).await;
     }
     Err(io::ErrorKind::ConnectionAborted.into())
 }
 
 /// Runs until the connection is over. Rule 60: once `epoch_ends` has returned, nothing more reaches the instance, and
-/// the client only gets what is already on its way. So no client waits for a frozen machine.
-pub async fn relay(mut client: Side, mut instance: Side, epoch_ends: impl Future<Output = ()>) {
+/// the client only gets what is already on its way. So no client waits for a frozen machine. The relay on the
+/// instance's own machine has an `exchange`, by which a stop waits for an open request.
+pub async fn relay(
+    mut client: Side,
+    mut instance: Side,
+    exchange: Option<Exchange>,
+    epoch_ends: impl Future<Output = ()>,
+) {
     let ended = CancellationToken::new();
     let of_client = Marks::default();
     let of_instance = Marks::default();
@@ -235,10 +257,11 @@ pub async fn relay(mut client: Side, mut instance: Side, epoch_ends: impl Future
             let (from_client, to_client) = client.split(&of_client);
             let (from_instance, to_instance) = instance.split(&of_instance);
             tokio::select! {
-                outcome = pass_requests(from_client, to_instance, &ended) => outcome,
-                outcome = pass_answers(from_instance, to_client, &ended) => outcome,
+                outcome = pass_requests(from_client, to_instance, exchange.as_ref(), &ended) => outcome,
+                outcome = pass_answers(from_instance, to_client, exchange.as_ref(), &ended) => outcome,
             }
         };
+        drop(exchange);
         let is_open = |marks: &Marks| !marks.is_finished.load(Ordering::Relaxed);
         let close_instance = async {
             // Its machine may be frozen.

@@ -31,7 +31,7 @@ fn commit() -> Option<String> {
 }
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let commit = commit().map(|commit| format!(" ({commit})")).unwrap_or_default();
+    let commit = commit().map_or_default(|commit| format!(" ({commit})"));
     println!("cargo::rustc-env=LITEFS_PY_VERSION={}{commit}", env::var("CARGO_PKG_VERSION")?);
     println!("cargo::rerun-if-changed=src/native");
     // Only its path: the flags of a static program do not fit a shared library.

@@ -80,7 +80,7 @@ pub fn recover(
     let me = NodeId(config.node.id);
     let survivor = if recovery == Recovery::CarryOut {
         let own = config.members.iter().find(|member| member.id == config.node.id);
-        let address = own.map(|member| member.address.clone()).unwrap_or_default();
+        let address = own.map_or_default(|member| member.address.clone());
         go_on_alone(&raft, staged, me, Member { name: config.node.name.clone(), address })?
     } else {
         look(&raft, staged)?

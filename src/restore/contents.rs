@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use super::error::{RestoreError, Result};
+use super::error::{Damage, RestoreError, Result};
 use super::source::{Source, block_from};
 use super::workspace::{Workspace, is_staging_name};
-use litefs_py_backup::{BackupError, JointPlan, Plan};
+use litefs_py_backup::{BackupError, JointPlan, Moment, Plan};
 use litefs_py_base::DatabaseName;
 use litefs_py_base::SQLITE_MAGIC;
 use litefs_py_base::date::utc;
@@ -93,6 +93,28 @@ impl Contents {
         if joint.index.is_none() {
             joint.exclude.clone_from(&source.exclude);
         }
+        Self::of_plan(source, workspace, root, joint, damage)
+    }
+
+    /// Reads everything exactly as this moment has it.
+    pub fn of_moment(
+        source: &Source,
+        workspace: &Workspace,
+        root: &Path,
+        moment: &Moment,
+    ) -> Result<Self> {
+        let is_needed = |name: &DatabaseName| is_needed_for(root, name);
+        let joint = JointPlan::of_moment(&source.target, &source.catalog, moment, &is_needed)?;
+        Self::of_plan(source, workspace, root, joint, Damage::new())
+    }
+
+    fn of_plan(
+        source: &Source,
+        workspace: &Workspace,
+        root: &Path,
+        joint: JointPlan,
+        damage: Damage,
+    ) -> Result<Self> {
         let tree = download_tree(source, workspace, &joint)?;
         let mut contents = Self::new(root, tree, joint)?;
         contents.add_entries()?;

@@ -22,10 +22,18 @@ use litefs_py_blocks::{Block, BlockId};
 use litefs_py_files::{Entry, Extent};
 use litefs_py_store::{beside, read_or_zeros};
 
+/// The moment at which the backup has what a restore has replaced.
+#[derive(Debug, Clone, Copy)]
+pub struct UndoPoint {
+    /// The entry of the log, which names the state in any target.
+    pub entry: u64,
+    pub time_ms: i64,
+}
+
 #[derive(Default)]
 pub struct Outcome {
-    /// A restore to this time undoes this one.
-    pub undo_ms: Option<i64>,
+    /// A restore to this point undoes this one.
+    pub undo: Option<UndoPoint>,
     /// The positions that databases had, if the backup has them.
     pub undo_positions: BTreeMap<PathBuf, String>,
     pub resumed_bytes: u64,

@@ -69,7 +69,7 @@ impl RestoreError {
 }
 
 fn or_undo(at: Option<&str>) -> String {
-    at.map(|at| format!(", or take it back with --at {at}")).unwrap_or_default()
+    at.map_or_default(|at| format!(", or take it back with --at {at}"))
 }
 
 pub fn cannot<'a, E: Display>(

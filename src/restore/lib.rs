@@ -22,7 +22,7 @@ mod workspace;
 
 pub use contents::{Contents, Item, as_of, database_name, is_needed_for, warn_of_time};
 pub use copy_out::copy_out;
-pub use downloads::Outcome;
+pub use downloads::{Outcome, UndoPoint};
 pub use error::{Damage, NodeError, RestoreError};
 pub use find::{Owner, find};
 pub use in_place::{InPlace, Mount, Options, Undo};

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use crate::compose;
 use crate::error::SeedError;
 use crate::project::Project;
+use litefs_py_applications::definition::Claims;
 use litefs_py_guard::compose::Model;
-use litefs_py_guard::definition::Claims;
 use litefs_py_guard::{GuardError, OptionTexts, Options};
 
 /// A seed stores the options as the user has typed them.

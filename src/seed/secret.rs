@@ -24,7 +24,7 @@ impl Secret {
         let refuse = |why: &str| {
             SeedError::Input(format!("the secret {why}; make one with: openssl rand -hex 32"))
         };
-        let text = text::token(bytes).map_err(|_| refuse("is not one line of ASCII"))?;
+        let text = text::key(bytes).map_err(|_| refuse("is not one line of ASCII"))?;
         if text.len() < CHARACTERS_MIN {
             return Err(refuse(&format!("has fewer than {CHARACTERS_MIN} characters")));
         }

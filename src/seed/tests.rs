@@ -208,6 +208,7 @@ fn a_project_that_no_machine_could_add_is_refused() {
         (&aliases, "", ""),
         ("image: a, volumes: ['${D:-/srv/d}:/d', 'far:/far']", "", "can write to /srv/d, far;"),
         ("image: a, volumes: ['near:/data']", "", "near, which is not declared"),
+        ("image: a, volumes: ['${NEAR}:/data']", "", "has no source; NEAR is not set"),
         ("image: a, environment: {KEY: '${KEY:?}'}", "", "the variable KEY is required"),
         ("build: ../sources", "", "sources is outside the project"),
         ("image: a, pre_start: [{command: migrate}]", "", "pre_start"),

@@ -12,7 +12,7 @@ pub fn warnings(seed: &Seed) -> Vec<String> {
             "without ssh_keys, nobody can log in to a machine that boots an image".to_owned(),
         );
     }
-    let targets = seed.settings().map(|settings| settings.backup.targets).unwrap_or_default();
+    let targets = seed.settings().map_or_default(|settings| settings.backup.targets);
     for target in targets.iter().filter(|target| target.url.starts_with("file:")) {
         warnings.push(format!("a seed mounts nothing, so mount {} on each machine", target.url));
     }

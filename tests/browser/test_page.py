@@ -185,6 +185,7 @@ def test_an_application_is_moved_stopped_started_and_restored(cluster, visit, tm
         expect(releases).to_contain_text(
             [f"restore from {node.name}: passed (present)", "1: found"]
         )
+        expect(releases.last).to_contain_text("litefs-py app rollback shop 1")
     expect(page.locator("#applications-section")).to_be_hidden()
 
 
@@ -436,6 +437,11 @@ def test_buttons_back_up_restore_undo_and_check(cluster, visit, tmp_path):
         assert count(name) == 40
         undo = re.search(r"\w{16}/\w{16}", outcome.inner_text())[0]
         expect(ask(page, "Restore", database=name, state=undo)).to_contain_text("was restored")
+        assert count(name) == 0
+        # This name would also be a position.
+        run(PROGRAM, "backup", "keep", "a", "--config", node.config)
+        node.sql(name, ROWS)
+        expect(ask(page, "Restore", database=name, state="a")).to_contain_text("was restored")
         assert count(name) == 0
         proven = page.locator("#backups [data-column='Last test restore']")
         expect(proven).to_contain_text("UTC")

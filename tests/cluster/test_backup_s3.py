@@ -25,27 +25,10 @@ from harness.backups import (
     status,
 )
 from harness.guards import running, status_of, wait_for_state
-from harness.s3 import SECRET, Minio, Relay, find_minio
+from harness.s3 import SECRET, Relay
 from harness.tiers import slow
 
 WAL = "PRAGMA journal_mode = wal"
-
-
-@pytest.fixture(scope="module")
-def s3(tmp_path_factory):
-    programs = find_minio() or pytest.skip("there is no MinIO: tests/scripts/setup.sh s3")
-    server = Minio(programs, tmp_path_factory.mktemp("minio"))
-    try:
-        yield server.create()
-    finally:
-        server.kill()
-
-
-@pytest.fixture
-def relay(s3):
-    with Relay(s3.port) as relay:
-        yield relay
-        relay.shutdown()
 
 
 @pytest.fixture(scope="module")

@@ -50,7 +50,7 @@ def test_one_command_sets_the_backup_of_all_nodes(cluster, db, tmp_path):
 
 def test_without_a_quorum_only_the_own_settings_change(cluster):
     node, others = cluster.followers()[0], [cluster.leader(), cluster.followers()[1]]
-    assert "cluster version 5\nsafety" in cluster.command("status", "--config", node.config).stdout
+    assert "cluster version 6\nsafety" in cluster.command("status", "--config", node.config).stdout
     before = running(node, "backup")["keep"]
     for other in others:
         cluster.kill(other)

@@ -1,76 +1,17 @@
 """Updates, rollbacks and restores of an added command on a `dev` cluster, while a customer orders all the time."""
 
-import itertools
 import json
 import os
-import random
 import signal
 import subprocess
 import time
-from contextlib import contextmanager
 
 import pytest
 
 from harness import wait_for
-from harness.shop import Customer, Shop
-
-NO_INPUT, USAGE, UNAVAILABLE = 66, 64, 69
-NUMBERS = itertools.count()
-
-
-def set_backup(cluster, targets):
-    cluster.command("config", "set", "backup.targets", targets, "--dir", cluster.directory)
-
-
-@pytest.fixture
-def shop(cluster):
-    """A shop that is not added yet, in a cluster with a backup."""
-    backup = cluster.directory.with_name("backup")
-    backup.mkdir(exist_ok=True)
-    set_backup(cluster, f"file://{backup}")
-    shop = Shop(cluster, next(NUMBERS))
-    yield shop
-    cluster.heal()
-    shop.ask("remove", "--yes")
-
-
-def history(shop):
-    return json.loads(shop.ask("history", "--json").stdout)
-
-
-def outcomes(shop):
-    return [f"{one['kind']} {one['outcome']}" for one in history(shop)["releases"]]
-
-
-def phase(shop):
-    return (history(shop)["operation"] or {}).get("phase")
-
-
-def safety(shop):
-    done = shop.cluster.command("status", "--json", "--dir", shop.cluster.directory, check=False)
-    return json.loads(done.stdout)["safety"]
-
-
-def until_served(customer, version):
-    """Waits for some more orders, the last of which this version takes."""
-    wanted = len(customer.acknowledged) + 3
-
-    def is_served():
-        versions = list(customer.acknowledged.copy().values())
-        return len(versions) >= wanted and versions[-1] == version
-
-    wait_for(is_served, 60, f"orders at {version}")
-
-
-@contextmanager
-def running(cluster, words):
-    """A command that is killed at the end of the block."""
-    command = subprocess.Popen([cluster.program, *map(str, words)], stdin=subprocess.DEVNULL)
-    try:
-        yield command
-    finally:
-        command.kill()
-        command.wait()
+from harness.deploys import history, outcomes, phase, running, safety, set_backup, until_served
+from harness.exit_codes import DATA, NO_INPUT, RELEASE_FAILED, UNAVAILABLE, USAGE
+from harness.shop import Customer
 
 
 def test_rule_157_a_client_loses_nothing_in_good_broken_and_unhealthy_updates(shop, measured):
@@ -84,6 +25,7 @@ def test_rule_157_a_client_loses_nothing_in_good_broken_and_unhealthy_updates(sh
             version = shop.version("bad", flaw)
             done = shop.ask("update", "--start-timeout", "3s", *version, check=False)
             assert done.returncode == UNAVAILABLE and why in done.stderr, done.stderr
+            assert "equal those at the stop (entry " in done.stdout + done.stderr
             assert "was taken back" in done.stderr and "--force" not in done.stderr
             until_served(customer, "v2")
     assert (shop.lost(customer), customer.refusals) == (set(), 0)
@@ -179,7 +121,7 @@ def test_a_release_that_fails_after_its_first_check_keeps_what_clients_wrote(sho
         wait_for(lambda: "v2" in customer.versions(), 60, "the new version")
         (tmp_path / "now").touch()
         said = command.communicate(timeout=120)[1]
-        assert command.returncode == UNAVAILABLE and "failed after its first check" in said
+        assert command.returncode == RELEASE_FAILED and "failed after its first check" in said
         assert f"app rollback {shop.name} --keep-data" in said
         wait_for(lambda: "app rollback" in json.dumps(safety(shop)), 90, "the problem")
         shop.ask("rollback", "--keep-data", "--yes")
@@ -188,23 +130,36 @@ def test_a_release_that_fails_after_its_first_check_keeps_what_clients_wrote(sho
 
 
 @pytest.mark.parametrize("has_backup", [True, False])
-def test_data_that_clients_could_reach_go_back_only_when_the_operator_says_so(shop, has_backup):
+def test_rule_158_a_client_at_the_own_port_does_not_reach_a_release_that_fails(shop, has_backup):
     if not has_backup:
-        set_backup(shop.cluster, "[]")
+        set_backup(shop.cluster)
     with Customer(shop.add(is_forwarded=False).own_port) as customer:
         until_served(customer, "v1")
         bad = ["--start-timeout", "3s", *shop.version("bad", "unhealthy")]
         done = shop.ask("update", *bad, check=False)
-    assert "cannot be made to wait" in done.stdout and "nothing was taken back" in done.stderr
-    assert "bad" in customer.versions() and shop.lost(customer) == set()
-    assert outcomes(shop) == ["add passed", "update failed"]
-    shop.ask("rollback", "--yes")
-    assert shop.column("starts") == {"v1"}
-    assert {customer.acknowledged[number] for number in shop.lost(customer)} == {"bad"}
+        until_served(customer, "v1")
+    assert done.returncode == UNAVAILABLE and "Clients wait" in done.stdout, done
+    assert customer.versions() == shop.column("starts") == {"v1"} and shop.lost(customer) == set()
+
+
+def test_a_release_that_exits_fails_at_once_and_a_blind_rollback_discards_nothing(shop):
+    with Customer(shop.add().port) as customer:
+        shop.ask("update", *shop.version("v2"))
+        until_served(customer, "v2")
+        for failing in (
+            ["--start-timeout", "1h", *shop.version("bad", "broken")],
+            ["--data", "elsewhere", *shop.version("v3")],
+        ):
+            assert shop.ask("update", *failing, check=False).returncode
+            done = shop.ask("rollback", "--yes", check=False)
+            assert done.returncode == DATA and "nothing to roll back" in done.stderr, done
+            until_served(customer, "v2")
+            assert shop.lost(customer) == set()
+            shop.ask("update", "--start-timeout", "1m", *shop.version("v2", len(outcomes(shop))))
 
 
 def test_without_a_backup_a_broken_update_goes_back_from_a_copy(shop):
-    set_backup(shop.cluster, "[]")
+    set_backup(shop.cluster)
     with Customer(shop.add().port) as customer:
         until_served(customer, "v1")
         assert (
@@ -246,33 +201,3 @@ def test_an_interrupted_restore_leaves_no_application_stopped(shop, cluster, how
             wait_for(lambda: outcomes(shop)[1] == "restore taken_back", 120, "the way back")
         until_served(customer, "v1")
     assert (shop.lost(customer), len(list(data.glob("upload-*")))) == (set(), 1000)
-
-
-@pytest.mark.slow
-def test_no_order_is_lost_whenever_a_command_or_a_machine_dies(shop, cluster):
-    seed = int(os.environ.get("LITEFS_PY_SEED", random.randrange(10**6)))
-    print("LITEFS_PY_SEED", seed)
-    chance = random.Random(seed)
-    with Customer(shop.add().port) as customer:
-        shop.ask("update", *shop.version("v2"))
-        for turn in range(int(os.environ.get("LITEFS_PY_ROUNDS", 20))):
-            node = ["--node", chance.choice(cluster.nodes).name]
-            update = ["update", *node, "--start-timeout", "4s"]
-            words = chance.choice([
-                [*update, *shop.version(f"good{turn}")],
-                [*update, *shop.version("bad", "broken")],
-                [*update, *shop.version("bad", "unhealthy")],
-                ["rollback", *node, "--keep-data", "--yes"],
-            ])  # fmt: skip
-            with running(cluster, shop.words(*words)):
-                # This chooses the step at which the fault strikes.
-                time.sleep(chance.uniform(0, 2))
-                if chance.random() < 0.6:
-                    cluster.kill(chance.choice(cluster.nodes))
-                    time.sleep(chance.uniform(0, 2))
-            wait_for(lambda: phase(shop) is None, 180, f"the end of {words}")
-            cluster.heal()
-            before = len(customer.acknowledged)
-            wait_for(lambda before=before: len(customer.acknowledged) > before + 3, 90, "orders")
-            assert shop.lost(customer) == set(), words
-    assert "bad" not in customer.versions() | shop.column("starts")

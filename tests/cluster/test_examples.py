@@ -78,7 +78,8 @@ ELSEWHERE = {
     "systemctl enable --now litefs-py-apps": "wants systemd; the step added runs it",
     "litefs-py upgrade": "wants systemd and apt; the step machines runs it, by upgrade_turns.py",
     "docker compose run": "wants Docker; make torture PART=added runs it, by node_in_compose.py",
-    "services.litefs-py.enable": "wants Nix; a test below looks its options up",
+    "services.uptime-kuma.enable": "wants Nix; test_nix_manual.py evaluates it",
+    "tests/scripts/setup.sh python packages nixpkgs": "make torture PART=packages runs these tests",
     "DATABASES = ": "a test below compares it with the page on Django, which has its own tests",
     "litefs-py witness": "wants a cluster of two nodes; test_witness.py runs these commands",
     "nas:/backup": "wants a NAS",
@@ -313,7 +314,9 @@ def test_the_readme_has_the_settings_of_the_django_page():
 
 def test_the_readme_sets_options_that_the_nixos_module_has():
     (shown,) = [block for block in blocks("README.md") if block.language == "nix"]
-    options = re.findall(r"services\.litefs-py\.(\S+) =", shown.text.replace("grafana", "<name>"))
+    of_node, of_app = shown.text.partition("services.litefs-py = {")[2].split("apps.uptime-kuma =")
+    options = re.findall(r"(\w+) =", of_node)
+    options += [f"apps.<name>.{name}" for name in re.findall(r"(\w+) =", of_app)]
     reference = (ROOT / "docs/reference/nix-options.md").read_text()
     assert options
     assert not [option for option in options if f"`services.litefs-py.{option}`" not in reference]

@@ -1,5 +1,5 @@
 """Each kind of problem is caused and ended, and a receiver hears of both. The kinds that are missing here are in
-test_notify.py, test_health.py and test_clocks.py. Those of locks are only caused, in tests/files."""
+test_notify.py, test_health.py and test_clocks.py. Those of locks are in tests/files."""
 
 import json
 import os

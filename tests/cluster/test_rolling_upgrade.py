@@ -153,6 +153,7 @@ def test_a_rolling_upgrade_and_the_way_back_lose_nothing(nodes, tmp_path):
         n3.ask_cli("config", "set", "backup.exclude", "ballast.db")
         assert backup_setting(n1, "exclude") == ["ballast.db"]
         install(n2, PROGRAM)
+        assert "unfinished: n3 runs the release before" in n2.ask_cli("status").stdout
         store_the_state(n1)
         install(n1, EARLIER)
         install(n3, PROGRAM)
@@ -172,6 +173,34 @@ def test_a_rolling_upgrade_and_the_way_back_lose_nothing(nodes, tmp_path):
         assert not receiver.problems({"app.db": n2.position("app.db")})
         restored = target.restore("app.db", tmp_path / "restored.db")
         assert restored["position"] == n2.position("app.db")
+
+
+def test_the_release_before_is_refused_once_the_version_is_raised(nodes, tmp_path):
+    n1, n2, n3 = nodes
+    n1.sql("app.db", "CREATE TABLE log(who TEXT, k INTEGER)")
+    for node in nodes:
+        assert node.stop() == 0
+        node.program = PROGRAM
+    start_all([n1, n2])
+    assert status(n1)["unfinished_upgrade"] == ["n3 does not answer; start it, or remove it"]
+    n3.start()
+    wait_until_raised(nodes)
+
+    joined = Machine(tmp_path, "n4", EARLIER).join(token(n1), status(n1)["members"][0]["address"])
+    assert joined.returncode and "version has been raised; upgrade it" in joined.stderr
+    assert len(n1.members()) == 3
+
+    assert n3.stop() == 0
+    n3.spawn(EARLIER)
+    assert n3.ends() != 0 and "upgrade the node" in n3.log()
+    assert n3.start().sql("app.db", "SELECT count(*) FROM log") == [[0]]
+
+    assert n3.stop() == 0
+    shutil.rmtree(n3.data)
+    n3.spawn(EARLIER)
+    wait_for(lambda: "raised; upgrade it" in str(status(n1)["unfinished_upgrade"]), LONG, "why")
+    n3.wait_for_log("release is too old for it")
+    assert not n3.is_ready()
 
 
 @pytest.mark.skipif(not REFUSED, reason="needs LITEFS_PY_REFUSED (make torture PART=upgrade)")

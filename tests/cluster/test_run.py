@@ -513,6 +513,7 @@ def test_bad_input_is_refused_in_one_line_and_starts_nothing(cluster, app, tmp_p
     assert "cannot find the command" in refusal(command=[COUNTER[-1]])
     assert "one --to for each" in refusal("--listen", f":{free_port()}")
     assert "sesame" not in refusal("--health", "ftp://ada:sesame@127.0.0.1/")
+    assert "a line break" in refusal("--local", tmp_path / "a\nUser=nobody")
     assert "a name has up to" in refusal(name="a b")
     assert "there is no member" in refusal("--prefer", "n9")
     assert "no interface" in refusal("--address", "10.77.0.50/24")

@@ -83,7 +83,8 @@ def test_the_application_fails_over_when_the_leader_loses_power(site, name):
 def test_a_paused_machine_wakes_up_and_writes_nothing(site, name):
     """Rule 53, Rule 55. The clock of a paused virtual machine stands still, so its guard sleeps on while the instance runs."""
     holder = site.followers()[0]
-    guard, before = start(site, name, holder)
+    # With a lock, the node would kill the instance before the grant has to refuse its writes.
+    guard, before = start(site, name, holder, extra=["--no-lock"])
     sleepers = [guard.process.pid, *children(guard.process.pid)]
     holder.freeze()
     answers = [before, site.answer("/count", other_than=holder)]

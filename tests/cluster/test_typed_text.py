@@ -40,7 +40,10 @@ def node(tmp_path_factory):
 @pytest.mark.parametrize("spelling", SPELLINGS)
 def test_a_url_and_a_key_are_read_however_they_were_saved(node, tmp_path, spelling):
     key = "0123456789abcdef#" * 2
-    (tmp_path / "plain").write_text(key)
+    # All of a key's line counts, because a backup opens only with what it was made with.
+    (tmp_path / "plain").write_text(
+        SPELLINGS[spelling][2].format(key) if spelling == "comments" else key
+    )
     saved = save(tmp_path / "key", spelling, key)
     with backing_up([node], Target.in_directory(tmp_path / "backup", key_file=saved)):
         back_up(node)

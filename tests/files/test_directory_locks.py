@@ -5,6 +5,7 @@ import signal
 from contextlib import ExitStack
 
 from harness import LONG, Machine, taken_down, wait_for
+from harness.notifications import Inbox
 
 OPEN = "lock = os.open('.', os.O_RDONLY)"
 
@@ -123,3 +124,8 @@ def test_nodes_that_cannot_see_their_programs_assume_the_lock_and_say_so(program
         wait_for(lambda: unseen() == ["n1", "n2"], LONG, "the problem")
         checks = json.loads(n1.ask_cli("doctor", "--json", check=False).stdout)
         assert [check["state"] for check in checks if check["name"] == "programs"] == ["wrong"]
+        with Inbox(n1) as inbox, inbox.incident("programs_unseen", "n2") as message:
+            message()
+            b.kill()
+            n2.stop(signal.SIGKILL)
+            n2.start()

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from harness import LONG, wait_for
+from harness.notifications import Inbox
 from harness.processes import TIMEOUT_FACTOR
 
 CHANGES = [
@@ -180,3 +181,15 @@ def test_a_commit_that_waits_for_a_quorum_does_not_outlast_the_lock(cluster, pro
     a("flock(lock, LOCK_UN); calls.connect('bills.db', 'rw', 'BEGIN IMMEDIATE', 'COMMIT')")
     settle()
     assert rows(b, "bills.db") == 0
+
+
+def test_a_receiver_hears_of_a_lost_lock_whose_holder_cannot_be_killed(cluster, programs, settle):
+    a, b, _ = programs
+    with Inbox(b.node) as inbox, inbox.incident("lock_lost", a.node.name) as message:
+        a("calls.become_unkillable(); flock(lock := open('lock', 'w'), LOCK_EX)")
+        settle()
+        cluster.pause(a.node)
+        b("flock(lock := open('lock'), LOCK_EX)", deadline=LONG)
+        cluster.heal()
+        message()
+        a("flock(lock, LOCK_UN)")

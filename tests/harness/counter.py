@@ -1,6 +1,6 @@
 """A web application that must run only once: it counts in memory, and records each count in a database and in a file.
 
-    counter.py PORT [--proxy-protocol] [--child] [--everywhere] [--signals] [--second-port PORT]
+    counter.py PORT [--proxy-protocol] [--child] [--everywhere] [--signals] [--no-lock] [--second-port PORT]
 
 A second writer shows as a count that is there twice. Like Gitea, it exits if another instance holds its lock file.
 
@@ -30,7 +30,8 @@ class Counter:
     def __init__(self):
         self.mutex, self.is_healthy = threading.Lock(), True
         self.lock = open(f"{DATA}/lock", "w")
-        fcntl.flock(self.lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        if "--no-lock" not in sys.argv:
+            fcntl.flock(self.lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         self.log = os.open(f"{DATA}/counts.log", os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
         self.database = sqlite3.connect(
             f"{DATA}/counts.db", timeout=10, isolation_level=None, check_same_thread=False

@@ -6,10 +6,13 @@ migration would. The flaws are:
 - `broken`: it destroys its orders, and exits;
 - `unhealthy`: it takes orders, but fails its health check;
 - `slow`: like `unhealthy`, until FILE exists;
+- `fails`: like `unhealthy`, but it exits when FILE exists;
 - `late`: it works until FILE exists, and exits from then on.
 """
 
+import json
 import os
+import shlex
 import signal
 import socket
 import sqlite3
@@ -34,7 +37,7 @@ def serve(port, version, flaw="", file=""):
         sys.exit("the migration has failed")
     with socket.create_server(("127.0.0.1", int(port))) as server:
         server.settimeout(0.02)
-        while not stopping.is_set() and not (flaw == "late" and Path(file).exists()):
+        while not stopping.is_set() and not (flaw in ("late", "fails") and Path(file).exists()):
             try:
                 connection, _ = server.accept()
             except TimeoutError:
@@ -42,7 +45,9 @@ def serve(port, version, flaw="", file=""):
             with connection:
                 request = connection.recv(1000).decode()
                 if request.startswith("GET"):
-                    is_ill = flaw == "unhealthy" or (flaw == "slow" and not Path(file).exists())
+                    is_ill = flaw in ("unhealthy", "fails") or (
+                        flaw == "slow" and not Path(file).exists()
+                    )
                     status = "500 No" if is_ill else "200 OK"
                     connection.sendall(f"HTTP/1.1 {status}\r\nContent-Length: 0\r\n\r\n".encode())
                 elif request:
@@ -110,11 +115,28 @@ class Shop:
         """The end of a command line that deploys this version."""
         return ["--yes", "--", sys.executable, "-I", __file__, self.own_port, *arguments]
 
-    def add(self, *, is_forwarded=True):
+    def link(self, directory, *arguments):
+        """Installs this version, and turns the link `current` to it. Returns the end of a command line, which is the same
+        for all versions."""
+        program = directory / "-".join(arguments) / "start"
+        program.parent.mkdir(exist_ok=True)
+        program.write_text(
+            f"#!/bin/sh\nexec {shlex.join(map(str, self.version(*arguments)[2:]))}\n"
+        )
+        program.chmod(0o755)
+        (directory / "next").symlink_to(program.parent)
+        (directory / "next").rename(directory / "current")
+        return ["--yes", "--", directory / "current/start"]
+
+    def add(self, command=None, *, is_forwarded=True):
         health = ["--health", f"http://127.0.0.1:{self.own_port}/", "--health-interval", "1s"]
         ports = ["--listen", f"127.0.0.1:{self.port}", "--to", f"127.0.0.1:{self.own_port}"]
-        self.ask("add", *health, *ports * is_forwarded, *self.version("v1"))
+        self.ask("add", *health, *ports * is_forwarded, *command or self.version("v1"))
         return self
+
+    def status(self):
+        listed = self.cluster.command("app", "list", "--json", "--dir", self.cluster.directory)
+        return next(one for one in json.loads(listed.stdout) if one["name"] == self.name)
 
     def column(self, table):
         node = next(node for node in self.cluster.nodes if not node.killed)

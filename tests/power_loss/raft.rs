@@ -125,7 +125,7 @@ impl Life<'_> {
     /// How many transactions the database has. It checks that they are whole, and in their order.
     fn count(&self) -> usize {
         let database = self.replica.databases().remove(&self.of.database);
-        let bytes = database.map(|database| database.bytes).unwrap_or_default();
+        let bytes = database.map_or_default(|database| database.bytes);
         let (mut rest, mut count) = (&bytes[..], 0);
         while !rest.is_empty() {
             rest = rest.strip_prefix(&content(count)[..]).expect("the next transaction's bytes");

@@ -167,6 +167,10 @@ def fields(schema, whole, name, both=False, required=None, inside=()):
         fact = {"required": must} if both else {"always": must}
         yield from fields(below, whole, f"{name}.{key}".strip("."), both, fact, inside)
     for one in schema.get("oneOf", []) + schema.get("anyOf", []) + schema.get("allOf", []):
+        if both and len(schema.get("oneOf", [])) > 1:
+            # What one alternative requires is not needed for the others.
+            others = [set(other.get("required", [])) for other in schema["oneOf"]]
+            one = one | {"required": set.intersection(*others)}
         if one.get("type") != "null" and ("properties" in one or "$ref" in one):
             for below, facts in fields(one, whole, name, both, None, inside):
                 if below != name:

@@ -17,6 +17,7 @@ RELEASES = sorted(path.parent.name for path in RELEASED.glob("*/commands.json"))
 INTENDED = (
     "services.litefs-py.applications: is gone",
     "services.litefs-py.users: is gone",
+    ".holds_clients: is gone",
     'write.commit_timeout: default was "15s", is "never"',
 )
 

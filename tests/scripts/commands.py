@@ -21,7 +21,7 @@ HEAD = """# Commands
 
 ## Exit codes
 
-The exit codes are those of sysexits(3). A command that succeeds exits with 0.
+The exit codes up to 78 are those of sysexits(3). A command that succeeds exits with 0.
 
 | Code | Meaning |
 |---|---|
@@ -36,6 +36,7 @@ The exit codes are those of sysexits(3). A command that succeeds exits with 0.
 | 75 | The failure is temporary, so retry later. |
 | 77 | Permission was denied. |
 | 78 | The configuration is wrong. |
+| 79 | A release has failed, and the one before does not run again. |
 """
 PATHS = """## Paths
 

@@ -252,7 +252,13 @@ def package_steps() -> list[Step]:
     users = [
         machines_step("machines", "--fast"),
         machines_step(
-            "added", "added_databases", "compose_failover", "seed", "postgresql", "proxy"
+            "added",
+            "added_databases",
+            "compose_failover",
+            "seed",
+            "postgresql",
+            "proxy",
+            "migrations",
         ),
         machines_step("example", "example"),
         pytest_step("packages", "tests/packaging"),

@@ -29,7 +29,7 @@ def frame(body, length=None):
 
 
 def hello(me, to, version=1, process=7):
-    return frame(struct.pack(">BQQQQI", version, me, to, 0, process, 5))
+    return frame(struct.pack(">BQQQQI", version, me, to, 0, process, 6))
 
 
 def admitted(stream):

@@ -262,7 +262,7 @@ impl Ledger {
             return;
         }
         let mut commits =
-            self.entries.last_key_value().map(|(_, last)| last.commits.clone()).unwrap_or_default();
+            self.entries.last_key_value().map_or_default(|(_, last)| last.commits.clone());
         for commit in command.map_or(&[][..], Command::commits) {
             let Some(Effect::Accepted { incarnation, .. }) = effect else { break };
             let incarnation = commit.incarnation.unwrap_or(incarnation);

@@ -198,7 +198,7 @@ fn seeds_of_commit() -> Vec<u64> {
 fn many(asked: &Asked) {
     let begun = Instant::now();
     let latest = begun + Duration::from_secs(asked.minutes * 60);
-    let before = asked.results.as_deref().map(held_before).unwrap_or_default();
+    let before = asked.results.as_deref().map_or_default(held_before);
     let seeds = asked.seeds.clone().map_or_else(seeds_of_commit, Iterator::collect);
     let repeated: Vec<u64> = (0..asked.twice)
         .filter_map(|part| seeds.get(part * seeds.len() / asked.twice))

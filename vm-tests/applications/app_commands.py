@@ -135,6 +135,8 @@ with subtest("an update reaches a machine that was off, and is rolled back"):
     t.assertEqual(count(n3)[1::2], ("n2", "2"))
     said(n1, "litefs-py app rollback shop --yes", timeout=240)
     t.assertEqual(count(n3)[::3], (4, "1"))
+    t.assertIn("skips the newest image", said(n3, "litefs-py app update shop --pull --yes", 240))
+    t.assertEqual(count(n3)[::3], (5, "1"))
 
 with subtest("a definition that was changed on the mount does not run"):
     approved = json.loads(n1.succeed("cat /var/lib/litefs-py/approvals.json"))["shop"]["definition"]

@@ -112,12 +112,16 @@ with subtest("its machine loses its power"):
 
 with subtest("no client reaches an update whose health check does not pass"):
     keep_counting(n3, "shop", f"{ADDRESS}:8080")
+    own_address = f"{until_running(n1, 'shop', standbys=2).name}:8080"
+    keep_counting(n3, "direct", own_address)
     check = "healthcheck: {test: [CMD, ls, /ready], interval: 1s, start_period: 60s}"
     put(n1, "/root/shop/compose.yaml", PROJECT.replace("counter:1", f"counter:2\n    {check}"))
     put(n1, "/root/shop/web.env", "VERSION=bad")
     make_s6_image(n1, "counter:2", "python3 /usr/local/share/counter.py /data")
     told = n1.fail("litefs-py app update shop --start-timeout 5s --yes 2>&1", timeout=240)
     t.assertRegex(told, "(?s)shop runs again as it did before.*taken back.*has no verdict")
+    t.assertEqual(versions_counted(n3, "direct", f"{ADDRESS}:8080"), {"secret$1"})
+    n3.succeed("systemctl stop counting-direct")
     t.assertEqual(versions_counted(n3, "shop", f"{ADDRESS}:8080"), {"secret$1"})
 
 with subtest("an update that passes loses nothing"):

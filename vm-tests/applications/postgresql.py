@@ -9,6 +9,10 @@ with subtest("an attempt that fails leaves the server as it was, and the other m
     for node in (n1, n2):
         node.succeed("systemctl enable --now postgresql 2>&1")
     add = "litefs-py app add pg --unit postgresql --lease 10s --yes"
+    plan = n1.fail(f"echo no | {add.removesuffix(' --yes')} 2>&1")
+    t.assertIn("cannot be made to wait, because other users can reach its Unix socket", plan)
+    private = "/etc/postgresql/17/main/conf.d/private.conf"
+    n1.succeed(f"echo 'unix_socket_permissions = 0700' > {private}; systemctl restart postgresql")
     # The server has to be up within the timeout, so that the health check is what fails.
     told = n1.fail(f"{add} --address {ADDRESS} --health-command false --start-timeout 15s 2>&1")
     t.assertRegex(told, "(?s)pg runs again as it did before.*pg was not added: .*exit status: 1")
@@ -16,6 +20,7 @@ with subtest("an attempt that fails leaves the server as it was, and the other m
     n1.fail("findmnt /var/lib/postgresql", "test -e /litefs/pg")
     for node in (n1, n2):
         node.succeed("systemctl is-enabled postgresql", "systemctl is-active postgresql@17-main")
+    n1.succeed(f"rm {private}; systemctl restart postgresql")
 
 with subtest("the real server is fenced and watched"):
     n3.succeed("mv /etc/postgresql/17/main/pg_hba.conf /root")

@@ -182,14 +182,20 @@ with subtest("the usual upgrade becomes the cluster's version, and an older one 
     t.assertEqual((together(), asked("wiki")), (n1, ("n1", "2")))
     refused(n1, "litefs-py app update wiki --yes", "is older than")
 
-with subtest("an update that fails behind the proxy stays until it is rolled back, with the data"):
-    put(n1, "/usr/local/share/migrate.py", "import os\nos.remove('/data/counts.db')\nexit(1)")
+with subtest("the proxy does not reach an update that fails, so the data go back"):
+    # It destroys the data, and serves for some seconds without passing its check.
+    serving = "python3 /usr/local/share/counter.py /data"
+    failing = f"import os\nos.system('rm /data/counts.db*; timeout 3 {serving}')\nexit(1)"
+    put(n1, "/usr/local/share/migrate.py", failing)
     make_wiki(n1, 3, program="/usr/local/share/migrate.py")
-    told = n1.fail("litefs-py app update wiki --start-timeout 5s --yes 2>&1")
-    # At the timeout, Docker is either waiting to restart the container, or has just done so.
-    crashed = "wiki (is restarting|has crashed)"
-    t.assertRegex(told, f"(?s)wiki is not running: .*{crashed}.*nothing was taken back")
-    said(n1, "litefs-py app rollback wiki --yes", timeout=240)
+    check = "healthcheck: {test: [CMD, ls, /ready], interval: 1s, start_period: 60s}"
+    put(n1, "/srv/wiki/compose.yaml", WIKI.replace("wiki:latest", f"wiki:latest\n    {check}"))
+    keep_counting(n3, "wiki", f"{ADDRESS}/wiki")
+    code, told = n1.execute("litefs-py app update wiki --yes 2>&1", timeout=240)
+    t.assertEqual(code, 69, told)
+    t.assertRegex(told, "(?s)equal those at the stop.*taken back: .*wiki")
+    t.assertEqual(versions_counted(n3, "wiki", f"{ADDRESS}/wiki"), {"2"})
+    n3.succeed("systemctl stop counting-wiki")
     t.assertEqual(asked("wiki"), (together().name, "2"))
 
 with subtest("they lose their machine"):

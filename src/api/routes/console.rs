@@ -73,6 +73,7 @@ pub fn routes() -> Vec<Route> {
             .named("backup_contents", "List what a path held at some time")
             .parameter(Parameter::text("path", path))
             .parameter(Parameter::text("at", at))
+            .parameter(Parameter::text("state", "Like `at`, but a time without a zone is in UTC."))
             .answer::<BackupContents>(200, "The contents of the path.")
             .error(412, "The backup has nothing there, or cannot be read."),
         Route::get("/backup/directory", console::backup_directory)

@@ -19,9 +19,6 @@ const shellWord = (word) => (/^[\w.:/=@-]+$/.test(word) ? word : `'${word.replac
 
 const TIME_EXAMPLES = "10 minutes ago, or 2026-11-29 12:00 UTC";
 
-// The page shows times in UTC, and the node would read a time without a date in its own zone.
-const withZone = (time) => (/^(\d{4}-\d+-\d+|(\d{4}-\d+-\d+[ T])?\d+:[\d:.]+)$/.test(time) ? `${time} UTC` : time);
-
 // Null if every node has a sound copy, and the copies agree.
 function faultOf({ name, copies, has_difference }) {
   const sound = Object.values(copies).filter((copy) => copy.state === "sound");
@@ -74,21 +71,15 @@ const ACTIONS = {
   restore: {
     title: "Restore a database, a file or a directory?",
     text: "Without a new name, it is replaced on all nodes, and a directory loses the files that were created in it later. " +
-      "An application that runs there is stopped meanwhile. It is all backed up first, so you can undo the restore.",
+      "An application that runs there is stopped meanwhile, and keeps its present code. It is all backed up first, so you can undo the restore.",
     fields: (path = "", time = "") => [
       databaseInput("Path", true, path),
-      input("Time or position (empty: the newest state)", "state", { placeholder: TIME_EXAMPLES, value: time }),
+      input("Time, restore point or position (empty: the newest state)", "state", { placeholder: TIME_EXAMPLES, value: time }),
       // Blanks must not be taken for an empty field, which replaces the data.
       input("New name (empty: replace it)", "name", { pattern: ".*\\S.*", title: "A path, or nothing" }),
     ],
-    run({ database, state, name }, say) {
-      const moment = state.trim();
-      const request = { database, new_name: name.trim() || null };
-      // "2d" is two days.
-      const isPosition = /^[0-9a-f]+(\/[0-9a-f]+)?$/i.test(moment) && !/^\d{1,3}d$/.test(moment);
-      if (moment) request[isPosition ? "position" : "at"] = withZone(moment);
-      return restoreAndWait(request, say);
-    },
+    run: ({ database, state, name }, say) =>
+      restoreAndWait({ database, state: state.trim() || null, new_name: name.trim() || null }, say),
   },
 
   check: {

@@ -73,9 +73,10 @@ const applicationActions = ({ name, state, standbys, version, options }) => ({
     obstacle: !view.status.backups.length && "There is no backup.",
     title: `Restore ${name}?`,
     text: `Its directory ${isolated(options.directory)} goes back to that time, and loses what was written later. ` +
+      "Its code stays as it is: to undo an update, use the command of a release. " +
       "If the application runs, it is stopped meanwhile. The present state is backed up first, so you can undo the restore.",
     fields: () => [input("Time", "at", { required: true, pattern: ".*\\S.*", placeholder: TIME_EXAMPLES })],
-    run: ({ at }, say) => restoreAndWait({ database: options.directory, at: withZone(at.trim()) }, say),
+    run: ({ at }, say) => restoreAndWait({ database: options.directory, state: at.trim() }, say),
   },
 });
 

@@ -16,7 +16,7 @@ async function readBackup(path) {
   const asked = ++listingsAsked;
   [listing, shownPath, entriesShown] = [null, path, ENTRIES_PER_PAGE];
   showBackup("Reading the backup…");
-  const query = new URLSearchParams({ path: path || ".", at: withZone(byId("backup-time").value.trim()) || "now" });
+  const query = new URLSearchParams({ path: path || ".", state: byId("backup-time").value.trim() || "now" });
   try {
     const answer = await askAsOperator(`backup/contents?${query}`);
     if (asked !== listingsAsked) return;

@@ -1,8 +1,11 @@
 // Shows an application's releases, as `litefs-py app history` does. It asks only while they are open, and have changed.
 
-function releaseLine({ number, kind, began_ms, node, outcome, software, data_from_ms, failure }, isPresent) {
+const hasTakenEffect = (outcome) => outcome !== "taken_back" && outcome !== "under_way";
+
+function releaseLine(name, { number, kind, began_ms, node, outcome, software, data_from_ms, failure }, isPresent) {
   const when = kind === "found" ? "found running" : `${utc(began_ms)}, ${kind} from ${node}`;
   const details = [software && isolated(software), data_from_ms && `with the data of ${utc(data_from_ms)}`, failure];
+  if (!isPresent && hasTakenEffect(outcome)) details.push(`to go back: litefs-py app rollback ${name} ${number}`);
   const text = [`${number}: ${when}: ${outcome.replace("_", " ")}${isPresent ? " (present)" : ""}`, ...details.filter(Boolean)].join("; ");
   return [text, { failed: "bad", taken_back: "warn", under_way: "warn" }[outcome] ?? ""];
 }
@@ -11,10 +14,10 @@ async function readReleases(name, place) {
   const note = part(place, "release-note");
   try {
     const { releases } = await ask(`applications/${name}/history`);
-    const present = releases.findLast(({ outcome }) => outcome !== "taken_back" && outcome !== "under_way");
-    const lines = releases.map((release) => releaseLine(release, release === present)).reverse();
+    const present = releases.findLast(({ outcome }) => hasTakenEffect(outcome));
+    const lines = releases.map((release) => releaseLine(name, release, release === present)).reverse();
     resize(part(place, "release-list"), lines.length, () => element("li")).forEach((item, at) => setText(item, ...lines[at]));
-    setText(note, lines.length > 1 ? `Root goes back with litefs-py app rollback ${name}.` : "", "quiet");
+    setText(note, lines.length > 1 ? "Root runs these commands on a node. Each brings back the code and the data of its release." : "", "quiet");
     part(place, "release-log-in").hidden = true;
   } catch (error) {
     setText(note, wantsToken(error) ? "The releases need the token." : error.message, "warn");

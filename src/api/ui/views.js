@@ -167,9 +167,9 @@ function describeRestore({ request, restored, failure }) {
   if (failure) return `The restore of ${name} failed: ${failure}`;
   if (!restored) return `${name} is being restored.`;
   const into = request.new_name ? ` into ${isolated(request.new_name)}` : "";
-  const before = restored.undo_at ? `time ${restored.undo_at}` : restored.undo_position && `position ${restored.undo_position}`;
+  const before = restored.undo_entry ? `state entry:${restored.undo_entry}` : restored.undo_position && `position ${restored.undo_position}`;
   const undo = before ? ` To take that back, restore the ${before}.` : "";
-  return `${name} was restored${into} as of ${utc(restored.time_ms)}.${undo}`;
+  return [`${name} was restored${into} as of ${utc(restored.time_ms)}.${undo}`, ...(restored.notes ?? [])].join("\n");
 }
 
 function showTargets() {

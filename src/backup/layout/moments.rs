@@ -28,6 +28,9 @@ const PARTIAL: &str = "-partial";
 /// A search reads at most this many partial moments, and after that only complete ones.
 const PARTIAL_READ_MAX: usize = 30;
 
+/// A search by the entry reads this many moments.
+const NEAR_MAX: usize = 6;
+
 /// A moment with up to this many positions needs no base.
 const WITHOUT_BASE_MAX: usize = 64;
 
@@ -230,6 +233,32 @@ impl Moment {
         newest_moment(target)?.map(|path| Self::read(target, catalog, &path)).transpose()
     }
 
+    /// The complete or partial moments whose entries are nearest to this one, the nearest first. Damaged ones are left out.
+    pub fn near_entry(
+        target: &Target,
+        catalog: &Catalog,
+        index: u64,
+    ) -> Result<Vec<Self>, BackupError> {
+        let times = catalog.summary.moments_since_ms.unwrap_or(i64::MAX)..=i64::MAX;
+        let mut found = Vec::new();
+        for hour in hours(target, &times)?.iter().rev() {
+            let paths = moments_of(target, hour, &times)?.into_iter().rev();
+            found.extend(paths.filter_map(|(_, path)| Some((parse_name(&path)?.1, path))));
+            if found.last().is_some_and(|(earliest, _)| *earliest < index) {
+                break;
+            }
+        }
+        found.sort_by_key(|(its, path)| (its.abs_diff(index), path.ends_with(PARTIAL)));
+        let read = found.iter().take(NEAR_MAX).map(|(_, path)| Self::read(target, catalog, path));
+        read.filter(|moment| !moment.as_ref().is_err_and(BackupError::is_damage)).collect()
+    }
+
+    /// Whether the target has a moment of exactly this time.
+    pub fn exists_at(target: &Target, time_ms: i64) -> Result<bool, BackupError> {
+        let hour = format!("{}/{}", hours_directory(), hour_of(time_ms));
+        Ok(!moments_of(target, &hour, &(time_ms..=time_ms))?.is_empty())
+    }
+
     pub(crate) fn first_after(
         target: &Target,
         catalog: &Catalog,
@@ -300,9 +329,14 @@ fn read_base(target: &Target, path: &str) -> Result<Positions, BackupError> {
 
 /// The time in the path of a moment. `None`: this is a base, or a file that is still being written.
 pub fn time_of(path: &str) -> Option<i64> {
+    parse_name(path).map(|(time_ms, _)| time_ms)
+}
+
+/// The time and the entry in the path of a moment.
+fn parse_name(path: &str) -> Option<(i64, u64)> {
     let name = path.rsplit('/').next()?;
     let (time_ms, index) = name.trim_end_matches(PARTIAL).split_once('-')?;
-    index.parse::<u64>().ok().and(time_ms.parse().ok())
+    time_ms.parse().ok().zip(index.parse().ok())
 }
 
 /// Removes the moments that no restore to `horizon_ms` or later needs. The last hour before that stays.

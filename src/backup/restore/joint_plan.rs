@@ -64,7 +64,8 @@ impl JointPlan {
         why.map_or(Ok(joint), |why| Err(BackupError::Older { time_ms, why }))
     }
 
-    fn of_moment(
+    /// The needed databases exactly as this moment has them.
+    pub fn of_moment(
         target: &Target,
         catalog: &Catalog,
         moment: &Moment,

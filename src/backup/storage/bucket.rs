@@ -186,7 +186,7 @@ impl Bucket {
             return Ok(text);
         }
         let reported = ServiceError::parse(&text);
-        let said = reported.as_ref().map(ServiceError::to_string).unwrap_or_default();
+        let said = reported.as_ref().map_or_default(ServiceError::to_string);
         Err(Refusal {
             error: self.failed(
                 "requesting",

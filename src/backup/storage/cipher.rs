@@ -39,7 +39,7 @@ impl Key {
     pub fn read(path: &Path) -> Result<Self, BackupError> {
         let wrong = |why: String| BackupError::KeyFile { path: path.to_owned(), why };
         let bytes = read_secret(path)?;
-        let text = text::token(&bytes).map_err(|_| wrong("it is not one line of ASCII".into()))?;
+        let text = text::key(&bytes).map_err(|_| wrong("it is not one line of ASCII".into()))?;
         if text.len() < KEY_CHARACTERS_MIN {
             return Err(wrong(format!("it has fewer than {KEY_CHARACTERS_MIN} characters")));
         }

@@ -151,7 +151,7 @@ impl Line {
             }
         }
         // The higher levels continue from the whole copy.
-        let changed = base.map(|(changed, _)| changed).unwrap_or_default();
+        let changed = base.map_or_default(|(changed, _)| changed);
         let mut levels = vec![Level { changed, ..Level::new(whole, time_ms) }; PERIODS_MS.len()];
         levels[0] = Level::new(txid, time_ms);
         let database = database.clone();

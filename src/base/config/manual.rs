@@ -94,8 +94,7 @@ fn section(page: &mut String, schema: &Value, name: &str) {
     let required: Vec<&str> = here
         .get("required")
         .and_then(Value::as_array)
-        .map(|keys| keys.iter().filter_map(Value::as_str).collect())
-        .unwrap_or_default();
+        .map_or_default(|keys| keys.iter().filter_map(Value::as_str).collect());
     for (key, property) in here.get("properties").and_then(Value::as_object).into_iter().flatten() {
         let default = match property.get("default") {
             _ if required.contains(&key.as_str()) => "required".to_owned(),

@@ -30,7 +30,7 @@ pub fn process_and_parent(thread: u32) -> Option<(u32, u32)> {
 
 /// The supplementary groups of a thread.
 pub fn groups_of(thread: u32) -> Vec<u32> {
-    status_of(thread).map(|status| status.groups).unwrap_or_default()
+    status_of(thread).map_or_default(|status| status.groups)
 }
 
 #[cfg(test)]

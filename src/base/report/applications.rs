@@ -211,9 +211,21 @@ pub struct ApplicationStatus {
     /// The addition, update, rollback or restore that is under way.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub operation: Option<OperationStatus>,
+    /// A release has failed, and the one before it has its data back. That is not started, because the failed program may
+    /// still be at its path.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_halted: bool,
 }
 
 impl ApplicationStatus {
+    /// What the operator can do about an application that [is halted](Self::is_halted).
+    pub fn advice_on_halt(&self) -> String {
+        format!(
+            "its data are back, but the failed code may still be at the same path; put the earlier code back and run litefs-py app start {0}, or correct it and run litefs-py app update {0}",
+            self.name
+        )
+    }
+
     /// What the guard of the active machine says.
     pub fn active_findings(&self) -> Option<&GuardFindings> {
         self.machines.get(self.node.as_ref()?)
@@ -228,6 +240,7 @@ impl ApplicationStatus {
 /// What a guard has found out about the application on its machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
+#[expect(clippy::struct_excessive_bools, reason = "they are the fields of a JSON message")]
 pub struct GuardFindings {
     /// The epoch of the instance, once it has been fully working for some seconds without an interruption.
     pub steady_epoch: Option<u64>,
@@ -247,9 +260,12 @@ pub struct GuardFindings {
     /// The revision of the definition on this machine.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
-    /// Clients reach the application only through the guard's ports or the floating address, so it can make them wait.
+    /// The guard can close the application's ports to all but itself and the health check.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub holds_clients: bool,
+    pub can_close_ports: bool,
+    /// The instance gets no new connections, because it is on trial or is being drained.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_closed_ports: bool,
 }
 
 /// What a guard knows about the application's processes on its machine.
@@ -325,6 +341,10 @@ pub struct GuardReport {
 }
 
 impl GuardReport {
+    pub fn has_closed_ports(&self) -> bool {
+        self.findings.as_ref().is_some_and(|findings| findings.has_closed_ports)
+    }
+
     /// Like [`check_guard`], for a whole report.
     pub fn check(&self, name: &str) -> Result<(), &'static str> {
         if matches!(&self.instance, InstanceReport::Idle { failure: Some(why), .. } if why.len() > TEXT_BYTES_MAX)
@@ -352,6 +372,9 @@ impl OperationAction {
         let texts = match self {
             Self::Begin { kind: ReleaseKind::Found, .. } => {
                 return Err("no operation has this kind");
+            }
+            Self::SaveState { state, .. } => {
+                std::iter::once(&state.databases_checksum).chain(&state.files_checksum).collect()
             }
             Self::Offer(offer) => vec![&offer.definition, &offer.software],
             Self::Begin { software: text, .. }
@@ -390,6 +413,10 @@ pub struct GuardAnswer {
     /// The output gate that the guard has to open for write-behind. The guard's own node adds it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub output_gate: Option<u32>,
+    /// How long ago a request that other machines have forwarded to the instance last made progress, if one is open. The
+    /// guard's own node adds it while the ports are closed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub request_silence_ms: Option<u64>,
 }
 
 /// Asks a node to bring an application's changes to a quorum, because its guard holds an answer.

@@ -2,6 +2,8 @@
 //!
 //! The log stores most of these types, so the order of their fields and variants is part of its format.
 
+use std::collections::BTreeMap;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -78,7 +80,7 @@ pub struct Release {
     /// When the release before it was told to stop. It is 0 for one that was found.
     pub began_ms: i64,
     pub ended_ms: Option<i64>,
-    /// The time at which the backup has the data as the release before it has left them.
+    /// When the backup had the data as the release before it has left them. The history's `saved` names that state exactly.
     pub data_before_ms: Option<i64>,
     /// The time to which it has set the data back.
     pub data_from_ms: Option<i64>,
@@ -145,12 +147,31 @@ pub enum Before {
     Original,
 }
 
+/// The state of an application's data when an operation had stopped it. Going back restores this state, and compares.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
+pub struct SavedState {
+    /// An entry of the log at which the application had this state.
+    pub entry: u64,
+    /// It kept this state up to the entry before this one. The cluster fills that in when the operation goes on.
+    pub until_entry: Option<u64>,
+    /// A hash of the names and the checksums of its databases.
+    pub databases_checksum: String,
+    /// In the backup, this is the position of the tree that stores its files. In a copy, it is a hash of their names and
+    /// their content.
+    pub files_checksum: Option<String>,
+    /// The code that has run on this state is no longer at its path, so the state comes back without a start.
+    pub is_code_replaced: bool,
+}
+
 /// The releases of an application that can still come back.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ReleaseHistory {
     /// The oldest one comes first.
     pub releases: Vec<Release>,
     pub operation: Option<OperationStatus>,
+    /// The state that each release has found at its stop, by the release's number. Those of version 0.5 have none.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub saved: BTreeMap<u64, SavedState>,
 }
 
 impl ReleaseHistory {
@@ -175,7 +196,8 @@ pub struct Offer {
     pub definition: String,
     /// See [`Release::software`].
     pub software: String,
-    /// It runs other programs than the present definition, and those may change the format of the data.
+    /// The node sets this in every offer, because any release may change the data. Only the log of version 0.5 has offers
+    /// without it.
     pub changes_software: bool,
 }
 
@@ -224,6 +246,11 @@ pub enum OperationAction {
     /// The worker cannot bring the data back.
     GiveUp {
         why: String,
+    },
+    /// Like `save`, with the state that was saved.
+    SaveState {
+        before: Before,
+        state: SavedState,
     },
 }
 

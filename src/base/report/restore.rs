@@ -16,6 +16,10 @@ pub struct RestoreRequest {
     /// Restore a database to exactly this position.
     #[serde(default)]
     pub position: Option<String>,
+    /// In place of `at` and `position`: the name of a restore point, a time or a position, whichever the text is. A time
+    /// without a zone is in UTC.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state: Option<String>,
     /// Restore to this path. By default, the original path is backed up and then replaced.
     #[serde(default)]
     pub new_name: Option<String>,
@@ -45,6 +49,12 @@ pub struct RestoredState {
     pub index: Option<u64>,
     /// The time to restore to in order to undo the restore of a file or a directory.
     pub undo_at: Option<String>,
+    /// The entry of the log that this time stands for. `entry:NUMBER` names it wherever a time can be given.
+    #[serde(default)]
+    pub undo_entry: Option<u64>,
+    /// What the restore has not done, such as bringing back the code of that time.
+    #[serde(default)]
+    pub notes: Vec<String>,
     /// What `skip_damaged` has left out.
     #[serde(default)]
     pub skipped: Vec<SkippedPath>,
@@ -119,6 +129,8 @@ pub enum EntryKind {
 pub struct ContentsRequest {
     pub path: Option<String>,
     pub at: Option<String>,
+    /// Like `at`, but a time without a zone is in UTC.
+    pub state: Option<String>,
 }
 
 impl RestoreStatus {

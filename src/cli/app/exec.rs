@@ -9,7 +9,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, timeout};
 
 use super::active::IfActive;
-use super::cluster::Cluster;
+use super::local_node;
 use crate::client::Client;
 use crate::run::application_name;
 use crate::target::Target;
@@ -172,7 +172,7 @@ impl Session<'_> {
 
 pub fn run(args: &Args) -> Result<(), Failure> {
     let name = &args.name;
-    let cluster = Cluster::open(&args.target, name)?;
+    let cluster = local_node::open_as_root(&args.target, name)?;
     cluster.defined()?;
     let code = block_on(async {
         let client = args.target.client().await?;

@@ -1,12 +1,12 @@
 //! `litefs-py app history`: lists the releases of an application.
 
 use super::arguments::Named;
-use crate::operation::history;
 use crate::output::{json, print, table, utc};
 use crate::{Exit, Failure, block_on};
 use litefs_py_base::applications::ApplicationStatus;
 use litefs_py_base::date::utc_seconds;
 use litefs_py_base::releases::{Release, ReleaseHistory, ReleaseKind};
+use litefs_py_mesh::http::percent_encode;
 
 /// When it began, to the second.
 fn time_of(release: &Release) -> String {
@@ -41,7 +41,9 @@ fn describe(history: &ReleaseHistory) -> String {
 }
 
 pub fn run(Named { name, common }: &Named) -> Result<(), Failure> {
-    let history = history(&common.target, name)?;
+    let path = format!("/applications/{}/history", percent_encode(name));
+    let history: ReleaseHistory =
+        block_on(async { common.target.client().await?.get(&path).await })?;
     if history.releases.is_empty() {
         let all: Vec<ApplicationStatus> =
             block_on(async { common.target.client().await?.get("/applications").await })?;

@@ -4,35 +4,30 @@ mod active;
 mod add;
 mod arguments;
 mod clone;
-mod cluster;
-mod deployment;
 mod exec;
+mod given;
 mod history;
+pub mod local_node;
 mod logs;
-mod neighbours;
-mod original;
 mod plan;
-mod removal;
 mod remove;
 mod rollback;
 pub mod seeded;
 mod serve;
-mod settings;
-mod start;
-mod stored;
 mod trial;
 mod update;
 
 use hyper::Method;
 use serde_json::{Value, json as to_json};
 
-use super::application_control::{WAIT, request_with_progress};
+use super::application_control::request_with_progress;
 use super::client::Client;
 use super::output::{json, print};
 use super::progress::Progress;
 use super::{Exit, Failure, block_on, views};
 use active::IfActive;
 use arguments::{Common, Named};
+use litefs_py_applications::{WAIT, warnings};
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::engine::Status;
 use litefs_py_mesh::http::percent_encode;
@@ -198,7 +193,7 @@ async fn list(common: &Common, client: &Client) -> Result<String, Failure> {
         return json(&status.applications);
     }
     let mut text = views::applications(&status);
-    text.extend(cluster::warnings(&status, None).map(|warning| format!("{warning}\n")));
+    text.extend(warnings(&status, None).map(|warning| format!("{warning}\n")));
     Ok(if text.is_empty() {
         "there are no applications; litefs-py app add adds one\n".to_owned()
     } else {
@@ -212,7 +207,7 @@ async fn control(named: &Named, verb: &str, body: &Value) -> Result<ApplicationS
 
 /// Fails if the application has not reached the requested state.
 fn report(named: &Named, status: &ApplicationStatus, is_done: bool) -> Result<String, Failure> {
-    let place = status.node.as_ref().map(|node| format!(" on {node}")).unwrap_or_default();
+    let place = status.node.as_ref().map_or_default(|node| format!(" on {node}"));
     let line = format!("{} is {}{place}", status.name, status.state.word());
     if !is_done {
         let why = views::trouble(status)

@@ -3,14 +3,15 @@
 use std::path::Path;
 
 use super::add;
-use super::cluster::Cluster;
-use super::settings::Given;
+use super::given::Given;
+use super::local_node;
 use crate::target::Target;
 use crate::{Failure, block_on};
+use litefs_py_applications::add::check_command;
+use litefs_py_applications::definition::{Pull, provide_images};
 use litefs_py_base::config::Config;
 use litefs_py_guard::OptionsError;
 use litefs_py_guard::compose::Invocation;
-use litefs_py_guard::definition::{Pull, provide_images};
 use litefs_py_seed::{Application, Seed};
 
 /// The machines keep the projects here, for `litefs-py app update`.
@@ -23,7 +24,7 @@ pub fn check(name: &str, application: &Application, config: &Config) -> Result<(
         let message = format!("{name} needs exactly one of compose, unit and command");
         return Err(OptionsError { options: &[], message });
     }
-    if let Err(why) = add::check_command(command) {
+    if let Err(why) = check_command(command) {
         return Err(OptionsError { options: &[], message: why.to_owned() });
     }
     options.check(name, config)
@@ -38,7 +39,7 @@ pub fn serve_and_list_missing<'a>(
     if seed.applications.is_empty() {
         return Ok(Vec::new());
     }
-    let cluster = Cluster::open(target, "")?;
+    let cluster = local_node::open_as_root(target, "")?;
     let known = cluster.approvals()?;
     cluster.serve_here()?;
     let mut missing = seed.in_order_of_starting();

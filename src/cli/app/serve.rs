@@ -7,18 +7,19 @@ use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
-use super::cluster::Cluster;
-use super::{original, settings};
-use crate::operation::{self, Operation};
+use super::local_node;
 use crate::run::{self, application_name};
 use crate::target::Target;
-use crate::{Exit, Failure, backup, block_on, dev, logging};
+use crate::{Exit, Failure, block_on, logging};
+use litefs_py_applications::definition::{Installation, StoredWayBack};
+use litefs_py_applications::operation::{self, Operation};
+use litefs_py_applications::settings::installed;
+use litefs_py_applications::{Cluster, original};
 use litefs_py_base::applications::is_valid_name;
 use litefs_py_base::approvals::{self, Approval, Approvals};
 use litefs_py_base::procfs::own_program;
 use litefs_py_base::releases::{OperationPhase, OperationStatus};
-use litefs_py_guard::definition::{Definition, Installation, StoredWayBack, UndoCopy};
-use litefs_py_guard::{Departure, GuardError, Installed, Settings, Workload, normalize};
+use litefs_py_guard::{Departure, GuardError, Settings, normalize};
 
 /// The node's copy of the approvals is read this often.
 const READ_INTERVAL: Duration = Duration::from_millis(500);
@@ -61,7 +62,7 @@ struct Machine {
 }
 
 pub fn run(Args { target }: &Args) -> Result<(), Failure> {
-    let Cluster { config, dev, .. } = Cluster::open(target, "")?;
+    let Cluster { config, dev, .. } = local_node::open_as_root(target, "")?;
     if dev.is_some() {
         return Err(Failure::new(Exit::Usage, "litefs-py dev runs the guards of its nodes itself"));
     }
@@ -127,7 +128,7 @@ impl Machine {
             block_on(async { self.target.client().await?.get("/operations").await })?;
         for (name, status) in all.iter().filter(|(_, it)| it.phase == OperationPhase::Preparing) {
             let Some(id) = &status.definition else { continue };
-            let cluster = Cluster::open(&self.target, name)?;
+            let cluster = local_node::open_as_root(&self.target, name)?;
             if status.fetched.contains(&cluster.config.node.name)
                 || cluster.installation().approval().is_none()
             {
@@ -141,13 +142,15 @@ impl Machine {
                 tracing::warn!("cannot fetch the new images of {name}: {error}");
             }
             // It is refused if the operation has ended meanwhile. Otherwise the next round repeats it.
-            let _ = operation::report_fetched(&self.target, name);
+            let _ = operation::report_fetched(&cluster);
         }
         Ok(())
     }
 
     fn settle_additions(&self) -> Result<(), Failure> {
-        let settle = |name: &String| original::settle_earlier(&Cluster::open(&self.target, name)?);
+        let settle = |name: &String| {
+            Ok(original::settle_earlier(&local_node::open_as_root(&self.target, name)?)?)
+        };
         StoredWayBack::applications().iter().try_for_each(settle)
     }
 
@@ -173,7 +176,7 @@ impl Machine {
 
     /// Starts the guard once, so that an administrator can stop it, and fetches missing images each time.
     fn apply(&self, name: &str, approval: &Approval, is_started: &mut bool) -> Result<(), Failure> {
-        let cluster = Cluster::open(&self.target, name)?;
+        let cluster = local_node::open_as_root(&self.target, name)?;
         let installation = Installation::new(name);
         let store = cluster.store();
         if approval.definition.is_none() {
@@ -209,40 +212,18 @@ pub fn cover(CoverArgs { lift }: &CoverArgs) -> Result<(), Failure> {
     Ok(outcome?)
 }
 
-/// The definition that this machine has installed, and the settings of its guard.
-pub fn installed(
-    cluster: &Cluster<'_>,
-    approval: &Approval,
-) -> Result<(Definition, Settings), Failure> {
-    let definition = cluster.installation().definition()?;
-    let mut settings = settings::of_definition(cluster.name, &definition, &cluster.config)?;
-    let directory = cluster.installation().directory().to_owned();
-    let version_file =
-        definition.options.app_version.as_ref().map(|_| cluster.installation().version_file());
-    settings.installation = Some(Installed {
-        directory,
-        config: normalize(&cluster.target.config),
-        version_file,
-        revision: approval.revision,
-    });
-    // A machine that has missed an update does not take over.
-    settings.version = Some(approval.revision.to_string());
-    if let Workload::Compose { original_file, .. } = &mut settings.workload {
-        *original_file = definition.project.as_ref().and_then(|it| it.files.first().cloned());
-    }
-    Ok((definition, settings))
-}
-
 /// Installs the approved definition, and returns the settings of its guard. Returns `None` if there is none to run here yet.
 fn install(target: &Target, name: &str) -> Result<Option<Settings>, Failure> {
-    let cluster = Cluster::open(target, name)?;
+    let cluster = local_node::open_as_root(target, name)?;
     let installation = cluster.installation();
-    let approval = match cluster.barrier().and_then(|()| cluster.approval()) {
+    let approval = match cluster.barrier().and_then(|_| cluster.approval()) {
         Ok(Some(approval)) => approval,
         Ok(None) => return Ok(None),
         // Without a quorum, the guard at least opens its ports. It hears of a later approval with the first answer.
         Err(failure) => {
-            return Ok(Some(installed(&cluster, &installation.approval().ok_or(failure)?)?.1));
+            return Ok(Some(
+                installed(&cluster, &installation.approval().ok_or(failure)?, &target.config)?.1,
+            ));
         }
     };
     let Some(id) = &approval.definition else { return Ok(None) };
@@ -256,7 +237,7 @@ fn install(target: &Target, name: &str) -> Result<Option<Settings>, Failure> {
         installation.update(&approval, &cluster.store())?;
         tracing::info!("revision {} of {name} is installed", approval.revision);
     }
-    Ok(Some(installed(&cluster, &approval)?.1))
+    Ok(Some(installed(&cluster, &approval, &target.config)?.1))
 }
 
 /// Whether a guard has failed before it could have had an instance, so that its process can try again.
@@ -267,7 +248,7 @@ fn is_hindered(error: &GuardError) -> bool {
 
 /// Runs one definition after the other, until a signal stops it.
 pub fn run_guard(GuardArgs { name, target }: &GuardArgs) -> Result<(), Failure> {
-    let Cluster { config, dev, .. } = Cluster::open(target, name)?;
+    let Cluster { config, dev, .. } = local_node::open_as_root(target, name)?;
     if dev.is_some() {
         logging::init_plain(config.log.level)?;
     } else {
@@ -303,9 +284,5 @@ pub fn run_guard(GuardArgs { name, target }: &GuardArgs) -> Result<(), Failure> 
 }
 
 pub fn revert(GuardArgs { name, target }: &GuardArgs) -> Result<(), Failure> {
-    let operation = Operation::claim(target, name, backup::revert)?;
-    let status = operation::history(target, name)?.operation;
-    status.iter().try_for_each(|status| operation.bring_data_back(status))?;
-    UndoCopy::remove(&dev::installation(&target.running_config()?, name).undo_directory());
-    Ok(())
+    Ok(Operation::revert_abandoned(&local_node::open(target, name)?)?)
 }

@@ -7,12 +7,12 @@ use serde::Serialize;
 use serde_json::json as to_json;
 
 use super::arguments::Named;
-use super::start::Proof;
 use crate::application_control::request_with_progress;
 use crate::client::Client;
 use crate::output::{json, print};
 use crate::progress::Progress;
 use crate::{Exit, Failure, block_on, views};
+use litefs_py_applications::start::Proof;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::engine::Status;
 use litefs_py_mesh::http::percent_encode;
@@ -60,8 +60,7 @@ async fn await_proof(client: &Client, name: &str, node: &str) -> Result<(), Fail
             .applications
             .iter()
             .find(|one| one.name == name)
-            .map(ApplicationStatus::ties)
-            .unwrap_or_default();
+            .map_or_default(ApplicationStatus::ties);
         let is_member = |one: &&ApplicationStatus| {
             one.name == name
                 || (one.state != ApplicationState::Stopped

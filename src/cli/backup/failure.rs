@@ -14,6 +14,12 @@ pub fn node_error(failure: Failure) -> NodeError {
     Box::new(Carried(failure))
 }
 
+/// The failure that [`node_error`] has wrapped.
+pub fn failure_of(error: &NodeError) -> Failure {
+    let unknown = || Failure::new(Exit::Unavailable, error.to_string());
+    error.downcast_ref().map_or_else(unknown, |Carried(failure)| failure.clone())
+}
+
 /// The failure of a restore whose downloads are kept.
 pub fn with_advice(error: RestoreError) -> Failure {
     let is_outage = matches!(error, RestoreError::Backup(_)) && error.can_resume();
@@ -31,9 +37,7 @@ impl From<RestoreError> for Failure {
         let exit = match error {
             E::Backup(error) => Self::from(error).exit,
             E::Incomplete { source, .. } => Self::from(*source).exit,
-            E::NoUndo { source, .. } => {
-                source.downcast_ref().map_or(Exit::Unavailable, |Carried(failure)| failure.exit)
-            }
+            E::NoUndo { source, .. } => failure_of(&source).exit,
             E::Tree(_) | E::LargeTree | E::Damaged { .. } => Exit::Data,
             E::NoTree => Exit::Software,
             E::Absent { .. } => Exit::NoInput,

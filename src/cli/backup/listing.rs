@@ -5,7 +5,7 @@ use std::path::Path;
 use serde::Serialize;
 
 use super::source::SourceArgs;
-use super::time::{Output, read_at};
+use super::time::{Output, open_at_text};
 use crate::output::{json, or_dash, print, size, table, tell, utc};
 use crate::{Failure, mount_path};
 use litefs_py_backup::{BackupError, KeptState};
@@ -35,8 +35,7 @@ pub fn list(
     as_json: bool,
 ) -> Result<(), Failure> {
     let root = mount_path::within(path.unwrap_or(Path::new(".")), &args.node)?;
-    let source = args.open()?;
-    let at_ms = at.map(|text| read_at(text, &source, Output::of(as_json))).transpose()?;
+    let (source, at_ms) = open_at_text(at, args, Output::of(as_json))?;
     let database =
         database_name(&root).filter(|name| source.catalog.databases().contains_key(name));
     if at.is_none() && (path.is_none() || database.is_some()) {

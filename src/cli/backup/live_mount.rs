@@ -1,24 +1,17 @@
 //! The mount of this machine's node, as a restore finds it, and the backup of what the restore is about to replace.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use hyper::Method;
 
 use super::failure::node_error;
-use super::now::back_up;
 use super::source::SourceArgs;
 use crate::client::CHANGE_TIMEOUT;
 use crate::dev::mounts::at_or_below;
-use crate::target::Target;
 use crate::{Exit, Failure, block_on};
-use litefs_py_backup::Moment;
-use litefs_py_base::engine::{BackupRequest, BackupStatus, BarrierPassed, DatabaseStatus};
-use litefs_py_restore::{Mount, NodeError, Undo, is_needed_for};
+use litefs_py_base::engine::{BarrierPassed, DatabaseStatus};
+use litefs_py_restore::{Mount, NodeError, Undo, UndoPoint};
 use litefs_py_store::opens_as_database;
-
-/// How long the backup of what is replaced may take.
-const BACKUP_TIMEOUT: Duration = Duration::from_mins(1);
 
 pub struct LiveMount<'a> {
     args: &'a SourceArgs,
@@ -58,50 +51,15 @@ impl<'a> LiveMount<'a> {
         }
         Ok(self)
     }
-
-    /// Waits until one target has all that is committed, and returns that target.
-    fn wait_for_target(&self) -> Result<Vec<BackupStatus>, Failure> {
-        back_up(
-            &self.args.node,
-            &BackupRequest { any_target: true, ..BackupRequest::default() },
-            BACKUP_TIMEOUT,
-        )
-    }
-
-    fn wait_for_moment(&self, root: &Path) -> Result<i64, Failure> {
-        let deadline = Instant::now() + BACKUP_TIMEOUT;
-        while Instant::now() < deadline {
-            let url = self
-                .wait_for_target()?
-                .into_iter()
-                .next()
-                .map(|target| target.url)
-                .unwrap_or_default();
-            let source = self.args.open_at(&url)?;
-            let Some(newest) = Moment::newest(&source.target, &source.catalog)? else { continue };
-            if !newest.missing.iter().any(|name| is_needed_for(root, name)) {
-                return Ok(newest.time_ms);
-            }
-        }
-        Err(Failure::new(
-            Exit::TryAgain,
-            "its databases could not be read as of one point in time; stop their writers",
-        ))
-    }
-}
-
-/// Backs up a directory of the mount, and returns the time that restores it as it is now.
-pub fn back_up_now(node: &Target, directory: &str) -> Result<i64, Failure> {
-    let source = SourceArgs::of(node.clone());
-    LiveMount::open(&source)?.wait_for_moment(directory.as_ref())
 }
 
 impl Undo for LiveMount<'_> {
     fn back_up(&self) -> Result<(), NodeError> {
-        self.wait_for_target().map(drop).map_err(node_error)
+        self.args.back_up_to_any().map(drop).map_err(node_error)
     }
 
-    fn back_up_moment(&self, root: &Path) -> Result<i64, NodeError> {
-        self.wait_for_moment(root).map_err(node_error)
+    fn back_up_moment(&self, root: &Path) -> Result<UndoPoint, NodeError> {
+        let moment = self.args.back_up_moment(root).map_err(node_error)?;
+        Ok(UndoPoint { entry: moment.index, time_ms: moment.time_ms })
     }
 }

@@ -1,6 +1,5 @@
 //! `litefs-py backup`, `litefs-py restore`, and `litefs-py init --restore`.
 
-mod applications;
 pub mod commands;
 mod failure;
 mod listing;
@@ -10,11 +9,11 @@ mod now;
 mod progress;
 mod proxy;
 pub mod restore;
-mod rewind;
 pub mod source;
 mod time;
 mod zone;
 
-pub use live_mount::back_up_now;
-pub use rewind::{Discarded, Rewind, restore_copy, revert};
+pub use failure::{failure_of, node_error};
+pub use live_mount::LiveMount;
+pub use now::back_up_within_timeout;
 pub use time::{HELP as TIME_HELP, read_at_of};

@@ -14,6 +14,16 @@ use litefs_py_base::engine::{BackupRequest, BackupStatus};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
+/// How long the backup of what a command is about to replace may take.
+pub const BACKUP_TIMEOUT: Duration = Duration::from_mins(1);
+
+pub fn back_up_within_timeout(
+    node: &Target,
+    request: &BackupRequest,
+) -> Result<Vec<BackupStatus>, Failure> {
+    back_up(node, request, BACKUP_TIMEOUT)
+}
+
 pub fn back_up(
     node: &Target,
     request: &BackupRequest,

@@ -5,20 +5,22 @@ use std::path::{Path, PathBuf};
 use hyper::Method;
 use serde::Serialize;
 
-use super::applications::Affected;
 use super::failure::{node_error, with_advice};
 use super::live_mount::LiveMount;
 use super::progress::damage_lines;
 use super::source::SourceArgs;
-use super::time::{self, Output, read_at};
+use super::time::{self, Output, names_time, open_at_text};
+use crate::app::local_node;
 use crate::client::CHANGE_TIMEOUT;
 use crate::export::NewFile;
 use crate::output::{json, print, printable, size, tell};
 use crate::{Exit, Failure, block_on, mount_path};
+use litefs_py_applications::restoring::{Affected, affected_by};
 use litefs_py_backup::Wanted;
 use litefs_py_base::applications::DEFINITIONS_DIRECTORY;
 use litefs_py_base::console::{Incident, RestoreNote, SkippedPath};
 use litefs_py_base::date::rfc3339;
+use litefs_py_base::engine::Status;
 use litefs_py_base::{Checksum, DatabaseName, Position, Txid};
 use litefs_py_restore::{
     Contents, InPlace, Item, Mount, Options, Outcome, Owner, RestoreError, Source, Workspace,
@@ -50,6 +52,9 @@ pub struct Args {
     /// Restore a database to exactly this position: a transaction number in hexadecimal, with or without /CHECKSUM.
     #[arg(long, value_name = "POSITION", value_parser = position, conflicts_with = "at")]
     position: Option<Wanted>,
+    /// The name of a restore point, a time or a position, whichever the text is. The node does this for its web page.
+    #[arg(long, hide = true, allow_hyphen_values = true, conflicts_with_all = ["at", "position"])]
+    state: Option<String>,
     #[command(flatten)]
     source: SourceArgs,
     /// Overwrite an existing file, or replace data in the cluster even if it cannot be backed up first.
@@ -83,6 +88,10 @@ struct Restored {
     undo_position: Option<String>,
     /// A restore to this time undoes the restore of a file or a directory.
     undo_at: Option<String>,
+    /// The entry of the log that this time stands for.
+    undo_entry: Option<u64>,
+    /// What the restore has not done.
+    notes: Vec<String>,
     /// What `--skip-damaged` has left out.
     skipped: Vec<SkippedPath>,
 }
@@ -107,14 +116,22 @@ enum Error {
     Restore(#[from] RestoreError),
     #[error(transparent)]
     Command(#[from] Failure),
+    /// The restore has run, but an application's directory does not have what it should.
+    #[error("{}", .0.message)]
+    Differs(Failure),
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {
     let root =
         mount_path::within(args.path.as_deref().unwrap_or(Path::new(".")), &args.source.node)?;
-    let source = args.source.open()?.for_restore(args.skip_damaged);
-    let at_ms =
-        args.at.as_deref().map(|text| read_at(text, &source, Output::of(args.json))).transpose()?;
+    let state_position = args
+        .state
+        .as_deref()
+        .filter(|it| !names_time(it, &args.source))
+        .and_then(|it| position(it).ok());
+    let at = args.at.as_deref().or(args.state.as_deref().filter(|_| state_position.is_none()));
+    let (source, at_ms) = open_at_text(at, &args.source, Output::of(args.json))?;
+    let source = source.for_restore(args.skip_damaged);
     let destination = match &args.destination {
         Some(to) => {
             // This removes a trailing slash.
@@ -127,13 +144,21 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         Destination::Path(_, to) => std::env::current_dir().unwrap_or_default().join(to),
         Destination::Mount(mount) => mount.place(args.new_name.as_ref().unwrap_or(&root)),
     })?;
-    match restore(args, &source, &workspace, &destination, &root, at_ms) {
+    match restore(
+        args,
+        &source,
+        &workspace,
+        &destination,
+        &root,
+        at_ms,
+        args.position.or(state_position),
+    ) {
         Ok(()) => Ok(()),
         Err(Error::Restore(error)) if error.can_resume() => {
             Err(keep_downloads(error, workspace, destination))
         }
         Err(Error::Restore(error)) => Err(error.into()),
-        Err(Error::Command(failure)) => Err(failure),
+        Err(Error::Command(failure) | Error::Differs(failure)) => Err(failure),
     }
 }
 
@@ -167,19 +192,20 @@ fn restore(
     destination: &Destination,
     root: &Path,
     at_ms: Option<i64>,
+    position: Option<Wanted>,
 ) -> Result<(), Error> {
     let needs_owner =
         matches!(destination, Destination::Mount(mount) if !mount.databases.contains_key(root));
     let owner = if needs_owner { Owner::Needed } else { Owner::NotNeeded };
-    let mut contents = find(source, workspace, root, at_ms, args.position, owner)?;
+    let mut contents = find(source, workspace, root, at_ms, position, owner)?;
     warn_of_time(source, &contents.joint);
-    let (place, outcome) = match destination {
+    let (place, (outcome, notes)) = match destination {
         Destination::Path(staging, to) => {
             if !contents.is_directory() {
                 NewFile::check_name(to, args.force)?;
             }
             contents.keep_private_outside(args.source.way_to_mount());
-            (to.clone(), copy_out(source, &contents, staging, to, args.force)?)
+            (to.clone(), (copy_out(source, &contents, staging, to, args.force)?, Vec::new()))
         }
         Destination::Mount(mount) => {
             choose_place(&mut contents, mount, args)?;
@@ -193,7 +219,7 @@ fn restore(
         return Err(skipped.into());
     }
     contents.items.retain(|path, _| !outcome.skipped.contains_key(path));
-    let report = Report { contents: &contents, root, place: &place, outcome, at_ms };
+    let report = Report { contents: &contents, root, place: &place, outcome, notes, at_ms };
     if matches!(destination, Destination::Mount(_)) {
         report.note_in_history(args);
     }
@@ -205,15 +231,21 @@ fn restore(
     if report.outcome.skipped.is_empty() { Ok(()) } else { Err(skipped.into()) }
 }
 
+/// Also returns the notes on the applications.
 fn with_applications_stopped(
-    prepared: InPlace<'_>,
+    mut prepared: InPlace<'_>,
     contents: &Contents,
     mount: &Mount,
     args: &Args,
-) -> Result<Outcome, Error> {
+) -> Result<(Outcome, Vec<String>), Error> {
     let root = &contents.root;
-    let affected = Affected::begin(&args.source.node, root)?;
-    let way_back = affected.back_up();
+    let node = &args.source.node;
+    let status: Status = block_on(async { node.client().await?.get("/cluster").await })?;
+    let clusters = affected_by(&status, root).map(|it| local_node::open(node, &it.name));
+    let clusters = clusters.collect::<Result<Vec<_>, _>>()?;
+    let affected = Affected::begin(&clusters, &status).map_err(Failure::from)?;
+    let notes = affected.notes(contents.joint.time_ms);
+    let way_back = affected.back_up().map_err(Failure::from);
     // Other restores find that out themselves, with nothing stopped.
     let replaces_data = args.new_name.is_none() && mount.found(root).is_some();
     if let Err(failure) = &way_back
@@ -226,7 +258,7 @@ fn with_applications_stopped(
         }
         .into());
     }
-    let paused = affected.pause(contents.joint.time_ms, &way_back);
+    let paused = affected.pause(contents.joint.time_ms, way_back.is_ok()).map_err(Failure::from);
     paused.inspect_err(|failure| affected.cancel(&failure.message))?;
     let restore = || {
         let mut live = LiveMount::open(&args.source)?;
@@ -235,18 +267,20 @@ fn with_applications_stopped(
         }
         let options =
             Options { force: args.force, removes: !args.all, is_new: args.new_name.is_some() };
-        Ok(prepared.run(&live.mount, &live, options)?)
+        let outcome = prepared.run(&live.mount, &live, options)?;
+        affected.compare(&mut prepared, options.removes).map_err(|it| Error::Differs(it.into()))?;
+        Ok(outcome)
     };
     let restored: Result<_, Error> =
-        affected.while_writing(restore).unwrap_or_else(|it| Err(it.into()));
+        affected.while_writing(restore).unwrap_or_else(|it| Err(Error::Command(it.into())));
     match &restored {
-        Ok(_) => affected.start_all()?,
-        Err(error @ Error::Restore(RestoreError::Incomplete { .. })) => {
+        Ok(_) => affected.start_all().map_err(Failure::from)?,
+        Err(error @ (Error::Restore(RestoreError::Incomplete { .. }) | Error::Differs(_))) => {
             affected.take_back(&error.to_string());
         }
         Err(error) => affected.cancel(&error.to_string()),
     }
-    restored
+    Ok((restored?, notes))
 }
 
 /// Checks that the mount can take the contents, and moves them to the path of `--as`.
@@ -295,6 +329,7 @@ struct Report<'a> {
     root: &'a Path,
     place: &'a Path,
     outcome: Outcome,
+    notes: Vec<String>,
     at_ms: Option<i64>,
 }
 
@@ -321,7 +356,9 @@ impl Report<'_> {
             resumed_bytes: self.outcome.resumed_bytes,
             file: text(self.place),
             undo_position: self.outcome.undo_positions.get(path).cloned(),
-            undo_at: self.outcome.undo_ms.map(rfc3339),
+            undo_at: self.outcome.undo.map(|point| rfc3339(point.time_ms)),
+            undo_entry: self.outcome.undo.map(|point| point.entry),
+            notes: self.notes.clone(),
             skipped: skipped
                 .map(|(path, why)| SkippedPath {
                     path: path.to_string_lossy().into_owned(),
@@ -341,12 +378,12 @@ impl Report<'_> {
 
     /// The restore has happened, also if the node cannot be told.
     fn note_in_history(&self, args: &Args) {
-        let Restored { database, undo_position, undo_at, .. } = self.of(&self.contents.root);
+        let Restored { database, undo_position, undo_entry, .. } = self.of(&self.contents.root);
         let path =
             args.new_name.as_ref().map_or(database.clone(), |name| name.display().to_string());
-        let into = args.new_name.as_ref().map(|_| format!(" into {path}")).unwrap_or_default();
-        let before = undo_at
-            .map(|at| format!("time {at}"))
+        let into = args.new_name.as_ref().map_or_default(|_| format!(" into {path}"));
+        let before = undo_entry
+            .map(|entry| format!("state entry:{entry}"))
             .or(undo_position.map(|at| format!("position {at}")));
         let note = RestoreNote {
             text: format!("{database} was restored{into} {}", self.contents.as_of()),
@@ -365,7 +402,7 @@ impl Report<'_> {
     }
 
     fn describe(&self, args: &Args) -> String {
-        let Restored { database, position, bytes, file, undo_position, undo_at, .. } =
+        let Restored { database, position, bytes, file, undo_position, undo_entry, .. } =
             self.of(&self.contents.root);
         let items = &self.contents.items;
         let as_of = self.contents.as_of();
@@ -391,8 +428,9 @@ impl Report<'_> {
         } else if args.all && later > 0 {
             lines.push(format!("{later} that were made later stay; litefs-py restore . --in-place removes them, too"));
         }
-        let undo = undo_at
-            .map(|at| format!("--at {at}"))
+        lines.extend(self.notes.iter().cloned());
+        let undo = undo_entry
+            .map(|entry| format!("--at entry:{entry}"))
             .or(undo_position.map(|at| format!("--position {at}")));
         let how = if args.all { ". --in-place" } else { "with --in-place" };
         lines.extend(undo.map(|option| format!("To take it back, restore {how} {option}")));

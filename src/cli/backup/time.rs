@@ -10,6 +10,7 @@ use super::zone::Zone;
 use crate::output::{print, tell, utc};
 use crate::target::Target;
 use crate::{Exit, Failure};
+use litefs_py_backup::Moment;
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::config::parse_duration;
 use litefs_py_base::date::{clock_at, millis_of, parse_offset, parse_utc, unix_ms_of, with_offset};
@@ -39,7 +40,7 @@ const WEEKDAYS: [&str; 7] =
     ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
 
 pub const HELP: &str = "Use the state at this time: '10 minutes ago', 1h, 22:30, '2026-11-29 22:30 +01:00', @SECONDS, or \
-    the output of date, or the name of a restore point. A time alone is local time. A date needs a zone, unless local \
+    the output of date, the name of a restore point, or entry:NUMBER as a restore prints it. A time alone is local time. A date needs a zone, unless local \
     time is UTC";
 
 /// What a text can mean, in milliseconds since 1970.
@@ -76,12 +77,63 @@ pub fn read_at(text: &str, source: &Source, output: Output) -> Result<i64, Failu
     Ok(state.until_ms)
 }
 
-/// The same for a command that has not opened the backup. The node's backup is opened only for a name.
+/// Reads the value of `--at`, if there is one. Returns the target that has what the text names, and its time there.
+pub fn open_at_text(
+    text: Option<&str>,
+    args: &SourceArgs,
+    output: Output,
+) -> Result<(Source, Option<i64>), Failure> {
+    let Some(text) = text else { return Ok((args.open()?, None)) };
+    find(text, args, output).map(|(source, at_ms)| (source, Some(at_ms)))
+}
+
+fn find(text: &str, args: &SourceArgs, output: Output) -> Result<(Source, i64), Failure> {
+    if let Some(entry) = entry_in(text) {
+        let mut time_ms = None;
+        let source = args.open_that(|source| {
+            let moments = Moment::near_entry(&source.target, &source.catalog, entry)?;
+            time_ms = moments.iter().find(|it| it.index == entry).map(|it| it.time_ms);
+            Ok(time_ms.is_some())
+        })?;
+        let why = format!(
+            "no target of the backup has the state of entry {entry} of the log; name a time"
+        );
+        return source.zip(time_ms).ok_or_else(|| Failure::new(Exit::NoInput, why));
+    }
+    let source = match open_at_name(text, args) {
+        Some(source) => source,
+        None => args.open()?,
+    };
+    let at_ms = read_at(text, &source, output)?;
+    if source.catalog.named(text.trim()).is_some() {
+        return Ok((source, at_ms));
+    }
+    Ok((args.open_for_time(source, at_ms), at_ms))
+}
+
+fn entry_in(text: &str) -> Option<u64> {
+    text.trim().strip_prefix("entry:")?.parse().ok()
+}
+
+/// The first target that has a restore point of this name.
+fn open_at_name(text: &str, args: &SourceArgs) -> Option<Source> {
+    let name = PointName::try_from(text.trim().to_owned()).ok()?;
+    args.open_that(|source| Ok(source.catalog.named(name.as_str()).is_some())).ok()?
+}
+
+/// Whether `--at` could read this text.
+pub fn names_time(text: &str, args: &SourceArgs) -> bool {
+    entry_in(text).is_some()
+        || parse(text, &Zone::local(), signed_unix_ms()).is_some()
+        || open_at_name(text, args).is_some()
+}
+
+/// Like [`open_at_text`], for a command that may have no backup. That is opened only for a name or an entry.
 pub fn read_at_of(text: &str, node: &Target) -> Result<i64, Failure> {
-    if PointName::try_from(text.to_owned()).is_err() {
+    if PointName::try_from(text.to_owned()).is_err() && entry_in(text).is_none() {
         return read_time(text, Output::Text);
     }
-    read_at(text, &SourceArgs::of(node.clone()).open()?, Output::Text)
+    Ok(find(text, &SourceArgs::of(node.clone()), Output::Text)?.1)
 }
 
 fn read_time(text: &str, output: Output) -> Result<i64, Failure> {

@@ -16,10 +16,10 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::layout::{Layout, Node};
 use super::messages::say;
 use crate::supervision::NOT_INHERITED;
+use litefs_py_applications::definition::{Installation, UndoCopy};
 use litefs_py_base::applications::is_valid_name;
 use litefs_py_base::approvals::{self, Approvals};
 use litefs_py_base::procfs::own_program;
-use litefs_py_guard::definition::{Installation, UndoCopy};
 use litefs_py_node::LogFile;
 
 /// The shortest time between two starts of a guard.

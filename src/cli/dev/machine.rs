@@ -1,93 +1,17 @@
-//! How a node of a `dev` cluster stands in for a machine that runs added applications.
-//!
-//! The nodes share one machine, which has neither systemd nor root to offer. So an application is a command of the
-//! user who runs the cluster, and each node has its installations in its own directory.
+//! Finds out whether a node belongs to a `dev` cluster.
 
-use std::net::{SocketAddr, TcpListener};
-use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
-
-use super::layout::{Layout, Node};
-use crate::{Exit, Failure, file_failure};
+use super::layout::Layout;
+use litefs_py_applications::DevMachine;
 use litefs_py_base::config::Config;
-use litefs_py_guard::definition::Installation;
-use litefs_py_guard::{GuardError, Options};
 
-pub struct Machine {
-    node: Node,
-    /// The mounts of all nodes.
-    pub mounts: Vec<PathBuf>,
-}
-
-/// Where the machine of this node has an application.
-pub fn installation(config: &Config, application: &str) -> Installation {
-    match Machine::of(config) {
-        Some(dev) => Installation::without_service(&dev.node.applications(), application),
-        None => Installation::new(application),
-    }
-}
-
-impl Machine {
-    /// Returns `None` unless this is the configuration of a node of a `dev` cluster.
-    pub fn of(config: &Config) -> Option<Self> {
-        let layout = Layout::open(config.data_dir.ancestors().nth(2)?).ok()?;
-        let node = layout.nodes().iter().find(|node| node.data() == config.data_dir)?.clone();
-        Some(Self { node, mounts: layout.mounts() })
-    }
-
-    /// Rule 80: only the owner approves a definition, so that nobody else runs code as that user. Root is refused too,
-    /// because the node could not read the approval that root has written.
-    pub fn check_user(&self) -> Result<(), Failure> {
-        let data = self.node.data();
-        let owner = data.metadata().map_err(|error| file_failure("open", &data, &error))?.uid();
-        if owner == rustix::process::geteuid().as_raw() {
-            return Ok(());
-        }
-        let why = format!(
-            "the applications of this dev cluster run as the user {owner}, who owns it; run this as that user"
-        );
-        Err(Failure::new(Exit::NoPermission, why))
-    }
-
-    /// Real machines have their mounts at the same path. Here, a path on any node's mount means this node's.
-    pub fn with_own_mount(&self, word: &str) -> String {
-        let own = self.node.mount();
-        self.mounts.iter().fold(word.to_owned(), |word, mount| {
-            word.replace(&*mount.to_string_lossy(), &own.to_string_lossy())
-        })
-    }
-
-    /// The options of an application for this node. Fails if they need real machines.
-    pub fn adapt(&self, options: &Options) -> Result<Options, Failure> {
-        // These would change the one machine that all nodes share.
-        let of_real_machines = [
-            ("compose", !options.compose.is_empty()),
-            ("unit", !options.unit.is_empty()),
-            ("replicate", !options.replicate.is_empty()),
-            ("address", options.address.is_some()),
-        ];
-        if let Some((option, _)) = of_real_machines.iter().find(|(_, is_given)| *is_given) {
-            let why = format!(
-                "--{option} needs real machines, and the nodes of a dev cluster share this one; give a command after --, \
-                 with --listen and --to for its port"
-            );
-            return Err(Failure::new(Exit::Usage, why));
-        }
-        let mut adapted = options.texts()?;
-        for value in adapted.values_mut().flatten() {
-            *value = self.with_own_mount(value);
-        }
-        Ok(Options::of_texts(&adapted)?)
-    }
-
-    /// The guards share their ports with each other, so they would not notice that another cluster has one.
-    pub fn check_unused(address: SocketAddr) -> Result<(), Failure> {
-        match TcpListener::bind(address) {
-            // On a machine without IPv6, a guard falls back to IPv4.
-            Err(source) if source.raw_os_error() != Some(libc::EAFNOSUPPORT) => {
-                Err(GuardError::Listen { address, source }.into())
-            }
-            _ => Ok(()),
-        }
-    }
+/// Returns `None` unless this is the configuration of a node of a `dev` cluster.
+pub fn machine_of(config: &Config) -> Option<DevMachine> {
+    let layout = Layout::open(config.data_dir.ancestors().nth(2)?).ok()?;
+    let node = layout.nodes().iter().find(|node| node.data() == config.data_dir)?;
+    Some(DevMachine {
+        data_dir: node.data(),
+        mount: node.mount(),
+        installations: node.applications(),
+        mounts: layout.mounts(),
+    })
 }

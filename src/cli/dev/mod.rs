@@ -29,7 +29,7 @@ mod supervisor;
 mod witness;
 
 pub use layout::{Layout, Node};
-pub use machine::{Machine, installation};
+pub use machine::machine_of;
 
 #[derive(Debug, clap::Args)]
 #[command(override_usage = "litefs-py dev [OPTIONS] --dir <DIR> [COMMAND]")]

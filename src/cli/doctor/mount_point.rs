@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::dev::Machine;
+use crate::dev::machine_of;
 use litefs_py_base::config::{Config, EngineKind, Immutable};
 use litefs_py_base::report::doctor::Check;
 use litefs_py_node::{BareRecord, Protection, aside_of, is_fuse_mounted};
@@ -122,7 +122,7 @@ fn protected(config: &Config, subject: &str, protection: Protection) -> Check {
             "programs can write into it between a boot and the node's start; give a container the capability \
              LINUX_IMMUTABLE, and use a file system that supports chattr +i",
         ),
-        Protection::None if Machine::of(config).is_some() => {
+        Protection::None if machine_of(config).is_some() => {
             Check::fine(NAME, format!("{subject} is left writable by litefs-py dev"))
         }
         Protection::None => Check::warning(

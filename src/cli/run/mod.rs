@@ -181,7 +181,8 @@ pub fn check_permit(args: &PermitArgs) -> Result<(), Failure> {
 }
 
 pub fn clean_up(CleanupArgs { name }: &CleanupArgs) -> Result<(), Failure> {
-    guard::clean_up(name).map_err(|error| {
+    let cleaned = guard::clean_up(name).map(|()| guard::holding::remove_firewall(name));
+    cleaned.map_err(|error| {
         Failure::new(Exit::OsError, format!("cannot clean up after {name}: {error}"))
     })
 }

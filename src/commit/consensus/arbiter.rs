@@ -184,7 +184,7 @@ impl Arbiter {
         for (node, ended) in &*self.left.lock() {
             table.node_left(*ended, *node, self.return_time(*node));
         }
-        let held = self.holder.upgrade().map(|holder| holder.held(term)).unwrap_or_default();
+        let held = self.holder.upgrade().map_or_default(|holder| holder.held(term));
         let actions = {
             let mut leading = self.leading.lock();
             // Rule 14: proposals that reached this leader earlier are in flight too.

@@ -210,7 +210,7 @@ impl Database {
     /// How long the oldest entry that the log has applied has been waiting to become visible.
     pub fn delay(&self) -> Duration {
         let since = self.state.lock().gate.behind_since();
-        since.map(|since| self.shared.now().saturating_sub(since)).unwrap_or_default()
+        since.map_or_default(|since| self.shared.now().saturating_sub(since))
     }
 
     /// For how long programs have waited for the verdicts on their commits, since the node's start.

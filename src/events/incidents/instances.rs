@@ -48,7 +48,7 @@ impl Applying<'_> {
 
     fn release(&self, application: &str, release: &Release) -> Option<Incident> {
         let Release { number, kind, outcome, failure, .. } = release;
-        let why = failure.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
+        let why = failure.as_ref().map_or_default(|why| format!(": {why}"));
         let what = format!("release {number} ({}): {}{why}", kind.word(), outcome.words());
         let incident = self.incident(IncidentKind::Release, application, &what);
         let next_step =

@@ -33,7 +33,7 @@ impl Message {
         let level_of = |one: &Incident| if is_over(one) { SafetyLevel::Safe } else { one.level };
         incidents.sort_by_key(|one| (Reverse(level_of(one)), Reverse(one.level), one.kind));
         let level = incidents.first().map_or(SafetyLevel::Safe, level_of);
-        let mut title = incidents.first().map(headline).unwrap_or_default();
+        let mut title = incidents.first().map_or_default(headline);
         if title.len() > TITLE_BYTES_MAX {
             title.truncate(title.floor_char_boundary(TITLE_BYTES_MAX));
             title.push('…');
@@ -93,7 +93,7 @@ fn paragraph(incident: &Incident) -> String {
         _ => "The change has not worked.",
     };
     let when = if incident.is_open() { "Since" } else { "At" };
-    let next = next_step.as_ref().map(|step| format!(" What to do: {step}")).unwrap_or_default();
+    let next = next_step.as_ref().map_or_default(|step| format!(" What to do: {step}"));
     format!("{when} {since}: {text}. {meaning}{next}")
 }
 

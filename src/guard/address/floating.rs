@@ -52,7 +52,7 @@ fn is_in_network(ip: IpAddr, own: Address) -> bool {
 
 impl std::fmt::Display for AddressSpec {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let prefix = self.prefix_len.map(|len| format!("/{len}")).unwrap_or_default();
+        let prefix = self.prefix_len.map_or_default(|len| format!("/{len}"));
         write!(f, "{}{prefix}", self.ip)
     }
 }

@@ -2,7 +2,7 @@
 
 mod announce;
 mod floating;
-mod netlink;
+pub(crate) mod netlink;
 mod probe;
 mod sources;
 mod vacancy;

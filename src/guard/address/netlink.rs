@@ -5,7 +5,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use rustix::net::{
-    AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socket_with,
+    AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socket_with,
 };
 
 /// The sizes of `nlmsghdr`, `rtattr`, `ifaddrmsg` and `ifinfomsg`.
@@ -60,7 +60,7 @@ fn octets(ip: IpAddr) -> Vec<u8> {
     }
 }
 
-fn ip_of(bytes: &[u8]) -> Option<IpAddr> {
+pub fn ip_of(bytes: &[u8]) -> Option<IpAddr> {
     <[u8; 4]>::try_from(bytes)
         .map(IpAddr::from)
         .or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
@@ -71,7 +71,7 @@ fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
     bytes.get(at..)?.first_chunk().copied().map(u16::from_ne_bytes)
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
+pub fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
     bytes.get(at..)?.first_chunk().copied().map(u32::from_ne_bytes)
 }
 
@@ -82,7 +82,7 @@ fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     bytes
 }
 
-fn find_attribute(message: &[u8], fixed_bytes: usize, kind: u16) -> Option<&[u8]> {
+pub fn find_attribute(message: &[u8], fixed_bytes: usize, kind: u16) -> Option<&[u8]> {
     let mut rest = message.get(fixed_bytes..)?;
     loop {
         let len = usize::from(u16_at(rest, 0)?);
@@ -94,9 +94,20 @@ fn find_attribute(message: &[u8], fixed_bytes: usize, kind: u16) -> Option<&[u8]
     }
 }
 
-/// Sends one request, and returns the bodies of the answers.
+/// Sends one request about addresses or routes, and returns the bodies of the answers.
 fn request(kind: u16, flags: i32, body: &[u8]) -> io::Result<Vec<Vec<u8>>> {
-    let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, None)?;
+    request_to(None, kind, flags, body)
+}
+
+/// Like [`request`], for any protocol of netlink.
+pub fn request_to(
+    protocol: Option<Protocol>,
+    kind: u16,
+    flags: i32,
+    body: &[u8],
+) -> io::Result<Vec<Vec<u8>>> {
+    let socket =
+        socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, protocol)?;
     let len = (HEADER_BYTES + body.len()) as u32;
     let flags = flags | libc::NLM_F_REQUEST | libc::NLM_F_ACK;
     let flags = flags.cast_unsigned() as u16;

@@ -9,7 +9,7 @@ use super::containers::Container;
 use super::project::Project;
 use super::started::Started;
 use crate::clock::since_boot;
-use crate::health::{Condition, Inquiry, STEADY_TIME, first_in_use};
+use crate::health::{Condition, Inquiry, STEADY_TIME, Stage, first_in_use};
 use crate::observation::{Observed, Port};
 use litefs_py_base::clock::unix_ms;
 use litefs_py_base::procfs::Stat;
@@ -142,7 +142,7 @@ impl Project {
             Err(error) => return Condition::Unknown(error.to_string()),
         };
         started.0.retain(Container::is_guarded);
-        let ports = observed.map(|it| started.ports(&it.port_numbers())).unwrap_or_default();
+        let ports = observed.map_or_default(|it| started.ports(&it.port_numbers()));
         let mut worst = Condition::Up;
         for service in self.images.keys() {
             let is_lasting = self.lasting.contains(service)
@@ -172,10 +172,24 @@ impl Project {
                     Condition::Down(why) if one.is_lasting() && is_sidecar(service, observed) => {
                         Condition::Degraded(why)
                     }
+                    Condition::Down(why)
+                        if inquiry.stage == Stage::Trial && one.state.status == "exited" =>
+                    {
+                        Condition::Crashed(None, why)
+                    }
+                    Condition::Down(why)
+                        if inquiry.stage == Stage::Trial && one.restart_count > 0 =>
+                    {
+                        Condition::Crashed(Some(one.restart_count), why)
+                    }
                     other => other,
                 });
             }
         }
-        if is_empty { worst.or_worse(nothing()) } else { worst }
+        if is_empty && !matches!(worst, Condition::Crashed(..)) {
+            worst.or_worse(nothing())
+        } else {
+            worst
+        }
     }
 }

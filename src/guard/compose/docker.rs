@@ -88,7 +88,7 @@ impl Docker {
     /// events that it remembers. Otherwise it waits for one, or for the engine's end.
     pub async fn has_event(&self, filters: &Value, since_ms: u64, until_ms: Option<u64>) -> bool {
         let seconds = |ms: u64| format!("{}.{:03}000000", ms / 1000, ms % 1000);
-        let until = until_ms.map(|ms| format!("&until={}", seconds(ms))).unwrap_or_default();
+        let until = until_ms.map_or_default(|ms| format!("&until={}", seconds(ms)));
         let filters = http::percent_encode(&filters.to_string());
         let path = format!("/events?since={}{until}&filters={filters}", seconds(since_ms));
         let Ok(mut response) = self.send(Method::GET, &path, &Value::Null).await else {

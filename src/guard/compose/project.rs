@@ -47,7 +47,7 @@ pub struct Project {
     /// The user's file, if the guard runs a copy of the project.
     original_file: Option<PathBuf>,
     guard_directory: PathBuf,
-    cgroup: Cgroup,
+    pub(crate) cgroup: Cgroup,
     /// The image of each service that has containers.
     pub(super) images: BTreeMap<String, String>,
     /// The services whose containers should never exit.

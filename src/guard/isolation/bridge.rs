@@ -85,7 +85,7 @@ impl Bridge {
             let (running, port) = (running(), port.clone());
             tokio::spawn(async move {
                 if let Some(clone) = connect(&running, &port, from.ip()).await {
-                    relay(Side::Tcp(client), Side::Tcp(clone), std::future::pending()).await;
+                    relay(Side::Tcp(client), Side::Tcp(clone), None, std::future::pending()).await;
                 }
             });
         }

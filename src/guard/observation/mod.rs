@@ -2,6 +2,7 @@
 //!
 //! `app add` stores what it has seen as [`Observed`], and the guards hold every instance to that. All calls block.
 
+pub(crate) mod connections;
 mod ports;
 mod process;
 
@@ -11,7 +12,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use super::needs::Need;
-pub use ports::{Port, Protocol, listening_ports, numbers_in, ports_of_machine};
+pub use ports::{Port, Protocol, listening_ports, numbers_in, ports_of_machine, sockets_of};
 pub use process::{FileId, Process, find_user_of, path_in, written_files};
 
 /// The part of a definition that does not follow from its options.

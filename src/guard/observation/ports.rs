@@ -86,7 +86,8 @@ fn ephemeral_ports() -> RangeInclusive<u16> {
     numbers.next().unwrap_or(32768)..=numbers.next().unwrap_or(60999)
 }
 
-fn sockets_of(process: &Process) -> impl Iterator<Item = u64> {
+/// The inode numbers of the sockets that a process has open.
+pub fn sockets_of(process: &Process) -> impl Iterator<Item = u64> {
     process.fd().into_iter().flatten().flatten().filter_map(|open| match open.target {
         FDTarget::Socket(inode) => Some(inode),
         _ => None,

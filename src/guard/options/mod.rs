@@ -4,7 +4,7 @@ mod to_settings;
 mod values;
 
 pub use to_settings::OptionsError;
-pub(crate) use values::Endpoint;
+pub use values::Endpoint;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;

@@ -132,6 +132,12 @@ impl Options {
     /// Checks what has to hold between the options. An update names only some of them, so clap cannot do that.
     fn check_combination(&self, name: &str) -> Result<(), OptionFault> {
         let fault = |options, why| Err(OptionFault::new(options, why));
+        // A line break would begin another setting in a unit's drop-in.
+        let has_control = |path: &PathBuf| path.to_string_lossy().contains(char::is_control);
+        if self.local.iter().chain(&self.replicate).chain(&self.data_at).any(has_control) {
+            let why = "a path has a line break or another control character; rename it";
+            return fault(&["local", "replicate", "data-at"], why);
+        }
         if !self.listen.is_empty() && self.listen.len() != self.to.len() {
             fault(&["listen", "to"], "give one --to for each --listen")
         } else if self.proxy_protocol && self.to.is_empty() {

@@ -45,7 +45,7 @@ pub fn packages_of(files: &[PathBuf]) -> BTreeSet<String> {
     let mut search = tool::command("dpkg-query");
     // It fails if one of them belongs to no package, but still prints the others.
     let printed = search.args(["--search", "--"]).args(files).args(without_usr).output();
-    let printed = printed.map(|output| output.stdout).unwrap_or_default();
+    let printed = printed.map_or_default(|output| output.stdout);
     let package = |line: &str| Some(line.split_once(": /")?.0.split(':').next()?.to_owned());
     String::from_utf8_lossy(&printed)
         .lines()
@@ -60,7 +60,7 @@ fn versions(packages: &BTreeSet<String>) -> BTreeMap<String, String> {
     }
     let mut query = tool::command("dpkg-query");
     query.args(["--show", "--showformat=${Package} ${Version}\\n", "--"]).args(packages);
-    let printed = query.output().map(|output| output.stdout).unwrap_or_default();
+    let printed = query.output().map_or_default(|output| output.stdout);
     let upstream = |line: &str| {
         let (package, version) = line.split_once(' ').filter(|(_, version)| !version.is_empty())?;
         Some((package.to_owned(), version.rsplit_once('-').map_or(version, |it| it.0).to_owned()))
@@ -102,8 +102,7 @@ fn describe_lacking(files: &[&PathBuf], roots: &BTreeSet<PathBuf>) -> Option<Str
         String::new()
     };
     let directory = roots.iter().find(|root| first.starts_with(root) && root != first);
-    let replicate =
-        directory.map(|it| format!("--replicate {} or ", it.display())).unwrap_or_default();
+    let replicate = directory.map_or_default(|it| format!("--replicate {} or ", it.display()));
     Some(format!(
         "it lacks the settings in {}{more}; copy them, or give litefs-py app update {replicate}--local",
         names(count)

@@ -292,7 +292,7 @@ impl Conversion {
             Some(Exec::Many(commands)) => commands.iter().map(|it| self.command(it)).collect(),
         };
         let last = litefs.before_exec.pop().filter(|last| litefs.candidate || !last.if_candidate);
-        litefs.exec = last.map(|last| last.command).unwrap_or_default();
+        litefs.exec = last.map_or_default(|last| last.command);
     }
 
     fn command(&mut self, Command { cmd, if_candidate }: &Command) -> StartCommand {

@@ -26,7 +26,7 @@ pub fn expand(text: &str, env: &dyn Fn(&str) -> Option<String>, unset: &mut Vec<
                 rest = after;
             }
             (name, taken) => {
-                expanded.push_str(&name.map(|name| value(name, &mut get)).unwrap_or_default());
+                expanded.push_str(&name.map_or_default(|name| value(name, &mut get)));
                 rest = after.get(taken..).unwrap_or_default();
             }
         }

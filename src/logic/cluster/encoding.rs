@@ -4,11 +4,16 @@
 //! big-endian), and the state as postcard. A released format never changes. A new shape of the state gets a new
 //! format, and [`old_formats`] converts the earlier ones when they are read.
 
+use std::sync::Arc;
+
 use super::{State, old_formats};
+use litefs_py_base::ClusterVersion;
 
 /// "litefs-py cluster state".
 const MAGIC: [u8; 8] = *b"LFSPYCST";
-const FORMAT: u32 = 7;
+/// This format has the applications' saved states behind all that format 7 has.
+const FORMAT: u32 = 8;
+const FORMAT_7: u32 = 7;
 const HEADER: usize = 16;
 
 /// Why bytes cannot be decoded as a state.
@@ -32,12 +37,18 @@ pub enum DecodeError {
 }
 
 impl State {
-    /// The state in the newest format. Rule 151: the release before has to know that format until the cluster's version is
-    /// raised.
+    /// Rule 151: until the cluster's version is raised, this is a format that the release before can read.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let header = [&MAGIC[..], &FORMAT.to_be_bytes(), &[0; 4]].concat();
-        let encoded = postcard::serialize_with_flavor(self, header);
+        let header = |format: u32| [&MAGIC[..], &format.to_be_bytes(), &[0; 4]].concat();
+        let encoded = if self.version < ClusterVersion::V6 {
+            postcard::serialize_with_flavor(self, header(FORMAT_7))
+        } else {
+            postcard::serialize_with_flavor(
+                &(self, self.applications.saved_states()),
+                header(FORMAT),
+            )
+        };
         // Encoding into memory cannot fail, because every map knows its length. If it did, `decode` would refuse the
         // empty result.
         let mut bytes = encoded.unwrap_or_default();
@@ -70,14 +81,20 @@ impl State {
             return Err(DecodeError::Checksum { expected, found });
         }
         let decoded = match version {
-            FORMAT => postcard::take_from_bytes::<Self>(body),
+            FORMAT => {
+                postcard::take_from_bytes::<(Self, _)>(body).map(|((mut state, saved), rest)| {
+                    Arc::make_mut(&mut state.applications).set_saved_states(saved);
+                    (state, rest)
+                })
+            }
+            FORMAT_7 => postcard::take_from_bytes::<Self>(body),
             old => old_formats::decode(old, body),
         };
         let (state, rest) = decoded.map_err(|error| DecodeError::Content(format!("{error:?}")))?;
         if !rest.is_empty() {
             return Err(DecodeError::Content(format!("{} bytes are left over", rest.len())));
         }
-        if !state.is_consistent() {
+        if !state.is_consistent() || (version == FORMAT) != (state.version >= ClusterVersion::V6) {
             return Err(DecodeError::Content("its parts contradict each other".into()));
         }
         Ok(state)
@@ -120,7 +137,7 @@ mod tests {
 
     /// Prepends a header with the correct checksum to any content.
     fn sealed(body: &[u8]) -> Vec<u8> {
-        sealed_as(FORMAT, body)
+        sealed_as(FORMAT_7, body)
     }
 
     fn sealed_as(version: u32, body: &[u8]) -> Vec<u8> {
@@ -281,8 +298,8 @@ mod tests {
         bytes[0] = b'X';
         assert_eq!(State::decode(&bytes), Err(DecodeError::Magic));
         let mut bytes = good.clone();
-        bytes[11] = 8;
-        assert_eq!(State::decode(&bytes), Err(DecodeError::Version(8)));
+        bytes[11] = 9;
+        assert_eq!(State::decode(&bytes), Err(DecodeError::Version(9)));
 
         let mut body = good[HEADER..].to_vec();
         body.push(0);

@@ -11,10 +11,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::applications::ApplicationChange;
+use super::applications::{ApplicationChange, OperationStep};
 use super::{Authority, Claims, Cursors, Imported, LeaseChange, Refused, Registration};
 use litefs_py_base::approvals::Approval;
 use litefs_py_base::config::EngineKind;
+use litefs_py_base::releases::OperationAction;
 use litefs_py_base::{ClusterVersion, DatabaseName, Incarnation, NodeId, Position};
 
 /// How many seconds a token is remembered after it expires, so that a late node can be told why it is refused.
@@ -169,6 +170,10 @@ impl Change {
     #[must_use]
     pub fn needed_version(&self) -> ClusterVersion {
         match self {
+            Self::Application(ApplicationChange::Operation {
+                step: OperationStep::Request { action: OperationAction::SaveState { .. }, .. },
+                ..
+            }) => ClusterVersion::V6,
             Self::Settings(_)
             | Self::Cursors(_)
             | Self::Claims(_)

@@ -48,6 +48,8 @@ pub struct JoinRequest {
 /// The answer to a [`JoinRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JoinAnswer {
+    /// Postcard numbers the variants by their places, and members of the release before read the others.
+    Unused(NoValue),
     /// The token, the name or the address is not accepted.
     Refused(String),
     /// The cluster has no leader or no quorum, so the new node should retry.
@@ -57,6 +59,10 @@ pub enum JoinAnswer {
     /// The cluster has this engine. The node is admitted when it asks again with that one.
     Engine(EngineKind),
 }
+
+/// The content of a variant that only keeps its place.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NoValue {}
 
 /// Everything that a new node needs to start.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

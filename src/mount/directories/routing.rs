@@ -93,7 +93,7 @@ impl Directories {
             let (what, name) = request.operation.describe();
             let stat =
                 instance_of(node).and_then(|instance| self.files.attributes.stat(instance).ok());
-            let own_name = stat.map(|stat| stat.entry.name).unwrap_or_default();
+            let own_name = stat.map_or_default(|stat| stat.entry.name);
             self.shared.refusals.log(what, &name.unwrap_or(OsStr::from_bytes(&own_name)), error);
         }
     }

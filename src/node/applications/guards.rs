@@ -25,6 +25,7 @@ use litefs_py_commit::AllDatabases;
 use litefs_py_files::Files;
 use litefs_py_logic::cluster::applications::{Applications, Fenced, Grant, Guard, Report};
 use litefs_py_members::{Membership, NodeGroup, Tasks};
+use litefs_py_mesh::open_requests::{Exchange, OpenRequests};
 
 /// A second guard of the same application is refused unless the first one has been silent for this long.
 const SILENCE_OF_DEAD_GUARD: Duration = Duration::from_millis(1500);
@@ -56,6 +57,8 @@ struct LocalGuard {
     heard: Instant,
     last: GuardReport,
     commit_wait: CommitWait,
+    /// The requests that other nodes have forwarded to its instance.
+    requests: Arc<OpenRequests>,
     /// Reports are handled one at a time, so that a late one never fences an instance that a later one has let start.
     turn: Arc<tokio::sync::Mutex<()>>,
 }
@@ -135,21 +138,24 @@ impl Guards {
     }
 
     /// Rule 60: where the instance of this epoch listens, if it runs here and is ready. So no client reaches an
-    /// instance of another epoch.
+    /// instance of another epoch. The connection counts among the open requests from now on.
     pub fn address_of(
         &self,
         name: &str,
         epoch: u64,
         port: usize,
-    ) -> Option<(SocketAddr, Option<ClientSources>)> {
+    ) -> Option<(SocketAddr, Option<ClientSources>, Exchange)> {
         let all = self.leader.applications();
         all.get(name).filter(|application| !application.is_ending())?;
         all.holder_in(name, epoch)?;
         let ready = InstanceReport::Running { epoch, is_ready: true };
         let guards = self.by_name.lock();
-        let last = &guards.get(name).filter(|guard| guard.last.instance == ready)?.last;
+        let LocalGuard { last, requests, .. } = guards.get(name)?;
+        if last.instance != ready || last.has_closed_ports() {
+            return None;
+        }
         let address = last.to.iter().chain(&last.further_to).nth(port)?.parse().ok()?;
-        Some((address, last.sources.clone()))
+        Some((address, last.sources.clone(), requests.follow()))
     }
 
     pub fn request_restart(&self, name: &str, epoch: u64) {
@@ -265,14 +271,21 @@ impl Guards {
                 "cannot run {name}: another guard of it is running on this machine; stop that one first"
             )));
         }
-        let turn = all.get(name).map(|known| Arc::clone(&known.turn)).unwrap_or_default();
+        let turn = all.get(name).map_or_default(|known| Arc::clone(&known.turn));
         let heard = Instant::now();
         let known =
             all.get(name).filter(|known| known.last.commits_behind == report.commits_behind);
-        let mut commit_wait = known.map(|known| known.commit_wait).unwrap_or_default();
+        let mut commit_wait = known.map_or_default(|known| known.commit_wait);
         commit_wait.measure(heard, || self.databases.commit_wait_in(&report.options.directory));
-        let guard =
-            LocalGuard { heard, last: report.clone(), commit_wait, turn: Arc::clone(&turn) };
+        let requests = all.get(name).map_or_default(|known| Arc::clone(&known.requests));
+        requests.set_draining(report.has_closed_ports());
+        let guard = LocalGuard {
+            heard,
+            last: report.clone(),
+            commit_wait,
+            requests,
+            turn: Arc::clone(&turn),
+        };
         all.insert(name.to_owned(), guard);
         Ok(turn)
     }
@@ -322,7 +335,10 @@ impl Guards {
             fenced: None,
             with: report.findings.iter().flat_map(|findings| findings.with.clone()).collect(),
             revision: report.findings.as_ref().and_then(|findings| findings.revision),
-            holds_clients: report.findings.as_ref().is_some_and(|findings| findings.holds_clients),
+            holds_clients: report
+                .findings
+                .as_ref()
+                .is_some_and(|findings| findings.can_close_ports),
         })
     }
 
@@ -380,6 +396,11 @@ impl Guards {
     ) -> GuardAnswer {
         let Some(epoch) = answer.epoch else { return answer };
         answer.restart = self.requested_restart(&report.name, epoch);
+        if from_guard.has_closed_ports() {
+            let guards = self.by_name.lock();
+            let silence = guards.get(&report.name).and_then(|it| it.requests.shortest_silence());
+            answer.request_silence_ms = silence.map(|it| it.as_millis() as u64);
+        }
         let databases = &self.databases;
         let loses_files =
             epoch < self.first_index_of_mount || self.is_mount_ending.load(Ordering::Relaxed);

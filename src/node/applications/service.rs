@@ -121,12 +121,12 @@ impl ApplicationService {
 
     /// What the guards on this machine warn of.
     pub fn problems(&self) -> Vec<SafetyProblem> {
-        self.guards.get().map(Guards::problems).unwrap_or_default()
+        self.guards.get().map_or_default(Guards::problems)
     }
 
     /// What the guards on this machine have found out, by the names of their applications.
     pub fn findings(&self) -> BTreeMap<String, GuardFindings> {
-        self.guards.get().map(Guards::findings).unwrap_or_default()
+        self.guards.get().map_or_default(Guards::findings)
     }
 
     /// Answers another node.
@@ -199,13 +199,16 @@ impl ApplicationService {
         request: OperationRequest,
         time: Duration,
     ) -> Result<ReleaseHistory> {
-        let OperationRequest { worker, action, ticket } = request;
+        let OperationRequest { worker, mut action, ticket } = request;
         // Rule 80: access to the API is not enough to run code as root.
         if matches!(action, OperationAction::Offer(_))
             && !self.redeem(ticket.unwrap_or_default()).await
         {
             let why = "only root on the machine of a node can offer a definition; use litefs-py app there";
             return Err(ApplicationError::Refused(why.to_owned()));
+        }
+        if let OperationAction::Offer(offer) = &mut action {
+            offer.changes_software = true;
         }
         let deadline = Instant::now() + time;
         let is_pause = action == OperationAction::Pause;

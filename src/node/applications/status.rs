@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use litefs_py_base::NodeId;
 use litefs_py_base::applications::ApplicationStatus;
 use litefs_py_base::releases::{OperationStatus, Release, ReleaseHistory};
-use litefs_py_logic::cluster::applications::{Application, Applications, Operation};
+use litefs_py_logic::cluster::applications::{Application, Applications, Goal, Operation};
 use litefs_py_members::Known;
 
 pub fn describe(
@@ -34,6 +34,7 @@ pub fn describe(
         machines: BTreeMap::new(),
         release: newest.map(|release| Release { software: String::new(), ..release.clone() }),
         operation: all.operation(name).map(|operation| describe_operation(operation, members)),
+        is_halted: application.goal == Goal::Halt,
     }
 }
 
@@ -54,6 +55,7 @@ pub fn describe_operation(operation: &Operation, members: &Known) -> OperationSt
 pub fn describe_history(all: &Applications, name: &str, members: &Known) -> ReleaseHistory {
     ReleaseHistory {
         releases: all.history(name).iter().flat_map(|it| it.all_releases()).cloned().collect(),
+        saved: all.history(name).map_or_default(|it| it.saved.clone()),
         operation: all.operation(name).map(|operation| describe_operation(operation, members)),
     }
 }

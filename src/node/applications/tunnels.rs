@@ -158,7 +158,7 @@ pub async fn serve(leader: &Leader, guards: &Guards, mut connection: Connection)
     }
     // The gate is taken first, because the node drops it when the epoch ends.
     let gate = guards.write_behind.gate(epoch);
-    let (address, sources) = guards.address_of(name, epoch, wishes.port)?;
+    let (address, sources, exchange) = guards.address_of(name, epoch, wishes.port)?;
     let instance =
         timeout(OPEN_TIMEOUT, connect_for(client, address, sources.as_ref())).await.ok()?.ok()?;
     connection.sender.send(Bytes::from_static(WISHES_MET)).await.ok()?;
@@ -167,6 +167,6 @@ pub async fn serve(leader: &Leader, guards: &Guards, mut connection: Connection)
         sleep(LINGER_TIME).await;
     };
     let client = Side::tunnel(connection.into_stream());
-    relay(client, Side::instance(instance, gate), epoch_ends).await;
+    relay(client, Side::instance(instance, gate), Some(exchange), epoch_ends).await;
     Some(())
 }

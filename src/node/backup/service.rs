@@ -209,7 +209,7 @@ impl Backups {
                 ..
             } = uploader.progress().borrow().clone();
             let (drill_node, drill_failure) =
-                drill.map(|drill| (Some(drill.node), drill.failure)).unwrap_or_default();
+                drill.map_or_default(|drill| (Some(drill.node), drill.failure));
             let url = target.url.clone();
             let behind_ms = elapsed_ms(behind_since);
             (
@@ -283,7 +283,7 @@ impl Backups {
                 })
             };
             let all: Vec<_> = started.await.map_err(changed)?.iter().map(hurry).collect();
-            if request.any_target && request.point.is_none() {
+            if request.any_target {
                 let (url, _) = select_ok(all).await?;
                 return Ok(self.status().into_iter().filter(|target| target.url == url).collect());
             }
@@ -299,6 +299,7 @@ impl Backups {
         if let Some(naming) = &request.point {
             self.change_name(
                 naming,
+                &targets,
                 timeout.saturating_sub(began.elapsed()).max(NAMING_TIMEOUT_MIN),
             )
             .await?;
@@ -306,10 +307,16 @@ impl Backups {
         Ok(targets)
     }
 
-    /// A name is given in all targets, and forgotten in those that have it. No failure here is one to retry blindly,
+    /// A name is given in all of these targets, and forgotten in those that have it. No failure here is one to retry blindly,
     /// because some targets may have the name by then.
-    async fn change_name(&self, naming: &Naming, timeout: Duration) -> Result<(), BackupRefusal> {
-        let uploaders = self.uploaders.borrow().clone();
+    async fn change_name(
+        &self,
+        naming: &Naming,
+        targets: &[BackupStatus],
+        timeout: Duration,
+    ) -> Result<(), BackupRefusal> {
+        let mut uploaders = self.uploaders.borrow().clone();
+        uploaders.retain(|(target, _)| targets.iter().any(|it| it.url == target.url));
         let asked = uploaders.iter().map(|(_, uploader)| uploader.change_name(naming.clone()));
         let answers = tokio::time::timeout(timeout, try_join_all(asked)).await;
         let Some(answers) = answers.ok().and_then(Result::ok).filter(|all| !all.is_empty()) else {

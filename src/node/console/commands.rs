@@ -141,7 +141,10 @@ impl Commands {
         request: ContentsRequest,
     ) -> Result<BackupContents, Unavailable> {
         let mut command = self.command(&["backup", "list"]);
-        command.arg(format!("--at={}", request.at.as_deref().unwrap_or("now")));
+        if request.state.is_some() {
+            command.env("TZ", "UTC");
+        }
+        command.arg(format!("--at={}", request.state.or(request.at).as_deref().unwrap_or("now")));
         command.args(["--", request.path.as_deref().unwrap_or(".")]);
         Ok(run(command).await?)
     }
@@ -152,10 +155,13 @@ impl Commands {
 
     /// Builds the command so that no text of the request can be read as an option.
     fn restore_command(&self, request: &RestoreRequest) -> Command {
-        let RestoreRequest { database, at, position, new_name, skip_damaged } = request;
+        let RestoreRequest { database, at, position, state, new_name, skip_damaged } = request;
         let mut command = self.command(&["restore"]);
         command.args(at.iter().map(|at| format!("--at={at}")));
         command.args(position.iter().map(|position| format!("--position={position}")));
+        if let Some(state) = state {
+            command.arg(format!("--state={state}")).env("TZ", "UTC");
+        }
         command
             .arg(new_name.as_ref().map_or("--in-place".to_owned(), |name| format!("--as={name}")));
         command.args(skip_damaged.then_some("--skip-damaged"));

@@ -60,8 +60,7 @@ impl Comparison {
 
     async fn describe(&self, node: NodeId) -> DataDifference {
         let theirs = PositionsCall::call(&self.peers, node, &(), ANSWER_TIMEOUT).await;
-        let databases =
-            theirs.map(|theirs| self.positions().differences(&theirs)).unwrap_or_default();
+        let databases = theirs.map_or_default(|theirs| self.positions().differences(&theirs));
         self.view.difference_from(node, databases)
     }
 }

@@ -56,9 +56,7 @@ enum Job {
 impl Job {
     fn destination(&self) -> String {
         match self {
-            Self::Message(receiver, _) => {
-                receiver.channel().map(|it| it.to_string()).unwrap_or_default()
-            }
+            Self::Message(receiver, _) => receiver.channel().map_or_default(|it| it.to_string()),
             Self::Heartbeat(url) => url.to_string(),
         }
     }

@@ -220,6 +220,9 @@ fn application(
     }
     Some(match state {
         ApplicationState::Stopped => return None,
+        ApplicationState::Failed if application.is_halted => {
+            problem(Kind::ApplicationFailed, "stays down after a failed release").with_next_step(application.advice_on_halt())
+        }
         ApplicationState::Failed if is_after_deploy(application) => {
             problem(Kind::ApplicationFailed, "keeps failing").with_next_step(format!(
                 "litefs-py app logs {name} may say why; litefs-py app rollback {name} goes back with the earlier data, \

@@ -88,6 +88,6 @@ async fn a_log_that_is_purged_beyond_the_state_is_refused() {
     log.purge(EntryId { term: 1, index: 7 }).unwrap();
     log.close();
     let started = start(&directory).await;
-    let error = started.err().map(|error| error.to_string()).unwrap_or_default();
+    let error = started.err().map_or_default(|error| error.to_string());
     assert!(error.contains("purged up to entry 7"), "{error}");
 }

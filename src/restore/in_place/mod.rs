@@ -6,6 +6,7 @@
 //! the switch is atomic, but the whole is not. After an interruption, the same command does the rest.
 
 mod compare;
+mod later;
 mod mount;
 mod run;
 mod staging;

@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use crate::contents::{Contents, database_name};
+use crate::downloads::UndoPoint;
 use crate::error::{NodeError, Result, cannot};
 use litefs_py_base::Position;
 use litefs_py_base::config::Config;
@@ -16,8 +17,8 @@ pub trait Undo {
     /// Waits until one target has all that is committed.
     fn back_up(&self) -> Result<(), NodeError>;
 
-    /// Backs up the present content of a path, and returns the time that restores it.
-    fn back_up_moment(&self, root: &Path) -> Result<i64, NodeError>;
+    /// Backs up the present content of a path, and returns the point that restores it.
+    fn back_up_moment(&self, root: &Path) -> Result<UndoPoint, NodeError>;
 }
 
 pub struct Mount {

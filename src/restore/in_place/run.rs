@@ -1,10 +1,11 @@
 //! The steps of a restore in place, up to its first change.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::compare::Comparison;
+use super::later::{Later, LaterFiles};
 use super::mount::{Mount, Undo};
 use super::staging::Staging;
 use super::switch::{Options, StagedFile, Switch, Work};
@@ -14,9 +15,8 @@ use crate::error::{RestoreError, Result, cannot};
 use crate::source::Source;
 use crate::workspace::{Workspace, name_for, remove};
 use litefs_py_backup::check_room;
-use litefs_py_base::date::rfc3339;
 use litefs_py_files::{set_attributes, set_xattrs};
-use litefs_py_store::beside;
+use litefs_py_store::{PageWriter, SqliteFile, beside};
 
 pub struct InPlace<'a> {
     source: &'a Source,
@@ -24,6 +24,9 @@ pub struct InPlace<'a> {
     workspace: &'a Workspace,
     comparison: Comparison<'a>,
     downloads: Downloads<'a>,
+    /// The databases that were written, each with its copy, and the journals that went into those.
+    written: BTreeMap<&'a Path, PathBuf>,
+    absorbed: BTreeSet<PathBuf>,
 }
 
 impl<'a> InPlace<'a> {
@@ -36,18 +39,28 @@ impl<'a> InPlace<'a> {
     ) -> Result<Self> {
         let comparison = Comparison::new(source, contents);
         let downloads = Downloads::new(source, contents, workspace);
-        let mut restore = Self { source, contents, workspace, comparison, downloads };
+        let mut restore = Self {
+            source,
+            contents,
+            workspace,
+            comparison,
+            downloads,
+            written: BTreeMap::new(),
+            absorbed: BTreeSet::new(),
+        };
         restore.fetch_changed(mount)?;
         Ok(restore)
     }
 
     /// `mount` has to be looked at anew, because programs have written during the download. Every error but
     /// [`RestoreError::Incomplete`] leaves the mount as it was, and not with some old and some new files (Rule 77).
-    pub fn run(mut self, mount: &Mount, undo: &dyn Undo, options: Options) -> Result<Outcome> {
+    pub fn run(&mut self, mount: &Mount, undo: &dyn Undo, options: Options) -> Result<Outcome> {
         let changed = self.fetch_changed(mount)?;
         let contents = self.contents;
         let observer = self.source.observer;
         let work = self.work(mount, &changed)?;
+        self.written.clone_from(&work.databases);
+        self.absorbed.clone_from(&work.absorbed);
         let mut staging = Staging::new(mount, &contents.root, contents.is_directory())?;
         check_room(&mount.path, work.file_bytes + work.database_bytes)?;
         let skipped = &self.downloads.damage;
@@ -60,7 +73,7 @@ impl<'a> InPlace<'a> {
         if skipped.contains_key(&contents.root) {
             return Ok(outcome);
         }
-        outcome.undo_ms = switch.back_up()?;
+        outcome.undo = switch.back_up()?;
         let files = self.stage(&work, &mut staging)?;
         switch.check()?;
         match switch.run(staging, &files, &mut outcome) {
@@ -72,10 +85,40 @@ impl<'a> InPlace<'a> {
                 Err(error)
             }
             Err(error) => {
-                let undo_at = outcome.undo_ms.map(rfc3339);
+                let undo_at = outcome.undo.map(|point| format!("entry:{}", point.entry));
                 Err(RestoreError::Incomplete { source: Box::new(error), undo_at })
             }
         }
+    }
+
+    /// The paths at which the mount differs from the backup. After [`Self::run`], there are none unless something else
+    /// has written there. Files that were created later count if the restore `removes` them.
+    pub fn differences(&mut self, mount: &Mount, removes: bool) -> Result<BTreeSet<PathBuf>> {
+        let (contents, skipped) = (self.contents, &self.downloads.damage);
+        let mut differences = BTreeSet::new();
+        for path in self.comparison.changed(mount)? {
+            let is_equal = match self.written.get(path) {
+                Some(copy) if mount.databases.contains_key(path) => {
+                    PageWriter::begin(&mount.place(path))?
+                        .has_content_of(&SqliteFile::open(copy)?)?
+                }
+                _ => self.absorbed.contains(path) || skipped.contains_key(path),
+            };
+            if !is_equal {
+                differences.insert(path.to_owned());
+            }
+        }
+        for (path, item) in &contents.items {
+            if item.is_directory() && !mount.found(path).is_some_and(|found| found.is_dir()) {
+                differences.insert(path.clone());
+            }
+        }
+        if removes && mount.place(&contents.root).is_dir() {
+            differences.extend(
+                LaterFiles { contents, mount, skipped }.visit(&contents.root, Later::Keep)?,
+            );
+        }
+        Ok(differences)
     }
 
     /// Returns the paths that differ, and can be restored.

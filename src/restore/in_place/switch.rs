@@ -8,29 +8,19 @@ use std::time::Duration;
 
 use rustix::fs::{Access, access};
 
+use super::later::{Later, LaterFiles};
 use super::mount::{Mount, Undo};
 use super::staging::Staging;
 use crate::contents::{Contents, Item, JOURNALS, database_name};
-use crate::downloads::Outcome;
+use crate::downloads::{Outcome, UndoPoint};
 use crate::error::{Damage, NodeError, RestoreError, Result, cannot};
 use crate::progress::{Observer, Progress};
 use crate::workspace::remove;
-use litefs_py_base::applications::DEFINITIONS_DIRECTORY;
 use litefs_py_files::{Entry, remove_other_xattrs, set_attributes, set_permissions, set_xattrs};
 use litefs_py_store::{beside, replace};
 
 /// How long a restore waits for programs to release a database's lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Names in the top directory that belong to the mount itself.
-const OWN_NAMES: [&str; 3] = [".primary", ".lag", "lost+found"];
-
-/// What becomes of the files that were created after the restored time.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Later {
-    Keep,
-    Remove,
-}
 
 #[derive(Clone, Copy)]
 pub struct Options {
@@ -79,8 +69,8 @@ pub struct Switch<'a> {
 }
 
 impl Switch<'_> {
-    /// Backs up what will be replaced, and returns the time that restores it.
-    pub fn back_up(&self) -> Result<Option<i64>> {
+    /// Backs up what will be replaced, and returns the point that restores it.
+    pub fn back_up(&self) -> Result<Option<UndoPoint>> {
         let root = &self.contents.root;
         if self.is_one_database() || self.mount.found(root).is_none() {
             return Ok(None);
@@ -120,7 +110,7 @@ impl Switch<'_> {
             self.give_name(file).map_err(cannot("write", &self.mount.place(file.path)))?;
         }
         staging.finish()?;
-        let backs_up = self.is_one_database() || outcome.undo_ms.is_some();
+        let backs_up = self.is_one_database() || outcome.undo.is_some();
         let progress = Progress::new(self.observer, "writing databases", self.work.database_bytes);
         for (path, item) in self.contents.items.iter().filter(|(path, _)| self.is_restored(path)) {
             let undo = match (self.work.databases.get(path.as_path()), item) {
@@ -137,7 +127,7 @@ impl Switch<'_> {
         outcome.written = files.len() + self.work.databases.len();
         if self.contents.is_directory() {
             let later = if self.options.removes { Later::Remove } else { Later::Keep };
-            outcome.later = self.visit_later(&self.contents.root, later)?;
+            outcome.later = self.visit_later(later)?.len();
         }
         self.set_all_attributes()
     }
@@ -161,7 +151,7 @@ impl Switch<'_> {
         Ok(written.any(|path| self.mount.found(path).is_some())
             || directories
                 .any(|(path, _)| self.mount.found(path).is_some_and(|found| !found.is_dir()))
-            || (removes && self.visit_later(&self.contents.root, Later::Keep)? > 0))
+            || (removes && !self.visit_later(Later::Keep)?.is_empty()))
     }
 
     fn unless_forced<T>(&self, path: &Path, backed_up: Result<T, NodeError>) -> Result<Option<T>> {
@@ -272,60 +262,9 @@ impl Switch<'_> {
         }
     }
 
-    /// Counts the files and databases in this directory that were created later, and keeps or removes them.
-    fn visit_later(&self, directory: &Path, later: Later) -> Result<usize> {
-        let failed = |error: io::Error| cannot("read", &self.mount.place(directory))(error);
-        let listed: io::Result<Vec<_>> =
-            fs::read_dir(self.mount.place(directory)).map_err(failed)?.collect();
-        let mut count = 0;
-        for found in listed.map_err(failed)? {
-            let path = directory.join(found.file_name());
-            let kind = found.file_type().map_err(failed)?;
-            if self.skipped.contains_key(&path)
-                || self.is_companion(&path)
-                || OWN_NAMES.iter().any(|name| path == Path::new(name))
-                // A running application needs its definition, whenever that was made.
-                || path.starts_with(DEFINITIONS_DIRECTORY)
-            {
-                continue;
-            }
-            if kind.is_dir() {
-                count += self.visit_later(&path, later)?;
-            }
-            // The backup has no sockets and pipes, and may have no ordinary files at all.
-            let has_backup = if self.mount.databases.contains_key(&path) {
-                !self.mount.is_excluded(self.contents, &path)
-            } else {
-                self.contents.tree.is_some()
-                    && (kind.is_dir() || kind.is_file() || kind.is_symlink())
-            };
-            // An empty file whose name `backup.exclude` covers is not among the items.
-            let may_have_been = self.contents.was_excluded(&path)
-                && found.metadata().is_ok_and(|file| file.is_file() && file.len() == 0);
-            if !has_backup || may_have_been || self.contents.items.contains_key(&path) {
-                continue;
-            }
-            count += usize::from(!kind.is_dir());
-            if later == Later::Remove {
-                let place = found.path();
-                match if kind.is_dir() { fs::remove_dir(&place) } else { remove(&place) } {
-                    Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {}
-                    removed => removed.map_err(cannot("remove", &place))?,
-                }
-            }
-        }
-        Ok(count)
-    }
-
-    /// Whether this is one of the files that the mount shows beside a database.
-    fn is_companion(&self, path: &Path) -> bool {
-        let is_database = |path: &Path| {
-            self.mount.databases.contains_key(path)
-                || self.skipped.contains_key(path)
-                || matches!(self.contents.items.get(path), Some(Item::Database(..)))
-        };
-        let base = |suffix| path.to_str()?.strip_suffix(suffix).map(Path::new);
-        JOURNALS.into_iter().chain(["-shm", "-pos"]).filter_map(base).any(is_database)
+    fn visit_later(&self, later: Later) -> Result<Vec<PathBuf>> {
+        let Self { contents, mount, skipped, .. } = *self;
+        LaterFiles { contents, mount, skipped }.visit(&contents.root, later)
     }
 
     /// Directories come after their content, because changing the content updates their times.

@@ -20,6 +20,7 @@ use crate::error::failed;
 use crate::project::{Content, PROJECTS_BYTES_MAX};
 use crate::seed::{Machine, SECRETS_DIRECTORY, Seed, Witness, in_order_of_starting};
 use application::Described;
+use litefs_py_applications::definition::Claims;
 use litefs_py_backup::Target;
 use litefs_py_base::applications::APPLICATIONS_MAX;
 use litefs_py_base::clock::unix_seconds;
@@ -28,7 +29,6 @@ use litefs_py_base::config::{
     check_address, check_member,
 };
 use litefs_py_guard::OptionsError;
-use litefs_py_guard::definition::Claims;
 use litefs_py_mesh::SharedIdentity;
 use litefs_py_witness::{PORT_DEFAULT, Token};
 use location::{LineAndColumn, location_of};
@@ -258,7 +258,7 @@ impl Reader {
 
     fn settings(&mut self, given: Option<Spanned<Settings>>, engine: Option<EngineKind>) -> Config {
         let at = given.as_ref().map(location_of);
-        match given.map(|it| it.value).unwrap_or_default().with_engine(engine) {
+        match given.map_or_default(|it| it.value).with_engine(engine) {
             Ok(settings) => settings.config,
             Err(ConfigError(all)) => {
                 self.problems.extend(all.into_iter().map(|one| Problem { at, ..one }));

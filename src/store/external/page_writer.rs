@@ -12,6 +12,7 @@ use rusqlite::{Connection, OpenFlags, OptionalExtension};
 
 use super::error::SqliteFileError;
 use super::sqlite_check::beside;
+use super::sqlite_file::SqliteFile;
 use litefs_py_base::Checksum;
 use litefs_py_logic::ltx::{lock_page, page_checksum};
 use litefs_py_logic::sqlite::{DatabaseHeader, header};
@@ -23,6 +24,8 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
 /// (`pager_write_changecounter`, pager.c).
 const OWN_BYTES: [Range<usize>; 3] = [18..20, 24..28, 92..100];
 const PAGE_COUNT: Range<usize> = 28..32;
+/// A restore raises this number, so that other connections read the schema again (`sqlite3_backup_step`, backup.c).
+const SCHEMA_COOKIE: Range<usize> = 40..44;
 
 /// The part of a database's checksum that the pages after the first one make.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -149,6 +152,22 @@ impl PageWriter {
         let why = "it has no position".to_owned();
         let sum = sum.ok_or(SqliteFileError::Damaged { path, why })?;
         Ok(LaterPages(Checksum(sum).toggle(page_checksum(1, &first_page))))
+    }
+
+    /// Whether the database has every page of this file, apart from the counters in the header that each commit sets.
+    ///
+    /// # Errors
+    /// The database is not on a mount, or one of the two cannot be read.
+    pub fn has_content_of(self, file: &SqliteFile) -> Result<bool, SqliteFileError> {
+        let first_page = file.page(1)?;
+        let later_pages = LaterPages(file.checksum()?.toggle(page_checksum(1, &first_page)));
+        let [own, its] = [self.first_page.clone(), first_page].map(|mut page| {
+            for counter in OWN_BYTES.into_iter().chain([PAGE_COUNT, SCHEMA_COOKIE]) {
+                page[counter].fill(0);
+            }
+            page
+        });
+        Ok(own == its && self.checksum()? == later_pages)
     }
 
     /// Gives the header of a file the number of pages that the file has, so that a copy that was made while its original

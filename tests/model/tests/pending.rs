@@ -215,7 +215,7 @@ impl World {
 
     /// The next daemon has the counters, the WALs and the id of the sent bundle.
     fn crash(&mut self) {
-        let sent = self.sent_sequence.map(|_| self.sent_frames()).unwrap_or_default();
+        let sent = self.sent_sequence.map_or_default(|_| self.sent_frames());
         self.pending = Pending::resume(self.pending.made(), self.pending.progress().settled);
         for (database, frame) in &sent {
             self.pending.add_sent_commit(&name(*database), frames(*frame), Duration::ZERO);

@@ -88,8 +88,8 @@ def test_the_node_is_checked_only_with_deploy(litefs, tmp_path):
 
 def deployment_ids():
     found = run_checks(tags=["litefs"], include_deployment_checks=True)
-    # No node answers here.
-    return [message.id for message in found if message.id != "litefs.W004"]
+    # No node answers here, and Django runs its checks in any order.
+    return sorted(message.id for message in found if message.id != "litefs.W004")
 
 
 @pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")

@@ -226,6 +226,10 @@ impl Reader {
         }
         let named = service.volumes.iter().filter(|entry| entry.kind == VolumeKind::Volume);
         let mut sources = named.filter_map(|entry| entry.source.as_ref());
+        if sources.clone().any(|source| source.escaped().is_empty()) {
+            let unset = self.variables.unset.iter().map(|unset| format!("; {unset} is not set"));
+            return Err(format!("a volume of {name} has no source{}", unset.collect::<String>()));
+        }
         if let Some(volume) =
             sources.find(|source| !self.config.volumes.contains_key(source.escaped()))
         {

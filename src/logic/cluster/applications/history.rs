@@ -1,9 +1,11 @@
 //! The releases of one application, with the operation that makes the next one.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use super::operation::Operation;
-use litefs_py_base::releases::{OperationPhase, RELEASES_MAX, Release};
+use litefs_py_base::releases::{OperationPhase, RELEASES_MAX, Release, SavedState};
 
 // The order of the fields is part of the format of the state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -15,6 +17,9 @@ pub struct History {
     pub(super) revision: u64,
     /// The last entry that changed it.
     pub index: u64,
+    /// By the numbers of the releases. The state stores them at its end, because its format 7 has none.
+    #[serde(skip)]
+    pub saved: BTreeMap<u64, SavedState>,
 }
 
 impl History {
@@ -31,6 +36,12 @@ impl History {
     pub(super) fn expire(&mut self, kept_from: u64) {
         let kept_from = self.present().map_or(kept_from, |present| present.number.min(kept_from));
         self.releases.retain(|release| release.number >= kept_from);
+    }
+
+    /// Drops the saved states of the releases that have left the history.
+    pub(super) fn forget_saved(&mut self) {
+        let numbers: Vec<_> = self.all_releases().map(|release| release.number).collect();
+        self.saved.retain(|number, _| numbers.contains(number));
     }
 
     pub(super) fn record(&mut self, release: Release) {

@@ -26,6 +26,8 @@ pub enum Found {
     Broken,
     /// An operator has stopped it, and it stays so.
     Stopped,
+    /// It was [halted](super::Goal::Halt), and only a new definition starts it.
+    Halted,
 }
 
 /// What the operation itself has done to the data.

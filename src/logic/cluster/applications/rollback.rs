@@ -1,6 +1,6 @@
 //! Which release and which data a rollback brings back, and which releases are too old for one.
 
-use litefs_py_base::releases::{Release, ReleaseHistory};
+use litefs_py_base::releases::{RELEASES_MAX, Release, ReleaseHistory};
 
 /// Where the user wants to go.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -15,7 +15,7 @@ pub struct Rollback<'a> {
     pub release: &'a Release,
     /// The time at which the backup has its data. It is `None` if they were not saved.
     pub data_ms: Option<i64>,
-    /// The release that has replaced it, unless a time was asked for.
+    /// The release at whose stop those data were saved. A time between two operations has none.
     pub successor: Option<u64>,
 }
 
@@ -47,7 +47,8 @@ impl Destination {
                 };
                 let during = history.releases.iter().find(is_during);
                 let data_ms = during.map_or(Some(unix_ms), |other| other.data_before_ms);
-                return Ok(Rollback { release, data_ms, successor: None });
+                let successor = during.map(|other| other.number);
+                return Ok(Rollback { release, data_ms, successor });
             }
         };
         if !release.has_taken_effect() {
@@ -66,5 +67,8 @@ impl Destination {
 /// The number of the oldest release that is kept. That is the one that ran at `horizon_ms`, which is the earliest time
 /// that the backup has. The present one is always kept, so that its code can come back after the next update.
 pub fn oldest_kept(history: &ReleaseHistory, horizon_ms: i64) -> u64 {
-    history.release_at(horizon_ms).map_or(0, |release| release.number)
+    let of_time = history.release_at(horizon_ms);
+    // The next release would displace an older one, without anybody to remove what that has in the backup.
+    let of_count = history.releases.iter().nth_back(RELEASES_MAX - 2);
+    of_time.into_iter().chain(of_count).map(|release| release.number).max().unwrap_or(0)
 }

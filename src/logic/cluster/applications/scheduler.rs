@@ -212,6 +212,16 @@ impl Scheduler {
             self.ties.note(name, &report.with);
         }
         let grant = application.grant.filter(|grant| grant.node == report.node);
+        // Rule 158: a guard may find only during the trial that it cannot keep all clients away.
+        let is_held = |it: &Operation| it.is_on_trial() && it.exposure == Exposure::Held;
+        if grant.is_some()
+            && report.instance != InstanceReport::Unknown
+            && !report.holds_clients
+            && all.operation(name).is_some_and(is_held)
+        {
+            let step = OperationStep::Start(Exposure::Exposed);
+            return Ok(Decision::Change(all.operation_change(name, step)));
+        }
         // Rule 58: only an explicit release shortens the wait for the next grant.
         if let (Some(grant), InstanceReport::Idle { last_epoch, failure }) =
             (grant, &report.instance)
@@ -319,7 +329,7 @@ impl Scheduler {
         }
         let trial = all.operation(name).filter(|operation| operation.is_on_trial());
         trial
-            .and_then(|operation| self.before_trial(all, application, operation, report))
+            .and_then(|operation| Self::before_trial(all, application, operation, report))
             .unwrap_or_else(|| first.map_or(Decision::Fence, |first| take(Step::Grant(first))))
     }
 
@@ -343,16 +353,13 @@ impl Scheduler {
     /// Rule 158: the log says whether clients can reach a new release before that gets a grant. Returns `None` if it may
     /// get one now.
     fn before_trial(
-        &self,
         all: &Applications,
         application: &Application,
         operation: &Operation,
         report: &Report,
     ) -> Option<Decision> {
         let name = &report.name;
-        // A partner, such as a proxy, may reach it directly.
-        let is_held = report.holds_clients && self.ties.partners(all, name).0.is_empty();
-        let exposure = if is_held { Exposure::Held } else { Exposure::Exposed };
+        let exposure = if report.holds_clients { Exposure::Held } else { Exposure::Exposed };
         let step = match trials::failure(operation, application) {
             Some(why) => OperationStep::Fail { why },
             None if exposure > operation.exposure => OperationStep::Start(exposure),
@@ -544,7 +551,7 @@ impl Scheduler {
         name: &str,
         to: Option<NodeId>,
     ) -> bool {
-        let mut standbys = all.get(name).map(|one| all.standbys(one)).unwrap_or_default();
+        let mut standbys = all.get(name).map_or_default(|one| all.standbys(one));
         standbys.retain(|node| to.is_none_or(|to| to == *node));
         !standbys.is_empty() && !standbys.iter().any(|node| self.is_available(now, name, *node))
     }

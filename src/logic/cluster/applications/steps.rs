@@ -42,6 +42,7 @@ struct Turn<'a> {
     /// A new application exists only from the first report of its guard on.
     application: Option<&'a mut Application>,
     approval: &'a mut Option<Approval>,
+    index: u64,
     time_ms: i64,
 }
 
@@ -80,9 +81,11 @@ impl Applications {
             history: &mut history,
             application: application.as_mut(),
             approval: &mut approved,
+            index,
             time_ms,
         }
         .take(step)?;
+        history.forget_saved();
         *approval = approved;
         self.histories.insert(name.to_owned(), History { index, ..history });
         if let Some(it) = &mut application {
@@ -195,6 +198,8 @@ impl Turn<'_> {
             operation.found = stuck.found;
             operation.before = stuck.before.filter(|before| *before != Before::Copy);
             operation.release.data_before_ms = stuck.release.data_before_ms;
+            let saved = self.history.saved.get(&stuck.release.number).cloned();
+            self.history.saved.extend(saved.map(|state| (operation.release.number, state)));
             operation.earlier_version.clone_from(&stuck.earlier_version);
             self.end(stuck, ReleaseOutcome::TakenBack);
         }
@@ -231,17 +236,25 @@ impl Turn<'_> {
                 operation.offer = Some(offer.clone());
             }
             (Action::Pause, Preparing) => self.pause(&mut operation),
-            (Action::Save(_) | Action::Change { .. } | Action::Try, Paused) if is_granted => {
+            (
+                Action::Save(_) | Action::SaveState { .. } | Action::Change { .. } | Action::Try,
+                Paused,
+            ) if is_granted => {
                 return Err(OperationConflict::NotStopped);
             }
-            (Action::Save(_), Paused) if operation.data == Data::Inherited => {}
-            (Action::Save(before), Paused) => {
+            (Action::Save(_) | Action::SaveState { .. }, Paused)
+                if operation.data == Data::Inherited => {}
+            (Action::Save(before) | Action::SaveState { before, .. }, Paused) => {
+                if let Action::SaveState { state, .. } = action {
+                    self.history.saved.insert(operation.release.number, state.clone());
+                }
                 operation.before = Some(*before);
                 if let Before::Backup { at_ms } = before {
                     operation.release.data_before_ms = Some(*at_ms);
                 }
             }
             (Action::Change { from_ms }, Paused | Changing) => {
+                self.leave_saved_state(&operation);
                 operation.phase = Changing;
                 operation.release.data_from_ms = *from_ms;
                 if operation.data == Data::Untouched {
@@ -268,7 +281,7 @@ impl Turn<'_> {
                 return Ok(());
             }
             (Action::Reverted, Reverting) => {
-                self.resume(&operation);
+                self.resume_after_failure(&operation);
                 self.end(operation, ReleaseOutcome::TakenBack);
                 return Ok(());
             }
@@ -291,6 +304,8 @@ impl Turn<'_> {
         let is_ready = application.grant.is_some_and(|grant| grant.is_ready);
         operation.found = if application.goal == Goal::Stop {
             Found::Stopped
+        } else if application.goal == Goal::Halt {
+            Found::Halted
         } else if !is_ready && (has_failed || application.keeps_failing()) {
             Found::Broken
         } else {
@@ -306,13 +321,19 @@ impl Turn<'_> {
         let has_guards = self.application.as_ref().is_some_and(|it| !it.guards.is_empty());
         if operation.offer.is_some() {
             self.approve(operation.release.definition.clone());
+            if operation.found == Found::Halted {
+                operation.found = Found::Broken;
+            }
         }
+        self.leave_saved_state(&operation);
         self.resume(&operation);
         if let Some(application) = &mut self.application {
             operation.earlier_grants = application.grants;
             application.version.take_if(|_| operation.release.kind == ReleaseKind::Rollback);
         }
-        if operation.found == Found::Stopped || (operation.offer.is_none() && !has_guards) {
+        if matches!(operation.found, Found::Stopped | Found::Halted)
+            || (operation.offer.is_none() && !has_guards)
+        {
             self.end(operation, ReleaseOutcome::Untested);
         } else {
             operation.phase = OperationPhase::Trial;
@@ -338,7 +359,11 @@ impl Turn<'_> {
             }
         }
         if retreat == Retreat::Definition {
-            self.resume(&operation);
+            if operation.is_on_trial() {
+                self.resume_after_failure(&operation);
+            } else {
+                self.resume(&operation);
+            }
             return self.end(operation, ReleaseOutcome::TakenBack);
         }
         operation.phase = OperationPhase::Reverting;
@@ -361,11 +386,30 @@ impl Turn<'_> {
         }
     }
 
+    /// Notes the entry from which on the data may differ from their saved state.
+    fn leave_saved_state(&mut self, operation: &Operation) {
+        if let Some(state) = self.history.saved.get_mut(&operation.release.number) {
+            state.until_entry.get_or_insert(self.index);
+        }
+    }
+
+    /// Gives the application the goal that it had before the operation.
     fn resume(&mut self, operation: &Operation) {
-        if let Some(application) =
-            self.application.as_mut().filter(|_| operation.found != Found::Stopped)
-        {
-            application.start();
+        match (&mut self.application, operation.found) {
+            (Some(application), Found::Working | Found::Broken) => application.start(),
+            (Some(application), Found::Halted) => application.halt(Goal::Halt),
+            (None, _) | (_, Found::Stopped) => {}
+        }
+    }
+
+    /// Like [`Self::resume`], unless the earlier definition would start the code that has just failed.
+    fn resume_after_failure(&mut self, operation: &Operation) {
+        let saved = self.history.saved.get(&operation.release.number);
+        let halts =
+            operation.found != Found::Stopped && saved.is_some_and(|it| it.is_code_replaced);
+        match &mut self.application {
+            Some(application) if halts => application.halt(Goal::Halt),
+            _ => self.resume(operation),
         }
     }
 

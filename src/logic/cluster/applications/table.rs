@@ -14,7 +14,7 @@ use litefs_py_base::applications::{
     APPLICATIONS_MAX, ApplicationOptions, ApplicationState, is_within,
 };
 use litefs_py_base::approvals::Approval;
-use litefs_py_base::releases::{OperationPhase, Release, ReleaseKind};
+use litefs_py_base::releases::{OperationPhase, Release, ReleaseKind, SavedState};
 use litefs_py_base::{NodeId, TransactionId};
 
 /// Rule 61: an application counts as failed after this many failures for each machine that has tried it, so that it
@@ -30,6 +30,9 @@ pub enum Goal {
     GiveUp,
     /// An operation has stopped it, and will start it again.
     Pause,
+    /// A failed release was taken back, but its code may still be where the earlier one runs from. An operator has to
+    /// start the application.
+    Halt,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -223,7 +226,7 @@ impl Application {
             (Some(_), _) => ApplicationState::Starting,
             (None, Goal::Run | Goal::Pause) => ApplicationState::Waiting,
             (None, Goal::Stop) => ApplicationState::Stopped,
-            (None, Goal::GiveUp) => ApplicationState::Failed,
+            (None, Goal::GiveUp | Goal::Halt) => ApplicationState::Failed,
         }
     }
 
@@ -366,6 +369,21 @@ impl Applications {
 
     pub fn history(&self, name: &str) -> Option<&History> {
         self.histories.get(name)
+    }
+
+    /// The saved states of all applications that have some.
+    pub(in crate::cluster) fn saved_states(&self) -> BTreeMap<&String, &BTreeMap<u64, SavedState>> {
+        let all = self.histories.iter().map(|(name, history)| (name, &history.saved));
+        all.filter(|(_, saved)| !saved.is_empty()).collect()
+    }
+
+    pub(in crate::cluster) fn set_saved_states(
+        &mut self,
+        mut all: BTreeMap<String, BTreeMap<u64, SavedState>>,
+    ) {
+        for (name, history) in &mut self.histories {
+            history.saved = all.remove(name).unwrap_or_default();
+        }
     }
 
     pub fn operation(&self, name: &str) -> Option<&Operation> {

@@ -122,7 +122,7 @@ impl EmbeddedEngine {
     /// Runs `read`, which may have to wait for the disk, unless that hangs.
     fn inspect<T: Default + Send + 'static>(&self, read: fn(&Self) -> T) -> Result<T, Unavailable> {
         let me = self.me.upgrade();
-        let read = move || me.as_deref().map(read).unwrap_or_default();
+        let read = move || me.as_deref().map_or_default(read);
         self.reader.read(|| self.services.health.disk.blocking_fault(), read)
     }
 
@@ -243,10 +243,8 @@ impl EmbeddedEngine {
             lost_databases: self.databases.lost().iter().map(|lost| lost.name.clone()).collect(),
             contradicting_databases: self.databases.compare_with_log(&self.raft.state()),
             delay: self.databases.visibility().delay(),
-            unpublished_files: files.map(|files| files.writeback.unpublished()).unwrap_or_default(),
-            unpublished_age: files
-                .map(|files| files.writeback.unpublished_age())
-                .unwrap_or_default(),
+            unpublished_files: files.map_or_default(|files| files.writeback.unpublished()),
+            unpublished_age: files.map_or_default(|files| files.writeback.unpublished_age()),
         }
     }
 
@@ -345,11 +343,7 @@ impl EmbeddedEngine {
             backups: self.services.backups.status(),
             unpublished_files: local.unpublished_files,
             unpublished_age_ms: local.unpublished_age.as_millis() as u64,
-            blocks: self
-                .files
-                .as_deref()
-                .map(|files| files.fetcher.block_status())
-                .unwrap_or_default(),
+            blocks: self.files.as_deref().map_or_default(|files| files.fetcher.block_status()),
             webhooks: self.services.webhooks.status(),
             config_differences: self.services.health.config_differences(&digests, raft.leader),
             data_differences: self.data_differences(local.contradicting_databases),

@@ -201,7 +201,7 @@ impl Disk {
     }
 
     fn named(&mut self, node: usize, what: What) {
-        let parent = |path: &Path| path.parent().map(Path::to_owned).unwrap_or_default();
+        let parent = |path: &Path| path.parent().map_or_default(Path::to_owned);
         let directories = match &what {
             What::Create(path) | What::Directory(path) | What::Unlink { path, .. } => {
                 vec![parent(path)]

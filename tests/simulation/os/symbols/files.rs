@@ -26,8 +26,8 @@ pub unsafe extern "C" fn open64(path: *const c_char, flags: c_int, mode: c_int) 
     unsafe { open_at(path, flags, mode) }
 }
 
-// C declares it as variadic, which Rust 1.95 cannot define. On x86-64 and aarch64 Linux, `mode` is passed in the same way.
-#[allow(unknown_lints, invalid_runtime_symbol_definitions)]
+// C declares it as variadic. On x86-64 and aarch64 Linux, `mode` is passed in the same way.
+#[allow(invalid_runtime_symbol_definitions)]
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn open(path: *const c_char, flags: c_int, mode: c_int) -> c_int {
     // SAFETY: the caller's path.

@@ -233,7 +233,7 @@ class Operation:
 @dataclass(frozen=True)
 class Application:
     """A guarded application. `node` has its grant, and `standbys` could take it over. Its present definition has run on
-    the machines of `proven_on`."""
+    the machines of `proven_on`. It `is_halted` if a failed update has replaced its code, so that only `app start` starts it."""
 
     name: str
     state: Literal["waiting", "starting", "running", "stopping", "stopped", "failed"]
@@ -251,6 +251,7 @@ class Application:
     machines: dict[str, GuardFindings] = field(default_factory=dict)
     release: Release | None = None
     operation: Operation | None = None
+    is_halted: bool = False
 
 
 @dataclass(frozen=True)

@@ -2,7 +2,7 @@
 
 use litefs_py_base::releases::{
     Before, Offer, OperationAction as Action, OperationPhase, RELEASES_MAX, Release,
-    ReleaseHistory, ReleaseKind, ReleaseOutcome, WORKER_LEASE_MS,
+    ReleaseHistory, ReleaseKind, ReleaseOutcome, SavedState, WORKER_LEASE_MS,
 };
 
 use super::*;
@@ -202,16 +202,12 @@ fn rule_158_a_failed_update_goes_back_only_as_far_as_that_loses_nothing() {
 }
 
 #[test]
-fn a_partner_may_have_reached_a_release_that_is_on_trial() {
+fn a_release_stays_if_its_guard_finds_during_the_trial_that_clients_can_reach_it() {
     let mut leader = Leader::with_web();
-    leader.hear(Report {
-        name: "proxy".into(),
-        options: options("proxy"),
-        with: ["web".to_owned()].into(),
-        ..idle(1)
-    });
     leader.update(true, Some(BACKUP));
-    leader.start(Clients::Held).unwrap();
+    let epoch = leader.start(Clients::Held).unwrap();
+    let instance = InstanceReport::Running { epoch, is_ready: false };
+    leader.hear(leader.guard(Report { instance, ..idle(1) }, Clients::Served));
     leader.end_instance(Some("it exits"));
     leader.pass(100);
     assert_eq!(leader.outcomes()[1], ReleaseOutcome::Failed);
@@ -324,6 +320,51 @@ fn a_new_application_waits_for_the_comparison_with_its_original() {
 }
 
 #[test]
+fn code_that_has_failed_at_the_same_path_is_started_only_by_an_operator() {
+    let mut leader = Leader::with_web();
+    let raise =
+        Change::Raise { version: litefs_py_base::ClusterVersion::V6, imported: Box::default() };
+    let approvals = std::sync::Arc::clone(leader.state.approvals());
+    leader.state.change(leader.state.applied(), &raise).unwrap();
+    leader
+        .state
+        .import(crate::cluster::Imported { approvals: (*approvals).clone(), ..Default::default() });
+    let state = SavedState {
+        entry: 1,
+        until_entry: None,
+        databases_checksum: "a".into(),
+        files_checksum: None,
+        is_code_replaced: true,
+    };
+    leader.begin(ReleaseKind::Update);
+    leader.act([offer("new", true)]);
+    leader.pause();
+    leader.act([Action::SaveState { before: BACKUP, state }, Action::Try]);
+    let tried = leader.state.applied().index;
+    leader.start(Clients::Held).unwrap();
+    leader.end_instance(Some("it exits"));
+    leader.pass(100);
+    leader.act([Action::Reverted]);
+    let saved = &leader.state.applications().history("web").unwrap().saved;
+    assert_eq!(saved[&2].until_entry, Some(tried));
+    assert_eq!(State::decode(&leader.state.encode()).as_ref(), Ok(&leader.state));
+    assert_eq!(
+        (leader.start(Clients::Held), leader.web().state()),
+        (None, ApplicationState::Failed)
+    );
+
+    leader.begin(ReleaseKind::Restore);
+    leader.act([Action::Pause, Action::Change { from_ms: Some(1) }, Action::Try]);
+    assert_eq!(leader.start(Clients::Held), None, "a restore does not bring the code back");
+    leader.begin(ReleaseKind::Update);
+    leader.act([offer("next", true), Action::Pause, Action::Cancel { why: "full".into() }]);
+    assert_eq!(leader.start(Clients::Held), None, "nor does an update that was cancelled");
+    leader.begin(ReleaseKind::Update);
+    leader.act([offer("next", true), Action::Pause, Action::Try]);
+    assert!(leader.start(Clients::Held).is_some());
+}
+
+#[test]
 fn a_stopped_application_stays_so() {
     let mut leader = Leader::with_web();
     leader.take(Step::Stop);
@@ -391,7 +432,7 @@ fn a_rollback_finds_the_data_as_its_release_has_left_them() {
         failure: None,
     };
     let releases = (1..).zip([Passed, TakenBack, Passed, Failed, TakenBack]).map(release).collect();
-    let history = ReleaseHistory { releases, operation: None };
+    let history = ReleaseHistory { releases, operation: None, ..ReleaseHistory::default() };
     let at = |unix_ms| Destination::Time { unix_ms };
     for (destination, expected) in [
         (Destination::Previous, Ok((3, 401))),

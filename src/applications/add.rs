@@ -1,0 +1,319 @@
+//! Takes over an application of this machine, as an operation of the cluster. Until the original stops,
+//! nothing changes but the copy on the mount. If the application is not what it was afterwards, the original runs again.
+
+use std::net::SocketAddr;
+
+use crate::cluster::Cluster;
+use crate::definition::{Adoption, Definition, SERVICE, Wishes};
+use crate::dev_machine::DevMachine;
+use crate::error::Error;
+use crate::neighbours::{self, Ties};
+use crate::node::block_on;
+use crate::operation::{Operation, Start};
+use crate::request::Request;
+use crate::start::{
+    Placement, await_running, await_standbys, await_start, await_steadiness, not_running,
+};
+use crate::stored::{self, Stored};
+use crate::{original, plan, settings};
+use litefs_py_base::applications::{ApplicationState, is_within};
+use litefs_py_base::approvals::Approval;
+use litefs_py_base::releases::{Before, OperationAction as Action, ReleaseKind};
+use litefs_py_guard::incomplete_copy::check_complete;
+use litefs_py_guard::{Settings, Workload, check_address, one_line};
+
+pub fn check_command(command: &[String]) -> Result<(), &'static str> {
+    let is_relative = command.first().is_some_and(|it| it.contains('/') && !it.starts_with('/'));
+    if is_relative {
+        Err("give the full path of the command, because it runs in /")
+    } else {
+        Ok(())
+    }
+}
+
+/// The settings with which this machine reads the application. Fails if the other guards could not use them.
+pub(crate) fn settings_here(
+    cluster: &Cluster<'_>,
+    definition: &Definition,
+) -> Result<Settings, Error> {
+    let refuse = |why: String| Err(Error::Usage(format!("cannot run {}: {why}", cluster.name)));
+    let mut settings = settings::of_options(cluster, &definition.given, &definition.command)?;
+    if let Workload::Units { is_derived, .. } = &mut settings.workload {
+        *is_derived = definition.given.data.is_none() || !definition.given.replicate.is_empty();
+    }
+    if settings.version.is_some() && !definition.given.compose.is_empty() {
+        return refuse(
+            "--app-version is not for a Compose project, whose images are pinned".into(),
+        );
+    }
+    if settings.choices.whole.is_some() {
+        return refuse("--data-at is only for litefs-py run; give --replicate".into());
+    }
+    if let Err(why) = check_command(&definition.command) {
+        return refuse(why.into());
+    }
+    check_fit(cluster, &settings)?;
+    Ok(settings)
+}
+
+/// Fails if an application with these settings does not fit into the cluster.
+pub(crate) fn check_fit(cluster: &Cluster<'_>, settings: &Settings) -> Result<(), Error> {
+    let refuse = |why: String| Err(Error::Usage(format!("cannot run {}: {why}", cluster.name)));
+    let status = cluster.status()?;
+    let own = &settings.options;
+    if let Some(node) =
+        own.preferred.as_ref().filter(|it| !status.members.iter().any(|one| one.name == **it))
+    {
+        return refuse(format!("there is no member {node:?}; litefs-py member list shows them"));
+    }
+    for other in status.applications.iter().filter(|other| other.name != cluster.name) {
+        let ours = own.directory.as_bytes();
+        let theirs = other.options.directory.as_bytes();
+        if is_within(ours, theirs) || is_within(theirs, ours) {
+            return refuse(format!(
+                "its directory overlaps with that of {}; choose another --data",
+                other.name
+            ));
+        } else if own.address.is_some() && own.address == other.options.address {
+            return refuse(format!(
+                "{} has this --address; each application needs its own",
+                other.name
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// On a `dev` cluster, fails if a port for clients is taken, unless it is one of the application's `own`.
+pub(crate) fn check_ports(
+    cluster: &Cluster<'_>,
+    settings: &Settings,
+    own: &[SocketAddr],
+) -> Result<(), Error> {
+    if cluster.dev.is_none() {
+        return Ok(());
+    }
+    let is_new = |address: &SocketAddr| own.iter().all(|it| it.port() != address.port());
+    settings.listen.iter().copied().filter(is_new).try_for_each(DevMachine::check_unused)
+}
+
+/// What adding an application takes. Finding that out changes nothing.
+pub enum Plan<'a> {
+    /// It has been added already with the same options, so [`resume`] is all that is left.
+    Repeated,
+    /// Its definition and its data are on the mount, so [`launch_stored`] starts it.
+    Stored(Box<Stored>, Option<Approval>),
+    Adopt(Box<Addition<'a>>),
+}
+
+pub fn plan<'a>(cluster: &'a Cluster<'a>, request: &'a Request) -> Result<Plan<'a>, Error> {
+    let name = cluster.name;
+    cluster.check_service()?;
+    cluster.await_turn()?;
+    original::settle_earlier(cluster)?;
+    let last = cluster.approval()?;
+    cluster.barrier()?;
+    let mut given = request.given.clone();
+    given.make_absolute(&cluster.config.mount.path);
+    let mut definition = Definition::new(&cluster.config.node.name, given, request.command.clone());
+    if let Some(Approval { definition: Some(id), .. }) = &last {
+        let known = cluster.store().read(id)?;
+        let is_repeated = request
+            .definition
+            .as_ref()
+            .is_some_and(|id| stored::leads_to(cluster, request, id, &known))
+            || (known.given == definition.given && known.command == definition.command);
+        if is_repeated {
+            return Ok(Plan::Repeated);
+        }
+        return Err(Error::Exists(format!(
+            "{name} has been added already; litefs-py app update {name} changes it"
+        )));
+    }
+    if cluster.application()?.is_some() {
+        return Err(Error::Exists(format!(
+            "there is an application {name}; stop its guards and run litefs-py app forget {name}, or choose another name"
+        )));
+    }
+    if let Some(id) = &request.definition {
+        return Ok(Plan::Stored(Box::new(Stored::find(cluster, request, id, None)?), last));
+    }
+    if !request.has_workload() {
+        let stored = cluster
+            .store()
+            .newest()
+            .map(|id| format!("; the newest on the mount is --definition {id}"));
+        return Err(Error::Usage(format!(
+            "give --compose, --unit, or a command after --{}",
+            stored.unwrap_or_default()
+        )));
+    }
+    let settings = settings_here(cluster, &definition)?;
+    check_ports(cluster, &settings, &[])?;
+    let look = async {
+        check_address(&settings).await?;
+        let wishes = Wishes { copies_images: request.copies_images, ..Wishes::default() };
+        Box::pin(Adoption::plan(settings, None, wishes)).await
+    };
+    let adoption = cluster.during(&format!("looking at {name}"), || block_on(look))?;
+    adoption.describe(&mut definition);
+    let ties = neighbours::fit(cluster, &adoption, &mut definition, None)?;
+    Ok(Plan::Adopt(Box::new(Addition { cluster, request, last, definition, adoption, ties })))
+}
+
+/// Waits until an application that has been added already runs. Returns `None` if it is stopped.
+pub fn resume(cluster: &Cluster<'_>) -> Result<Option<Placement>, Error> {
+    cluster.serve_here()?;
+    if cluster.application()?.is_some_and(|it| it.state == ApplicationState::Stopped) {
+        return Ok(None);
+    }
+    placement(cluster, await_running(cluster)?).map(Some)
+}
+
+fn begin<'a>(cluster: &'a Cluster<'a>, last: Option<&Approval>) -> Result<Operation<'a>, Error> {
+    Operation::begin(cluster, ReleaseKind::Add, Some(last.map_or(0, |it| it.revision)), "")
+}
+
+pub fn launch_stored(
+    cluster: &Cluster<'_>,
+    stored: &Stored,
+    last: Option<&Approval>,
+) -> Result<Placement, Error> {
+    let id = stored.store(cluster)?;
+    check_complete(&settings::of_definition(cluster, &stored.definition)?.data())?;
+    launch(cluster, &id, last)
+}
+
+/// Adds an application whose definition and data are on the mount already. `last` is its approval so far.
+pub(crate) fn launch(
+    cluster: &Cluster<'_>,
+    id: &str,
+    last: Option<&Approval>,
+) -> Result<Placement, Error> {
+    cluster.serve_here()?;
+    let operation = begin(cluster, last)?;
+    operation.offer(id, &cluster.store().read(id)?)?;
+    operation.pause()?;
+    operation.act(Action::Try)?;
+    match await_start(cluster, &operation, None)? {
+        Start::Passed | Start::Untested => placement(cluster, await_running(cluster)?),
+        Start::Failed { why } | Start::TakenBack { why } | Start::Halted { why, .. } => {
+            placement(cluster, Some(why))
+        }
+    }
+}
+
+/// For an application that stays added, even with this `failure`.
+fn placement(cluster: &Cluster<'_>, failure: Option<String>) -> Result<Placement, Error> {
+    match failure {
+        Some(why) => Err(not_running(cluster.name, &why)),
+        None => await_standbys(cluster),
+    }
+}
+
+/// The plan to take over an application of this machine.
+pub struct Addition<'a> {
+    cluster: &'a Cluster<'a>,
+    request: &'a Request,
+    last: Option<Approval>,
+    definition: Definition,
+    adoption: Adoption,
+    ties: Ties,
+}
+
+impl Addition<'_> {
+    pub fn describe(&self) -> String {
+        let Self { cluster, adoption, ties, .. } = self;
+        let name = cluster.name;
+        let after_failure = match adoption.obstacle_to_holding() {
+            None => "Clients wait for its first passed check. If it does not work as before, the original runs again.".to_owned(),
+            Some(why) => format!(
+                "Its clients cannot be made to wait, because {why}. So it stays added even if it does not work, and keeps all that they write."
+            ),
+        };
+        let steps = if adoption.is_plain() {
+            format!("{name} will run on one machine at a time.\n")
+        } else {
+            format!(
+                "Most of the copy happens while {name} runs. Its downtime will be about {} s, plus its own stop and start.\n\
+                 {after_failure}\n",
+                adoption.expected_downtime().as_secs()
+            )
+        };
+        plan::of_adoption(cluster, adoption, ties) + &steps
+    }
+
+    /// The text also says where the originals are kept.
+    pub fn run(self) -> Result<Placement, Error> {
+        let Self { cluster, request, last, mut definition, adoption, ties } = self;
+        cluster.serve_here()?;
+        cluster.state_version(&request.given)?;
+        cluster.during("storing the definition", || {
+            adoption.store_project(&cluster.store(), &mut definition)
+        })?;
+        // A definition that is too large is refused before anything is stopped.
+        cluster.store().encode(&definition)?;
+        neighbours::fetch(cluster, &ties)?;
+        adopt(cluster, &adoption, definition, last.as_ref())?;
+        let placement = await_standbys(cluster)?;
+        Ok(Placement { text: plan::of_asides(&adoption) + &placement.text, ..placement })
+    }
+}
+
+fn adopt(
+    cluster: &Cluster<'_>,
+    adoption: &Adoption,
+    mut definition: Definition,
+    last: Option<&Approval>,
+) -> Result<(), Error> {
+    let name = cluster.name;
+    let operation = begin(cluster, last)?;
+    let way_back = adoption.way_back(operation.release, last.map_or(0, |it| it.revision));
+    let begun = adoption.begin_transfer(&mut definition, &cluster.copy_progress());
+    cluster.observer.progress("");
+    let mut transfer = begun?;
+    let stored = adoption
+        .has_earlier_state()
+        .then(|| way_back.store(&cluster.installation()))
+        .transpose()?;
+    if !adoption.is_plain() {
+        cluster.observer.tell(&format!(
+            "stopping {name}; if this is interrupted, the cluster finishes the addition or takes it back"
+        ));
+    }
+    let mut switch = || {
+        operation.pause()?;
+        if stored.is_some() {
+            operation.act(Action::Save(Before::Original))?;
+        }
+        // A definition is on the mount only together with all its data.
+        let id = operation.while_writing(|| {
+            adoption.stop_original()?;
+            adoption.complete_transfer(&mut transfer, &definition, &cluster.copy_progress())?;
+            // The folders among the data are on the mount only now.
+            definition.code = Some(adoption.code());
+            cluster.store().write(&definition)
+        })??;
+        operation.offer(&id, &definition)?;
+        operation.act(Action::Try)
+    };
+    let switched = switch();
+    cluster.observer.progress("");
+    let switched = switched.inspect_err(|failure| {
+        operation.give_up(Action::Fail { why: one_line(&failure.to_string()) });
+    });
+    let start = switched.and_then(|_| await_start(cluster, &operation, Some(adoption)));
+    if let Some(Err(failure)) = stored.map(|stored| original::settle(cluster, stored)) {
+        cluster.observer.tell(&format!("{failure}; {SERVICE} goes on with that"));
+    }
+    let failure = match start? {
+        Start::TakenBack { why } | Start::Halted { why, .. } => {
+            let advice = format!("journalctl --identifier {name} has its log");
+            return Err(Error::Unavailable(format!("{name} was not added: {why}; {advice}")));
+        }
+        Start::Failed { why } => Some(why),
+        Start::Passed | Start::Untested if adoption.is_plain() => await_running(cluster)?,
+        Start::Passed | Start::Untested => await_steadiness(cluster)?,
+    };
+    failure.map_or(Ok(()), |why| Err(not_running(name, &why)))
+}

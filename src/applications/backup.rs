@@ -1,0 +1,291 @@
+//! An application's directory in the backup: saving it at a stop, finding that state in any target, and restoring it.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use sha2::{Digest, Sha256};
+
+use crate::cluster::Cluster;
+use crate::error::Error;
+use litefs_py_backup::Moment;
+use litefs_py_base::releases::{Before, SavedState};
+use litefs_py_base::{DatabaseName, Position, Txid, hex};
+use litefs_py_guard::list;
+use litefs_py_restore::{
+    Contents, InPlace, Item, Mount, NodeError, Options, Owner, Source, Undo, UndoPoint, Workspace,
+    database_name, find,
+};
+
+/// How long the backup may take to have what a stopped application has left.
+const SAVE_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// The options of a restore that replaces a directory as a whole.
+pub(crate) const REPLACING: Options = Options { force: true, removes: true, is_new: false };
+
+/// A message names at most this many paths.
+const NAMED_PATHS_MAX: usize = 3;
+
+/// The positions of an application's databases, by their paths on the mount.
+pub type Positions = BTreeMap<PathBuf, Position>;
+
+/// Those of these databases that are in the directory, and have any content.
+pub fn positions_in<P: AsRef<Path>>(
+    directory: &str,
+    all: impl IntoIterator<Item = (P, Position)>,
+) -> Positions {
+    let own = all
+        .into_iter()
+        .filter(|(path, at)| path.as_ref().starts_with(directory) && at.txid != Txid(0));
+    own.map(|(path, at)| (path.as_ref().to_owned(), at)).collect()
+}
+
+fn positions_of(moment: &Moment, directory: &str) -> Positions {
+    positions_in(directory, moment.positions.iter().map(|(name, at)| (name.as_str(), *at)))
+}
+
+/// A hash of lines that have no line break in them.
+pub fn checksum_of(lines: impl IntoIterator<Item = String>) -> String {
+    let mut hash = Sha256::new();
+    lines.into_iter().for_each(|line| hash.update(line + "\n"));
+    hex(&hash.finalize()[..16])
+}
+
+/// The [`SavedState::databases_checksum`] of these databases.
+pub fn databases_checksum(positions: &Positions) -> String {
+    checksum_of(
+        positions
+            .iter()
+            .map(|(path, at)| format!("{} {at}", hex(path.as_os_str().as_encoded_bytes()))),
+    )
+}
+
+fn state_of(moment: &Moment, directory: &str) -> SavedState {
+    SavedState {
+        entry: moment.index,
+        until_entry: None,
+        databases_checksum: databases_checksum(&positions_of(moment, directory)),
+        files_checksum: moment.positions.get(&DatabaseName::of_tree()).map(Position::to_string),
+        is_code_replaced: false,
+    }
+}
+
+/// Whether a moment has the saved state. The tree also has the files of other applications, which may have changed it
+/// while this one was stopped.
+fn has_state(moment: &Moment, directory: &str, saved: &SavedState) -> bool {
+    let its = state_of(moment, directory);
+    let is_during_stop = (saved.entry..saved.until_entry.unwrap_or(0)).contains(&moment.index);
+    let is_missing =
+        |name: &DatabaseName| name.is_tree() || Path::new(name.as_str()).starts_with(directory);
+    !moment.missing.iter().any(is_missing)
+        && its.databases_checksum == saved.databases_checksum
+        && (its.files_checksum == saved.files_checksum || is_during_stop)
+}
+
+/// Names some of these paths for a message.
+pub fn name_some<P: AsRef<Path>>(paths: impl ExactSizeIterator<Item = P>) -> String {
+    let more = paths.len().saturating_sub(NAMED_PATHS_MAX);
+    let name = |path: P| path.as_ref().to_string_lossy().replace(char::is_control, "?");
+    let names = list(paths.take(NAMED_PATHS_MAX).map(name));
+    if more == 0 { names } else { format!("{names} and {more} more") }
+}
+
+/// The databases in the directory that `backup.exclude` leaves out.
+pub fn excluded(mount: &Mount, directory: &str) -> Vec<PathBuf> {
+    let is_excluded = |path: &&PathBuf| {
+        path.starts_with(directory)
+            && database_name(path).is_some_and(|it| mount.config.backup.excludes(&it))
+    };
+    mount.databases.keys().filter(is_excluded).cloned().collect()
+}
+
+/// Waits until a target has the directory of a stopped application exactly as the mount has it. Returns where and what
+/// that state is.
+pub fn save(cluster: &Cluster<'_>, directory: &str) -> Result<(Before, SavedState), Error> {
+    let began = Instant::now();
+    loop {
+        let moment = cluster.node.back_up_moment(directory.as_ref())?;
+        let mount = cluster.node.mount()?;
+        let mut present =
+            positions_in(directory, mount.databases.iter().map(|(path, at)| (path, *at)));
+        let mut saved = positions_of(&moment, directory);
+        for path in excluded(&mount, directory) {
+            present.remove(&path);
+            saved.remove(&path);
+        }
+        if present == saved {
+            return Ok((Before::Backup { at_ms: moment.time_ms }, state_of(&moment, directory)));
+        } else if began.elapsed() > SAVE_TIMEOUT {
+            return Err(Error::TryAgain(format!(
+                "the databases of {} keep changing although it is stopped; stop whatever else writes to them",
+                cluster.name
+            )));
+        }
+    }
+}
+
+/// The caller has saved what a restore replaces, so the restore need not do that again.
+struct AlreadySaved;
+
+impl Undo for AlreadySaved {
+    fn back_up(&self) -> Result<(), NodeError> {
+        Ok(())
+    }
+
+    fn back_up_moment(&self, _: &Path) -> Result<UndoPoint, NodeError> {
+        Err("it has been saved already".into())
+    }
+}
+
+/// A directory as one target has it in one state.
+pub struct Rewind {
+    source: Source,
+    workspace: Workspace,
+    contents: Contents,
+}
+
+/// What a rewind would discard in one database.
+pub struct Discarded {
+    pub database: String,
+    /// It is `None` if the database was created later, or anew.
+    pub transactions: Option<u64>,
+}
+
+impl Rewind {
+    /// Fails unless a target has exactly this state.
+    pub fn of_state(
+        cluster: &Cluster<'_>,
+        directory: &str,
+        saved: &SavedState,
+    ) -> Result<Self, Error> {
+        let root = Path::new(directory);
+        let workspace = Workspace::private(&(cluster.config.mount.path.join(root), saved.entry))?;
+        let mut contents = None;
+        let source = cluster.node.backup_that(&mut |source| {
+            let moments = Moment::near_entry(&source.target, &source.catalog, saved.entry)?;
+            let moment = moments.iter().find(|moment| has_state(moment, directory, saved));
+            contents =
+                moment.map(|it| Contents::of_moment(source, &workspace, root, it)).transpose()?;
+            Ok(contents.is_some())
+        })?;
+        let Some((source, contents)) = source.zip(contents) else {
+            return Err(Error::Missing(format!(
+                "no target of the backup has the data of {} as of entry {} of the log",
+                cluster.name, saved.entry
+            )));
+        };
+        Ok(Self { source, workspace, contents })
+    }
+
+    /// The present state of a directory, whose application may be running.
+    pub fn of_now(cluster: &Cluster<'_>, directory: &str) -> Result<Self, Error> {
+        let moment = cluster.node.back_up_moment(directory.as_ref())?;
+        Self::of_state(cluster, directory, &state_of(&moment, directory))
+    }
+
+    /// The last state that the backup has up to this time.
+    pub fn of_time(cluster: &Cluster<'_>, directory: &str, at_ms: i64) -> Result<Self, Error> {
+        let source = cluster.node.backup_at(at_ms)?;
+        let root = Path::new(directory);
+        let workspace = Workspace::private(&(cluster.config.mount.path.join(root), at_ms))?;
+        let contents = find(&source, &workspace, root, Some(at_ms), None, Owner::Needed)?;
+        Ok(Self { source, workspace, contents })
+    }
+
+    /// Names the state, as in `as of 2026-11-29 12:00:00.000Z (entry 4711 of the log)`.
+    pub fn as_of(&self) -> String {
+        self.contents.as_of()
+    }
+
+    /// The databases that have changed since, and that the backup covers.
+    pub fn discarded(&self, mount: &Mount) -> Vec<Discarded> {
+        let mut all = Vec::new();
+        for (path, now) in &mount.databases {
+            if !path.starts_with(&self.contents.root) || mount.is_left(&self.contents, path) {
+                continue;
+            }
+            let transactions = match self.contents.items.get(path) {
+                Some(Item::Database(_, plan, _)) if plan.position == *now => continue,
+                Some(Item::Database(_, plan, _)) => now.txid.0.checked_sub(plan.position.txid.0),
+                _ => None,
+            };
+            all.push(Discarded { database: path.to_string_lossy().into_owned(), transactions });
+        }
+        all
+    }
+
+    /// Downloads what differs, and changes nothing.
+    pub fn prepare(&self, cluster: &Cluster<'_>) -> Result<InPlace<'_>, Error> {
+        Ok(InPlace::prepare(&self.source, &self.contents, &self.workspace, &cluster.node.mount()?)?)
+    }
+
+    /// Replaces the directory, and compares the result. The application has to be stopped, and whatever has to be kept of
+    /// its data has to be saved.
+    pub fn run(cluster: &Cluster<'_>, prepared: &mut InPlace<'_>) -> Result<(), Error> {
+        restore(cluster, prepared, REPLACING)
+    }
+
+    /// Restores the state to a new directory of the mount instead, and compares the result.
+    pub fn copy_to(&mut self, cluster: &Cluster<'_>, directory: &str) -> Result<(), Error> {
+        self.contents.move_to(directory.into());
+        restore(
+            cluster,
+            &mut self.prepare(cluster)?,
+            Options { force: false, removes: false, is_new: true },
+        )
+    }
+}
+
+fn restore(
+    cluster: &Cluster<'_>,
+    prepared: &mut InPlace<'_>,
+    options: Options,
+) -> Result<(), Error> {
+    prepared.run(&cluster.node.mount()?, &AlreadySaved, options)?;
+    let differences = prepared.differences(&cluster.node.mount()?, options.removes)?;
+    if differences.is_empty() { Ok(()) } else { Err(differs(differences.iter())) }
+}
+
+/// The error for data that are not what they should be after going back.
+pub fn differs<P: AsRef<Path>>(paths: impl ExactSizeIterator<Item = P>) -> Error {
+    Error::Conflict(format!(
+        "the restored data differ from the saved state in {}",
+        name_some(paths)
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use litefs_py_base::Checksum;
+
+    fn moment(index: u64, shop_txid: u64, tree_txid: u64) -> Moment {
+        let at = |txid| Position { txid: Txid(txid), checksum: Checksum(Checksum::FLAG | txid) };
+        let name = |path| DatabaseName::of_path(path).unwrap();
+        let positions = [
+            (name("shop/shop.db"), at(shop_txid)),
+            (name("shopping/other.db"), at(index)),
+            (DatabaseName::of_tree(), at(tree_txid)),
+        ];
+        Moment {
+            time_ms: 0,
+            index,
+            positions: positions.into(),
+            missing: [].into(),
+            exclude: Vec::new(),
+            previous: None,
+            previous_until_ms: None,
+        }
+    }
+
+    #[test]
+    fn another_target_supplies_the_state_only_if_its_moment_has_the_same_data() {
+        let saved = SavedState { until_entry: Some(110), ..state_of(&moment(100, 7, 3), "shop") };
+        let has = |moment: Moment| has_state(&moment, "shop", &saved);
+        assert!(has(moment(100, 7, 3)) && has(moment(95, 7, 3)) && has(moment(109, 7, 4)));
+        assert!(!has(moment(100, 6, 3)), "it is one transaction short");
+        assert!(!has(moment(99, 7, 2)), "it may lack a file");
+        assert!(!has(moment(110, 7, 4)), "it may have a file of the new release");
+        assert!(!has(Moment { missing: [DatabaseName::of_tree()].into(), ..moment(100, 7, 3) }));
+    }
+}

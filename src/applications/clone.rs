@@ -1,0 +1,203 @@
+//! Runs a copy of an application beside it, with data of its own.
+
+use std::net::{Ipv4Addr, TcpListener};
+use std::path::PathBuf;
+
+use crate::add::{check_command, check_ports, launch, settings_here};
+use crate::backup::Rewind;
+use crate::cluster::Cluster;
+use crate::definition::{CloneWishes, Cloning, Definition, Pair, copy_all};
+use crate::error::Error;
+use crate::node::block_on;
+use crate::start::Placement;
+use crate::{neighbours, plan, settings};
+use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
+use litefs_py_base::approvals::Approval;
+use litefs_py_base::date::utc;
+use litefs_py_guard::error::failed;
+use litefs_py_guard::{Outbound, remove_all};
+
+/// The machine's side of a way into a clone is among these. They are below the kernel's ephemeral ports.
+const BRIDGE_PORTS: std::ops::Range<u16> = 20_000..32_000;
+
+/// Where the clone's data comes from. The files of a running application would not fit together in a plain copy.
+enum Source {
+    Backup { at_ms: Option<i64> },
+    Stopped(Box<ApplicationStatus>),
+}
+
+impl Source {
+    fn choose(original: &Cluster<'_>, at_ms: Option<i64>) -> Result<Self, Error> {
+        if !original.config.backup.targets.is_empty() {
+            return Ok(Self::Backup { at_ms });
+        }
+        let name = original.name;
+        let why = match original.application()? {
+            _ if at_ms.is_some() => "--at needs a backup".to_owned(),
+            Some(status) if status.state == ApplicationState::Stopped => {
+                return Ok(Self::Stopped(Box::new(status)));
+            }
+            _ => format!(
+                "only the backup has the data of a running application as of one moment; set backup.targets, or run litefs-py app stop {name} first"
+            ),
+        };
+        Err(Error::Config(format!("cannot clone {name}: {why}")))
+    }
+
+    fn copy(&self, original: &Cluster<'_>, directory: &str, new: &str) -> Result<(), Error> {
+        match self {
+            Self::Backup { at_ms } => {
+                let mut rewind = match at_ms {
+                    Some(at_ms) => Rewind::of_time(original, directory, *at_ms)?,
+                    None => Rewind::of_now(original, directory)?,
+                };
+                rewind.copy_to(original, new)?;
+                original.observer.tell(&format!("{new} has the data {}", rewind.as_of()));
+            }
+            Self::Stopped(before) => {
+                let [from, to] = [directory, new].map(|it| original.config.mount.path.join(it));
+                let copied = copy_all(original.name, &from, &to, &original.copy_progress());
+                original.observer.progress("");
+                copied?;
+                if original.application()?.is_none_or(|now| now.grants != before.grants) {
+                    let why = format!("{} was started during the copy; try again", original.name);
+                    return Err(Error::TryAgain(why));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The definition by which the original ran at that time, or runs now.
+fn definition_at(original: &Cluster<'_>, at_ms: Option<i64>) -> Result<Definition, Error> {
+    let name = original.name;
+    let (_, mut id) = original.defined()?;
+    let history = original.history()?;
+    if let Some(at_ms) = at_ms {
+        let its = history.release_at(at_ms).and_then(|release| release.definition.clone());
+        id = its.ok_or_else(|| {
+            let why = format!(
+                "no known release of {name} ran at {}; litefs-py app history {name} shows them",
+                utc(at_ms)
+            );
+            Error::Missing(why)
+        })?;
+    } else if history.operation.is_some() {
+        let why =
+            format!("{name} is being changed, so its code and its data may not fit; try again");
+        return Err(Error::TryAgain(why));
+    }
+    Ok(original.store().read(&id)?)
+}
+
+/// The plan of a clone. Making it changes nothing.
+pub struct ClonePlan<'a> {
+    original: &'a Cluster<'a>,
+    cluster: &'a Cluster<'a>,
+    last: Option<Approval>,
+    source: Source,
+    /// The original's directory on the mount.
+    directory: String,
+    /// The clone's own.
+    pub data: PathBuf,
+    cloning: Cloning,
+}
+
+impl<'a> ClonePlan<'a> {
+    /// `cluster` has the name of the clone. Without a time, that gets the present release and data.
+    pub fn new(
+        original: &'a Cluster<'a>,
+        cluster: &'a Cluster<'a>,
+        at_ms: Option<i64>,
+        wishes: &CloneWishes,
+    ) -> Result<Self, Error> {
+        let new = cluster.name;
+        cluster.check_service()?;
+        cluster.barrier()?;
+        check_command(wishes.command()).map_err(|why| Error::Usage(why.to_owned()))?;
+        let last = cluster.approval()?;
+        let data = cluster.config.mount.path.join(new);
+        if last.as_ref().is_some_and(|it| it.definition.is_some())
+            || cluster.application()?.is_some()
+        {
+            return Err(Error::Exists(format!(
+                "there is an application {new}; remove it, or choose another name"
+            )));
+        } else if data.symlink_metadata().is_ok() {
+            return Err(Error::Exists(format!(
+                "{} exists; remove it, or choose another name",
+                data.display()
+            )));
+        }
+        let source = Source::choose(original, at_ms)?;
+        let definition = definition_at(original, at_ms)?;
+        let directory = settings::of_definition(original, &definition)?.options.directory;
+        let pair = Pair {
+            original: original.name,
+            directory: directory.as_ref(),
+            name: new,
+            data: data.clone(),
+        };
+        let is_free = |port: &u16| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok();
+        let free_ports =
+            std::iter::repeat_with(|| rand::random_range(BRIDGE_PORTS)).filter(is_free);
+        let cloning = block_on(Cloning::plan(
+            &definition,
+            &pair,
+            wishes,
+            &cluster.config.node.name,
+            free_ports,
+        ))?;
+        check_ports(cluster, &settings_here(cluster, &cloning.definition)?, &[])?;
+        neighbours::check_claims(cluster, &cloning.definition)?;
+        Ok(Self { original, cluster, last, source, directory, data, cloning })
+    }
+
+    pub fn describe(&self) -> String {
+        let (name, new) = (self.original.name, self.cluster.name);
+        let mut notes = self.cloning.notes.clone();
+        if let Some(origin) = &self.cloning.definition.origin {
+            notes.push(match origin.outbound {
+                Outbound::Blocked => "it cannot connect to anything but itself".to_owned(),
+                Outbound::Allowed => {
+                    format!("it can connect to everything, with the passwords of {name}")
+                }
+            });
+        }
+        if self.cloning.definition.options.listen.is_empty() {
+            notes.push("without --listen, only litefs-py app exec reaches it".to_owned());
+        }
+        let when = if matches!(self.source, Source::Backup { at_ms: Some(_) }) {
+            "at that time"
+        } else {
+            "now"
+        };
+        format!(
+            "{new} will run as {name} {when}, on a copy of its data in {}.\n",
+            self.data.display()
+        ) + &plan::section("Notes", notes)
+    }
+
+    /// Copies the data, and returns the id of the clone's definition. A failure leaves neither.
+    pub fn copy(&mut self) -> Result<String, Error> {
+        let Self { original, cluster, .. } = *self;
+        cluster.serve_here()?;
+        let store = cluster.store();
+        let stored = self.source.copy(original, &self.directory, cluster.name).and_then(|()| {
+            cluster.during("storing the definition", || {
+                self.cloning.store_project(&original.store(), &store)
+            })?;
+            Ok(store.write(&self.cloning.definition)?)
+        });
+        if stored.is_err() {
+            remove_all(&self.data).map_err(failed("remove", &self.data))?;
+            store.remove()?;
+        }
+        stored
+    }
+
+    pub fn launch(&self, id: &str) -> Result<Placement, Error> {
+        launch(self.cluster, id, self.last.as_ref())
+    }
+}

@@ -1,0 +1,549 @@
+//! Takes over an application of this machine, or prepares a new definition of one that has been added.
+//!
+//! The plan comes from an [observation](super::observer), and changes nothing. All that can be checked is checked there.
+//! The [transfer](super::transfer) of the data then leaves the original as it is.
+
+use std::collections::{BTreeSet, HashSet};
+use std::fs::Metadata;
+use std::os::unix::fs::FileTypeExt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::claims::Claims;
+use super::database_copy::is_large_database;
+use super::mirror::{Progress, copy_all};
+use super::observer::Observation;
+use super::original::Original;
+use super::transfer::{Transfer, check_unwritten};
+use super::{Capture, Code, Definition, Installation, Store, WayBack};
+use litefs_py_base::report::size;
+use litefs_py_guard::accounts::Accounts;
+use litefs_py_guard::compose::shows;
+use litefs_py_guard::error::{GuardError, failed};
+use litefs_py_guard::health::first_in_use;
+use litefs_py_guard::holding;
+use litefs_py_guard::incomplete_copy::{begun_on, check_complete};
+use litefs_py_guard::mode::Mode;
+use litefs_py_guard::needs::{self, Need};
+use litefs_py_guard::observation::FileId;
+use litefs_py_guard::owners;
+use litefs_py_guard::payload::Payload;
+use litefs_py_guard::places::Place;
+use litefs_py_guard::settings::{Settings, Workload};
+use litefs_py_guard::tree::{Extent, join, walk};
+use litefs_py_guard::usual_paths::UsualPaths;
+
+/// From this size on, a directory may be a library that the user would rather keep on a share.
+const LIBRARY_BYTES: u64 = 10 << 30;
+
+/// A unit may allow any time, but a machine on which it hangs has to give up, and systemd ends the guard after 10 minutes.
+const ACTIVATION_TIME_MAX: Duration = Duration::from_mins(15);
+const DEACTIVATION_TIME_MAX: Duration = Duration::from_mins(5);
+
+/// What a small machine takes to install a definition, and what it gets through in a second while the application is down.
+const INSTALLATION_TIME: Duration = Duration::from_secs(5);
+const CHECKED_FILES_PER_SECOND: u64 = 20_000;
+const COMPARED_BYTES_PER_SECOND: u64 = 500 << 20;
+const CONVERTED_BYTES_PER_SECOND: u64 = 25 << 20;
+
+/// What a place begins with.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Content {
+    OnTheMount,
+    Empty,
+    /// A copy of the original.
+    Copy(Extent),
+}
+
+/// The options of the command that are no part of the definition.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Wishes {
+    pub copies_images: bool,
+    /// The update takes over the containers that the user has started.
+    pub is_as_started: bool,
+    /// The update may bring older images, and the application may have other ports afterwards.
+    pub is_forced: bool,
+}
+
+pub struct Adoption {
+    settings: Settings,
+    payload: Payload,
+    seen: Observation,
+    original: Original,
+    /// The application has no definition yet.
+    is_new: bool,
+    database_bytes: u64,
+    pub places: Vec<(Place, Content)>,
+    /// The places of the last definition that the new one lacks.
+    pub dropped: Vec<PathBuf>,
+    pub capture: Option<Capture>,
+}
+
+/// What the user should know about these files of a place.
+fn notes_on(place: &Place, entries: &[(PathBuf, Metadata)]) -> Vec<String> {
+    let label = &place.label;
+    let names = || entries.iter().filter_map(|(within, _)| within.file_name()?.to_str());
+    let mut notes = Vec::new();
+    if names().any(|name| ["PG_VERSION", "ibdata1"].contains(&name)) {
+        notes.push(format!(
+            "{label} belongs to a database server, whose commits become several times slower and write far more to the disks"
+        ));
+    }
+    if Extent::of(entries).bytes > LIBRARY_BYTES {
+        notes.push(format!("every machine will store all of {label}; if it is on a share, or can be left behind, give --local"));
+    }
+    let hostname = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    if let Some(name) = names().find(|name| name.ends_with(&format!("@{hostname}"))) {
+        notes.push(format!(
+            "{name} in {label} is named after this machine; give the application a fixed name"
+        ));
+    }
+    notes
+}
+
+impl Adoption {
+    /// The places of the `last` definition are on the mount already, and any other must not be.
+    pub async fn plan(
+        mut settings: Settings,
+        last: Option<&Definition>,
+        wishes: Wishes,
+    ) -> Result<Self, GuardError> {
+        if let Some(origin) = last.and_then(|last| last.origin.as_ref()) {
+            return Err(GuardError::Usage(format!(
+                "a clone cannot be updated; remove it, and clone {} again, with --image or another command",
+                origin.name
+            )));
+        }
+        let is_new = last.is_none();
+        let earlier = last.and_then(|last| last.observed.as_ref());
+        settings.choices.files.extend(earlier.iter().flat_map(|it| it.files.clone()));
+        if matches!(settings.workload, Workload::Command(_)) && settings.user.is_none() {
+            settings.user = last.and_then(|last| last.options.user.clone());
+        }
+        let mut seen = Observation::begin(&mut settings, earlier, is_new).await?;
+        settings.mode = Mode::Adopted(Box::new(seen.observed.clone()));
+        let payload = Payload::resolve(&settings).await?;
+        seen.complete(&settings, &payload).await?;
+        let original =
+            if is_new { Original::of(&payload, &seen.started).await? } else { Original::Command };
+        let mut adoption = Self {
+            settings,
+            payload,
+            seen,
+            original,
+            is_new,
+            database_bytes: 0,
+            places: Vec::new(),
+            dropped: Vec::new(),
+            capture: None,
+        };
+        adoption.survey(last.map_or(&[], |last| &last.places)).await?;
+        adoption.plan_workload(last, wishes).await?;
+        let mut checked = adoption.needs();
+        checked.retain(|need| adoption.is_checked(need));
+        needs::check(checked, adoption.payload.docker()).await?;
+        adoption.check_room()?;
+        Ok(adoption)
+    }
+
+    /// The application itself has its ports now, and a missing network is created only when the user has agreed.
+    fn is_checked(&self, need: &Need) -> bool {
+        let is_created = |name: &String| {
+            let creates = |it: &Need| matches!(it, Need::Network { name: its, creation: Some(_) } if its == name);
+            self.seen.observed.needs.iter().any(creates)
+        };
+        match need {
+            Need::Network { name, .. } => !is_created(name),
+            Need::FreePort(_) => self.is_new && self.seen.pids.is_empty(),
+            _ => true,
+        }
+    }
+
+    /// Finds out what each place begins with, and whether it can be copied.
+    async fn survey(&mut self, known: &[PathBuf]) -> Result<(), GuardError> {
+        let data = self.settings.data();
+        let begun_on = begun_on(&data).filter(|_| self.is_new);
+        if begun_on.as_ref().is_some_and(|node| *node != self.settings.node) {
+            check_complete(&data)?;
+        }
+        let mut files = HashSet::new();
+        for place in &self.payload.places {
+            let is_there = known.iter().any(|known| place.directory.starts_with(known));
+            let path = data.join(&place.directory);
+            if !is_there && begun_on.is_none() && path.exists() {
+                return Err(GuardError::Input(format!(
+                    "{} exists, and may be newer than {}; rename it if you want this machine's files",
+                    path.display(),
+                    place.label
+                )));
+            }
+            let content = match place.original.as_ref().filter(|path| !is_there && path.exists()) {
+                Some(original) => {
+                    let entries = walk(original).map_err(failed("read", original))?;
+                    for (within, found) in &entries {
+                        let path = join(original, within);
+                        if found.file_type().is_char_device() || found.file_type().is_block_device()
+                        {
+                            return Err(GuardError::Input(format!(
+                                "the mount cannot store the device {}; remove it",
+                                path.display()
+                            )));
+                        }
+                        if is_large_database(&path, found) {
+                            self.database_bytes += found.len();
+                        }
+                        files.insert(FileId::of(found));
+                    }
+                    self.seen.notes.extend(notes_on(place, &entries));
+                    Content::Copy(Extent::of(&entries))
+                }
+                None if is_there => Content::OnTheMount,
+                None => Content::Empty,
+            };
+            self.places.push((place.clone(), content));
+        }
+        let is_kept = |known: &&PathBuf| {
+            self.payload.places.iter().any(|it| known.starts_with(&it.directory))
+        };
+        self.dropped =
+            known.iter().filter(|known| !is_kept(known)).map(|it| data.join(it)).collect();
+        let Some(project) = self.payload.project() else {
+            return check_unwritten(&files, &self.seen.pids);
+        };
+        for neighbour in project.neighbours().await? {
+            let is_written = |place: &&Place| {
+                neighbour.mounts.iter().any(|mount| mount.is_writable && shows(mount, place))
+            };
+            if let Some(Place { label, .. }) = self.copies().into_iter().find(is_written) {
+                let name = neighbour.name();
+                return Err(GuardError::Input(format!(
+                    "the container {name} can write to {label}; stop it first"
+                )));
+            }
+        }
+        check_unwritten(&files, &self.seen.pids)
+    }
+
+    async fn plan_workload(
+        &mut self,
+        last: Option<&Definition>,
+        wishes: Wishes,
+    ) -> Result<(), GuardError> {
+        if wishes.is_forced {
+            self.seen.observed.ports.clear();
+            self.seen.observed.needs.retain(|need| !need.is_used_by_instance());
+        }
+        if let Some((project, plan)) = self.payload.planned_project() {
+            let is_as_started = self.is_new || wishes.is_as_started;
+            if is_as_started {
+                self.seen.started.check(&project.docker, &plan.0, &plan.1).await?;
+            }
+            let started = is_as_started.then_some(&self.seen.started);
+            let last = last.and_then(|last| last.project.as_ref());
+            let mut capture = Capture::plan(
+                &project.docker,
+                plan,
+                &self.settings.choices,
+                started,
+                last,
+                wishes.copies_images,
+            )
+            .await?;
+            if let Workload::Compose { invocation, .. } = &self.settings.workload {
+                capture.keep_invocation(invocation);
+            }
+            capture.check_readable(&self.settings.name).await?;
+            if !self.is_new && !wishes.is_forced {
+                capture.check_age(&self.settings.data())?;
+            }
+            if !is_as_started {
+                capture.forget_unpublished(&mut self.seen.observed.ports, last);
+            }
+            self.seen.observed.frozen.clone_from(capture.frozen());
+            self.capture = Some(capture);
+        } else if let Workload::Units { units, is_derived } = &self.settings.workload {
+            if *is_derived && self.places.is_empty() && self.is_new {
+                if self.seen.pids.is_empty() {
+                    let why = "it is not running, and does not say where it keeps its data; start it, or name that with --replicate";
+                    return Err(units.main.failure(why.to_owned()));
+                }
+                self.seen.notes.push(
+                    "it has no data that can be seen; if it has some, name that with --replicate"
+                        .into(),
+                );
+            } else if *is_derived && self.is_new {
+                self.seen.notes.push(
+                    "a directory that it is not using now cannot be seen; if it has such data, name that with --replicate"
+                        .into(),
+                );
+            }
+        } else if let Some(to) = first_in_use(&self.settings.to).await.filter(|_| self.is_new) {
+            return Err(GuardError::TargetInUse(to));
+        }
+        Ok(())
+    }
+
+    fn copies(&self) -> Vec<&Place> {
+        self.places
+            .iter()
+            .filter(|(_, content)| matches!(content, Content::Copy(_)))
+            .map(|(place, _)| place)
+            .collect()
+    }
+
+    /// All that goes to the mount, including the images.
+    pub fn extent(&self) -> Extent {
+        let images = self.capture.iter().flat_map(Capture::images).filter_map(|(_, bytes)| bytes);
+        let mut all = Extent { files: 0, bytes: images.sum() };
+        for (_, content) in &self.places {
+            if let Content::Copy(extent) = content {
+                all.files += extent.files;
+                all.bytes += extent.bytes;
+            }
+        }
+        all
+    }
+
+    /// How long the application will be down, apart from its own stop and start. Only an addition converts the databases
+    /// beforehand, and then has to compare them.
+    pub fn expected_downtime(&self) -> Duration {
+        let speed =
+            if self.is_new { COMPARED_BYTES_PER_SECOND } else { CONVERTED_BYTES_PER_SECOND };
+        let seconds = self.extent().files / CHECKED_FILES_PER_SECOND + self.database_bytes / speed;
+        INSTALLATION_TIME + Duration::from_secs(seconds)
+    }
+
+    fn check_room(&self) -> Result<(), GuardError> {
+        let mount = &self.settings.mount;
+        let room = rustix::fs::statvfs(mount).map_err(|it| failed("measure", mount)(it.into()))?;
+        let free = room.f_bavail.saturating_mul(room.f_frsize);
+        let needed = self.extent().bytes;
+        // An interrupted copy gives its space back.
+        if needed <= free || begun_on(&self.settings.data()).is_some() {
+            return Ok(());
+        }
+        Err(GuardError::Input(format!(
+            "the application has {}, but the mount has room for {}; leave something out with --local",
+            size(needed),
+            size(free)
+        )))
+    }
+
+    /// What stays on each machine by itself.
+    pub fn local(&self) -> Vec<PathBuf> {
+        let Some(((_, layout), capture)) = self.payload.plan.as_deref().zip(self.capture.as_ref())
+        else {
+            return self.settings.choices.local.iter().chain(&self.seen.local).cloned().collect();
+        };
+        layout.local.iter().filter(|path| !capture.includes(path)).cloned().collect()
+    }
+
+    /// What each machine has to have.
+    pub fn needs(&self) -> Vec<Need> {
+        let mut needs = self.payload.needs_of_files(&self.settings);
+        needs::merge(&mut needs, &self.seen.observed.needs);
+        needs
+    }
+
+    /// The services, or the units, with the ports on which they have to listen.
+    pub fn ports(&self) -> impl Iterator<Item = (&str, String)> {
+        let name = |service: &'_ String| {
+            if service.is_empty() {
+                self.payload.units().map(|it| it.main.0.as_str())
+            } else {
+                None
+            }
+        };
+        let listening = self.seen.observed.ports.iter().filter(|(_, ports)| !ports.is_empty());
+        listening.map(move |(service, ports)| {
+            (name(service).unwrap_or(service), litefs_py_guard::observation::list(ports))
+        })
+    }
+
+    /// Where the originals of the copied places are, once the guard has started here.
+    pub fn asides(&self) -> Vec<String> {
+        let paths = UsualPaths::of(Installation::new(&self.settings.name).directory()).ok();
+        let describe = |(place, content): &(Place, Content)| {
+            let Content::Copy(extent) = content else { return None };
+            let original = place.original.as_ref()?;
+            let kept = match paths.as_ref().and_then(|paths| paths.aside(place)) {
+                Some(aside) => aside.display().to_string(),
+                None if extent.bytes == 0 => return None,
+                None if place.has_usual_path() => {
+                    format!("beneath the mounts at {}", original.display())
+                }
+                None => original.display().to_string(),
+            };
+            Some(format!("{}: {kept}", place.label))
+        };
+        self.places.iter().filter_map(describe).collect()
+    }
+
+    pub fn notes(&self) -> impl Iterator<Item = &String> {
+        let of_project = self.payload.plan.iter().flat_map(|plan| &plan.1.notes);
+        of_project.chain(self.capture.iter().flat_map(Capture::notes)).chain(&self.seen.notes)
+    }
+
+    /// Spells out in a definition what has been derived on this machine, except for the project's archives.
+    pub fn describe(&self, definition: &mut Definition) {
+        definition.places = self.places.iter().map(|(place, _)| place.directory.clone()).collect();
+        let options = &mut definition.options;
+        options.data = Some(self.settings.data());
+        options.user.clone_from(&self.settings.user);
+        if self.capture.is_some() {
+            options.replicate.clone_from(&self.settings.choices.replicate);
+        } else {
+            options.replicate =
+                self.places.iter().filter_map(|(place, _)| place.original.clone()).collect();
+        }
+        let mut observed = self.seen.observed.clone();
+        if let Some(units) = self.payload.units() {
+            options.unit = units.all().cloned().collect();
+            let seconds = |given: Option<Duration>, property, time_max| {
+                units
+                    .own_timeout(property)
+                    .filter(|_| given.is_none())
+                    .map_or(0, |own| own.min(time_max).as_secs())
+            };
+            observed.activation_seconds =
+                seconds(options.start_timeout, "TimeoutStartUSec", ACTIVATION_TIME_MAX);
+            observed.deactivation_seconds =
+                seconds(options.stop_timeout, "TimeoutStopUSec", DEACTIVATION_TIME_MAX);
+        }
+        definition.observed = Some(observed);
+        definition.code = Some(self.code());
+    }
+
+    /// What this machine shows of the code that is no part of the definition.
+    pub fn code(&self) -> Code {
+        Code::read(&self.settings, &self.payload)
+    }
+
+    /// Whether it can run other code although its definition stays the same. A project can if it binds a directory that
+    /// is not frozen.
+    pub fn has_outside_code(&self) -> bool {
+        let Some((_, layout)) = self.payload.plan.as_deref() else { return true };
+        layout.moved.iter().any(|it| it.entry.bind_source().is_some())
+            || self.local().iter().any(|path| path.is_absolute() && path.is_dir())
+    }
+
+    /// What the application of a definition that has been [described](Self::describe) takes on each machine.
+    pub fn claims(&self, definition: &Definition) -> Claims {
+        let project =
+            self.payload.plan.as_deref().map(|(model, _)| (&model.config, model.directory()));
+        definition.claims_with(project)
+    }
+
+    /// Writes the archives of a project to the mount, and completes its definition.
+    pub fn store_project(
+        &self,
+        store: &Store,
+        definition: &mut Definition,
+    ) -> Result<(), GuardError> {
+        let installation = Installation::new(&self.settings.name);
+        self.capture.iter().try_for_each(|capture| capture.store(store, &installation, definition))
+    }
+
+    /// Copies the data while the application still runs.
+    pub fn begin_transfer(
+        &self,
+        definition: &mut Definition,
+        progress: Progress<'_>,
+    ) -> Result<Transfer, GuardError> {
+        let data = self.settings.data();
+        self.payload.create_directory(&data).map_err(failed("create", &data))?;
+        let marker =
+            (self.is_new && !self.places.is_empty()).then_some(self.settings.node.as_str());
+        let transfer = Transfer::begin(&data, &self.copies(), marker, progress)?;
+        // The numbers in a container's files are the container's own.
+        if let Some(observed) = definition.observed.as_mut().filter(|_| self.capture.is_none()) {
+            let (uids, gids): (BTreeSet<_>, BTreeSet<_>) = transfer.owners().unzip();
+            observed.users.extend(Accounts::users().names_of(uids));
+            observed.groups.extend(Accounts::groups().names_of(gids));
+        }
+        Ok(transfer)
+    }
+
+    /// Copies the rest. The application has to be stopped.
+    pub fn complete_transfer(
+        &self,
+        transfer: &mut Transfer,
+        definition: &Definition,
+        progress: Progress<'_>,
+    ) -> Result<(), GuardError> {
+        let data = self.settings.data();
+        let observed = definition
+            .observed
+            .as_ref()
+            .filter(|it| !it.users.is_empty() && !self.places.is_empty());
+        // The record of the owners has to be right for the files that join the others.
+        if let Some(observed) = observed
+            .filter(|_| !self.copies().is_empty() || self.is_new || !self.seen.pids.is_empty())
+        {
+            owners::adopt(&data, observed, &transfer.copies())
+                .map_err(failed("change the owners in", &data))?;
+        }
+        for (place, _) in self.places.iter().filter(|(_, content)| *content == Content::Empty) {
+            // The application may have made it only as it stopped.
+            if let Some(original) = place.original.as_ref().filter(|path| path.exists()) {
+                copy_all(&place.label, original, &data.join(&place.directory), progress)?;
+            }
+        }
+        transfer.complete(progress)
+    }
+
+    /// Whether something would be lost if the application stayed added although it does not work.
+    pub fn has_earlier_state(&self) -> bool {
+        self.original.was_running() || self.extent().files > 0
+    }
+
+    pub fn stop_original(&self) -> Result<(), GuardError> {
+        self.original.stop().map_err(GuardError::system("stop the application"))
+    }
+
+    /// For the addition that makes this release, on an approval of this revision. Call it before the transfer begins.
+    pub fn way_back(&self, release: u64, revision: u64) -> WayBack {
+        let data = self.settings.data();
+        WayBack {
+            release,
+            revision,
+            revival: self.original.revival(),
+            is_new_directory: !data.exists(),
+            copies: self.copies().iter().map(|place| data.join(&place.directory)).collect(),
+            data,
+        }
+    }
+
+    /// Whether data of this machine will join the application's directory.
+    pub fn has_copies(&self) -> bool {
+        !self.copies().is_empty()
+    }
+
+    /// Why this machine could not make all clients wait until a new release has passed its first check.
+    pub fn obstacle_to_holding(&self) -> Option<&'static str> {
+        let of_socket = |_| "other users can reach its Unix socket";
+        // The payload has the observation from before the ports were added to it.
+        let has_ports = !self.seen.observed.port_numbers().is_empty();
+        let obstacle = if has_ports { holding::obstacle_to_closing } else { holding::obstacle };
+        obstacle(&self.settings, &self.payload)
+            .or_else(|| holding::shared_socket(&self.payload).map(of_socket))
+    }
+
+    /// How the instance that runs on this machine now differs from the original.
+    pub async fn first_change(&self) -> Result<Option<String>, GuardError> {
+        self.original.first_change(&self.seen.observed.hostnames).await
+    }
+
+    pub fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    pub fn is_confined(&self) -> bool {
+        self.payload.confinement.writable().is_some()
+    }
+
+    /// Whether it is a command without directories of its own, so that nothing has to be stopped or copied.
+    pub fn is_plain(&self) -> bool {
+        self.payload.is_plain()
+    }
+}

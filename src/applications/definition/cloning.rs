@@ -1,0 +1,333 @@
+//! Makes the definition of a clone from that of its original.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use super::capture::pack_image;
+use super::cloned_project::ProjectCloner;
+use super::project_copy::PinnedImage;
+use super::{Definition, Installation, Store};
+use litefs_py_guard::compose::Docker;
+use litefs_py_guard::compose::config::Config;
+use litefs_py_guard::compose::images::Image;
+use litefs_py_guard::error::GuardError;
+use litefs_py_guard::isolation::{InnerPort, Origin, Outbound, units};
+use litefs_py_guard::needs::Need;
+use litefs_py_guard::observation::{Protocol, list};
+use litefs_py_guard::options::{Endpoint, Options};
+
+/// What the user can choose about a clone.
+#[derive(Debug, Clone, Default, clap::Args)]
+pub struct CloneWishes {
+    /// Accept clients of the clone here, such as 127.0.0.1:3000. Repeat it for several ports.
+    #[arg(long, value_name = "ADDRESS", value_parser = Endpoint::of_text)]
+    listen: Vec<Endpoint>,
+    /// The port inside the clone that --listen leads to, such as 8080, or web:8080 for a project. By default, it is the
+    /// original's.
+    #[arg(long, value_name = "PORT", requires = "listen")]
+    to: Vec<InnerPort>,
+    /// Run a service of a project with this image of this machine, such as web=shop:2.
+    #[arg(long, value_name = "SERVICE=IMAGE", value_parser = service_and_image)]
+    image: Vec<(String, String)>,
+    /// Leave out this service of a project.
+    #[arg(long, value_name = "SERVICE")]
+    without: Vec<String>,
+    /// Let the clone connect to other machines, with the original's passwords. It can then send mail.
+    #[arg(long)]
+    allow_outbound: bool,
+    /// Run this instead of the original's command.
+    #[arg(last = true)]
+    command: Vec<String>,
+}
+
+fn service_and_image(text: &str) -> Result<(String, String), &'static str> {
+    let (service, image) = text.split_once('=').ok_or("write it as web=shop:2")?;
+    Ok((service.to_owned(), image.to_owned()))
+}
+
+/// A clone that is about to be made. Planning it changes nothing.
+pub struct Cloning {
+    pub definition: Definition,
+    pub notes: Vec<String>,
+    installation: Installation,
+    /// The images that the user has chosen, with their services.
+    images: Vec<(String, Image)>,
+}
+
+/// What the cluster knows about the two applications.
+pub struct Pair<'a> {
+    pub original: &'a str,
+    /// The original's directory, relative to the mount.
+    pub directory: &'a Path,
+    pub name: &'a str,
+    /// The clone's directory.
+    pub data: PathBuf,
+}
+
+fn usage<T>(why: String) -> Result<T, GuardError> {
+    Err(GuardError::Usage(why))
+}
+
+/// The TCP ports at which the original has its clients, as it sees them. Those of `--to` come in their order.
+fn served_ports(original: &Definition, config: Option<&Config>) -> Vec<InnerPort> {
+    let services = config.iter().flat_map(|config| &config.services);
+    let published = services.flat_map(|(name, one)| one.ports.iter().map(move |port| (name, port)));
+    let published = published.filter(|(_, port)| port.protocol == Protocol::Tcp);
+    let inner = |service: &String, number| InnerPort {
+        service: (!service.is_empty()).then(|| service.clone()),
+        number,
+    };
+    let observed = original.observed.iter().flat_map(|it| &it.ports);
+    let observed = observed.flat_map(|(name, ports)| ports.iter().map(move |port| (name, port)));
+    let observed = observed.filter(|(_, port)| port.protocol == Protocol::Tcp);
+    let of_to = |to: &Endpoint| {
+        let is_it = |port: &litefs_py_guard::compose::config::Published| {
+            port.port().is_some_and(|it| it.number == to.port)
+        };
+        let through = published.clone().find(|(_, port)| is_it(port));
+        let direct = observed.clone().find(|(_, port)| port.number == to.port);
+        through
+            .map(|(name, port)| inner(name, port.target))
+            .or(direct.map(|(name, _)| inner(name, to.port)))
+            .unwrap_or(InnerPort { service: None, number: to.port })
+    };
+    if !original.options.to.is_empty() {
+        return original.options.to.iter().map(of_to).collect();
+    }
+    let mut all: BTreeSet<_> = published.map(|(name, port)| inner(name, port.target)).collect();
+    if all.is_empty() {
+        all.extend(observed.map(|(name, port)| inner(name, port.number)));
+    }
+    all.into_iter().collect()
+}
+
+impl CloneWishes {
+    pub fn command(&self) -> &[String] {
+        &self.command
+    }
+
+    fn outbound(&self) -> Outbound {
+        if self.allow_outbound { Outbound::Allowed } else { Outbound::Blocked }
+    }
+
+    fn check(&self, original: &Definition) -> Result<(), GuardError> {
+        let is_project = original.project.is_some();
+        if original.origin.is_some() {
+            usage("a clone cannot be cloned; clone its original".into())
+        } else if !is_project && (!self.image.is_empty() || !self.without.is_empty()) {
+            usage("--image and --without are only for a Compose project".into())
+        } else if original.command.is_empty() && !self.command.is_empty() {
+            usage("only the clone of a command takes another command".into())
+        } else if self.allow_outbound && !is_project && self.command.is_empty() {
+            usage("in the machine's network, the clone would take the ports of the original; --allow-outbound needs a project, or a command after -- that uses others".into())
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Where each `--listen` leads.
+    fn ports(
+        &self,
+        served: Vec<InnerPort>,
+        config: Option<&Config>,
+    ) -> Result<Vec<InnerPort>, GuardError> {
+        if self.listen.is_empty() {
+            return Ok(Vec::new());
+        }
+        let advice = format!(
+            "give one --to for each --listen; the original has {}",
+            if served.is_empty() { "no known port".to_owned() } else { list(&served) }
+        );
+        let ports = if self.to.is_empty() { served } else { self.to.clone() };
+        let is_known = |port: &InnerPort| match (config, &port.service) {
+            (Some(config), Some(service)) => config.services.contains_key(service),
+            (Some(config), None) => config.services.len() == 1,
+            (None, service) => service.is_none(),
+        };
+        if ports.len() == self.listen.len() && ports.iter().all(is_known) {
+            Ok(ports)
+        } else {
+            usage(advice)
+        }
+    }
+}
+
+impl Cloning {
+    /// `free_ports` are ports of the machines that nobody has.
+    pub async fn plan(
+        original: &Definition,
+        pair: &Pair<'_>,
+        wishes: &CloneWishes,
+        node: &str,
+        free_ports: impl Iterator<Item = u16>,
+    ) -> Result<Self, GuardError> {
+        wishes.check(original)?;
+        let config = original.project.as_ref().map(super::ProjectCopy::config).transpose();
+        let mut config = config
+            .map_err(|error| GuardError::Input(format!("cannot read the project: {error}")))?;
+        let served = served_ports(original, config.as_ref());
+        for service in wishes.without.iter().chain(wishes.image.iter().map(|(service, _)| service))
+        {
+            if !config.as_ref().is_some_and(|config| config.services.contains_key(service)) {
+                return usage(format!("the project has no service {service:?}"));
+            }
+        }
+        if let Some(it) = &mut config {
+            it.services.retain(|name, _| !wishes.without.contains(name));
+        }
+        let mut ports = wishes.ports(served.clone(), config.as_ref())?;
+        let mut to: Vec<_> = free_ports.take(ports.len()).collect();
+        if wishes.allow_outbound && config.is_none() {
+            // It is in the machine's network, so it needs no bridge.
+            if let Some(taken) = ports.iter().find(|port| served.contains(port)) {
+                return usage(format!(
+                    "the port {taken} is the original's; give another with --to"
+                ));
+            }
+            to = ports.drain(..).map(|port| port.number).collect();
+        }
+        let mut definition = original.clone();
+        node.clone_into(&mut definition.node);
+        definition.options = Options {
+            data: Some(pair.data.clone()),
+            listen: wishes.listen.clone(),
+            proxy_protocol: original.options.proxy_protocol && !to.is_empty(),
+            to: to.into_iter().map(Endpoint::of_port).collect(),
+            ..without_ties(&original.options)
+        };
+        if !wishes.command.is_empty() {
+            definition.command.clone_from(&wishes.command);
+        }
+        let observed = definition.observed.get_or_insert_default();
+        observed.ties.clear();
+        observed.needs.retain(|need| {
+            !matches!(need, Need::FreePort(_) | Need::Network { .. } | Need::Interface(_))
+        });
+        let mut origin = Origin {
+            name: pair.original.to_owned(),
+            directory: pair.directory.to_owned(),
+            units: Vec::new(),
+            ports,
+            outbound: wishes.outbound(),
+        };
+        let installation = Installation::new(pair.name);
+        let mut cloning = Self { definition, notes: Vec::new(), installation, images: Vec::new() };
+        match config {
+            Some(config) => cloning.plan_project(config, pair, wishes).await?,
+            None => origin.units = cloning.plan_units(pair.name)?,
+        }
+        cloning.definition.origin = Some(origin);
+        cloning.definition.given = cloning.definition.options.clone();
+        Ok(cloning)
+    }
+
+    /// Returns the original's services that are cloned: the main one, and those that keep running beside it.
+    fn plan_units(
+        &mut self,
+        name: &str,
+    ) -> Result<Vec<litefs_py_guard::systemd::Unit>, GuardError> {
+        let Definition { options, observed, .. } = &mut self.definition;
+        let read_only = std::mem::take(&mut options.local);
+        self.notes.extend(read_only.iter().map(|path| {
+            format!("it cannot write to {}, because the original has that too", path.display())
+        }));
+        let observed = observed.get_or_insert_default();
+        let main = options.unit.first().cloned();
+        let (cloned, others): (Vec<_>, Vec<_>) = options.unit.drain(..).partition(|unit| {
+            Some(unit) == main.as_ref() || (unit.is_service() && observed.lasting.contains(&unit.0))
+        });
+        cloned.iter().try_for_each(units::check)?;
+        self.notes.extend(others.iter().map(|unit| format!("{} is not cloned", unit.0)));
+        let lasting = cloned.iter().filter(|unit| observed.lasting.contains(&unit.0));
+        observed.lasting = lasting.map(|unit| units::name_of_clone(name, unit).0).collect();
+        options.unit = cloned.iter().map(|unit| units::name_of_clone(name, unit)).collect();
+        Ok(cloned)
+    }
+
+    async fn plan_project(
+        &mut self,
+        mut config: Config,
+        pair: &Pair<'_>,
+        wishes: &CloneWishes,
+    ) -> Result<(), GuardError> {
+        let Definition { options, places, project: Some(project), observed, .. } =
+            &mut self.definition
+        else {
+            return Ok(());
+        };
+        let directories = [&Installation::new(pair.original), &self.installation]
+            .map(Installation::project_directory);
+        let cloner = ProjectCloner {
+            // Compose allows neither capitals nor dots.
+            name: &pair.name.to_lowercase().replace('.', "-"),
+            directories: (&directories[0], &directories[1]),
+            places,
+            replicated: &options.replicate.clone(),
+            outbound: wishes.outbound(),
+        };
+        for service in config.services.values_mut() {
+            service.depends_on.retain(|name, _| !wishes.without.contains(name));
+        }
+        if let Some(it) = observed {
+            it.ports.retain(|name, _| config.services.contains_key(name));
+        }
+        self.notes = cloner.change(&mut config)?;
+        // A choice about what no service has any more would be refused as a typing error.
+        let is_used = |choice: &PathBuf| {
+            config
+                .mounts()
+                .filter_map(|(_, entry)| entry.source.as_ref())
+                .any(|it| it.path().starts_with(choice))
+        };
+        options.replicate =
+            options.replicate.iter().map(|it| cloner.relocate(it)).filter(is_used).collect();
+        options.local.retain(|choice| choice.is_absolute() || is_used(choice));
+        options.compose = vec![self.installation.compose_file()];
+        project.files.clone_from(&options.compose);
+        project.invocation = None;
+        project.model = serde_json::to_value(&config).unwrap_or_default();
+        for (service, name) in &wishes.image {
+            let found = Image::find(&Docker::find().await?, name).await?;
+            self.images.push((
+                service.clone(),
+                found.ok_or_else(|| GuardError::MissingImage(name.clone()))?,
+            ));
+            self.notes.push(format!("{service} runs the image {name}"));
+        }
+        Ok(())
+    }
+
+    /// Gives the clone's store the files and the images of its project, and completes the definition.
+    pub fn store_project(&mut self, original: &Store, store: &Store) -> Result<(), GuardError> {
+        let Some(project) = &mut self.definition.project else { return Ok(()) };
+        project.stored_files().try_for_each(|id| store.share(original, id))?;
+        for (service, image) in &self.images {
+            let pinned = pack_image(service, image, store, &self.installation)?;
+            project.model["services"][service]["image"] = pinned.reference.clone().into();
+            project.images.push(pinned);
+        }
+        let model = &project.model;
+        let services = || model["services"].as_object().into_iter().flatten();
+        project.images.retain(|image| services().any(|(_, one)| one["image"] == image.reference));
+        for PinnedImage { name, reference, .. } in &mut project.images {
+            // The user's names stay the original's.
+            name.clone_from(reference);
+        }
+        Ok(())
+    }
+}
+
+/// The options without those that lead to the original, or tie it to others.
+fn without_ties(options: &Options) -> Options {
+    Options {
+        address: None,
+        interface: None,
+        health: None,
+        health_command: None,
+        prefer: None,
+        app_version: None,
+        with: Vec::new(),
+        apart: true,
+        ..options.clone()
+    }
+}

@@ -1,0 +1,202 @@
+//! The code of an application that is no part of its definition: a program, a checkout or a folder that is bound into a
+//! container. It can be replaced at the same path, and going back does not bring it back.
+//!
+//! A definition records what could be seen of that code. Data go back under a definition only while that is unchanged.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use super::observer::is_interpreter;
+use litefs_py_base::hex;
+use litefs_py_guard::belongs_to_the_machine;
+use litefs_py_guard::compose::{Layout, Model, PROJECT_DIRECTORY};
+use litefs_py_guard::gaps::is_database;
+use litefs_py_guard::observation::path_in;
+use litefs_py_guard::payload::{Kind, Payload};
+use litefs_py_guard::settings::Settings;
+use litefs_py_guard::tree::{join, walk};
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Code {
+    /// A hash of what each path was. A relative path is a folder in the application's directory.
+    pub paths: BTreeMap<PathBuf, String>,
+    /// The revision of the last update that has deployed code of which these paths show nothing, or 0.
+    pub unseen_revision: u64,
+}
+
+/// The commit that is checked out at or above a path (`gitrepository-layout(5)`).
+fn commit_of(path: &Path) -> Option<String> {
+    let git = path.ancestors().map(|above| above.join(".git")).find(|git| git.is_dir())?;
+    let head = fs::read_to_string(git.join("HEAD")).ok()?;
+    let Some(branch) = head.trim().strip_prefix("ref: ") else {
+        return Some(head.trim().to_owned());
+    };
+    if let Ok(commit) = fs::read_to_string(git.join(branch)) {
+        return Some(commit.trim().to_owned());
+    }
+    let packed = fs::read_to_string(git.join("packed-refs")).ok()?;
+    packed.lines().find_map(|line| Some(line.strip_suffix(branch)?.strip_suffix(' ')?.to_owned()))
+}
+
+/// For a path of the machine, this covers where its links lead, its checkout, and the content of a file. For a folder in
+/// the application's directory, it covers all files.
+fn hash_of(path: &Path, data: &Path) -> String {
+    let mut hash = Sha256::new();
+    let mut add = |part: &[u8]| hash.update(Sha256::digest(part));
+    if path.is_relative() {
+        let top = data.join(path);
+        let entries = walk(&top).unwrap_or_default().into_iter();
+        for within in entries.map(|(within, _)| within).collect::<BTreeSet<_>>() {
+            add(within.as_os_str().as_encoded_bytes());
+            add(&fs::read(join(&top, &within)).unwrap_or_default());
+        }
+    } else if let Ok(real) = path.canonicalize() {
+        add(real.as_os_str().as_encoded_bytes());
+        add(commit_of(&real).unwrap_or_default().as_bytes());
+        add(&fs::read(&real).unwrap_or_default());
+    }
+    hex(&hash.finalize()[..16])
+}
+
+/// The code that these words name: the first file that is no interpreter, and the directories.
+fn named_in(words: &str, is_data: &dyn Fn(&Path) -> bool) -> BTreeSet<PathBuf> {
+    let words = words.split(|it: char| it.is_whitespace() || "'\";".contains(it));
+    let paths = words.filter_map(|word| path_in(word.as_bytes())).filter(|path| !is_data(path));
+    let (files, directories): (Vec<_>, Vec<_>) = paths.partition(|path| path.is_file());
+    let is_program = |path: &PathBuf| {
+        !path.canonicalize().is_ok_and(|it| is_interpreter(&it)) && !is_database(path)
+    };
+    let program = files.into_iter().find(is_program);
+    directories.into_iter().filter(|path| may_have_code(path)).chain(program).collect()
+}
+
+fn may_have_code(directory: &Path) -> bool {
+    directory.is_dir() && !belongs_to_the_machine(directory) && !directory.starts_with("/etc")
+}
+
+/// The replicated folders of a project that only such services bind as others wait for, like one that applies migrations.
+fn folders_of_jobs(model: &Model, layout: &Layout) -> BTreeSet<PathBuf> {
+    let conditions = model.config.services.values().flat_map(|service| &service.depends_on);
+    let awaited =
+        conditions.filter(|(_, how)| how["condition"] == "service_completed_successfully");
+    let jobs: BTreeSet<_> = awaited.map(|(name, _)| name).collect();
+    let (of_jobs, of_others): (Vec<_>, Vec<_>) =
+        layout.moved.iter().partition(|it| jobs.contains(&it.service));
+    let is_shared = |folder: &Path| {
+        of_others.iter().any(|it| {
+            folder.starts_with(&it.place.directory) || it.place.directory.starts_with(folder)
+        })
+    };
+    let folders = of_jobs.into_iter().map(|it| it.place.directory.clone());
+    folders.filter(|it| it.starts_with(PROJECT_DIRECTORY) && !is_shared(it)).collect()
+}
+
+impl Code {
+    /// Looks at the code of an application on this machine.
+    pub(super) fn read(settings: &Settings, payload: &Payload) -> Self {
+        let choices = &settings.choices;
+        let is_data = |path: &Path| {
+            path.starts_with(&settings.mount)
+                || payload
+                    .places
+                    .iter()
+                    .filter_map(|it| it.original.as_ref())
+                    .any(|it| path.starts_with(it))
+                || choices.is_local(path)
+        };
+        let paths = match (&payload.kind, payload.plan.as_deref()) {
+            (Kind::Command(words), _) => {
+                named_in(&words.join(" ".as_ref()).to_string_lossy(), &is_data)
+            }
+            (Kind::Units(units), _) => {
+                let shown =
+                    units.all().filter_map(|unit| unit.show("ExecStart,WorkingDirectory").ok());
+                let words = shown
+                    .map(|it| format!("{} {}", it.get("ExecStart"), it.get("WorkingDirectory")));
+                words.flat_map(|words| named_in(&words, &is_data)).collect()
+            }
+            (Kind::Compose(_), Some((model, layout))) => {
+                let is_outside =
+                    |path: &&PathBuf| path.is_absolute() && !path.starts_with(model.directory());
+                let outside = layout
+                    .local
+                    .iter()
+                    .filter(is_outside)
+                    .filter(|it| may_have_code(it) && !choices.is_local(it));
+                outside.cloned().chain(folders_of_jobs(model, layout)).collect()
+            }
+            (Kind::Compose(_), None) => BTreeSet::new(),
+        };
+        Self::at(paths, &settings.data())
+    }
+
+    pub(crate) fn at(paths: impl IntoIterator<Item = PathBuf>, data: &Path) -> Self {
+        let hashed = |path: PathBuf| {
+            let hash = hash_of(&path, data);
+            (path, hash)
+        };
+        Self { paths: paths.into_iter().map(hashed).collect(), unseen_revision: 0 }
+    }
+
+    /// Why this code would not run if it replaced a `later` one now. `data` is the application's directory.
+    pub fn why_replaced(&self, later: &Self, data: &Path) -> Option<String> {
+        let has_changed = |(path, hash): &(&PathBuf, &String)| {
+            // The data that were saved for the later code have its folders.
+            let is_in_saved_data =
+                path.is_relative() && later.paths.get(*path).is_some_and(|its| its != *hash);
+            is_in_saved_data || hash_of(path, data) != **hash
+        };
+        if let Some((path, _)) = self.paths.iter().find(has_changed) {
+            return Some(format!("{} has changed", data.join(path).display()));
+        }
+        (self.unseen_revision != later.unseen_revision)
+            .then(|| "an update has deployed other code at the same path".to_owned())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn a_turned_link_an_edit_a_commit_and_a_new_file_each_replace_the_code() {
+        let top = tempfile::tempdir().unwrap();
+        let path = |name: &str| top.path().join(name);
+        for directory in ["1/.git/refs/heads", "2", "data/project/db"] {
+            fs::create_dir_all(path(directory)).unwrap();
+        }
+        for (file, text) in
+            [("1/shop.py", "a"), ("2/shop.py", "a"), ("1/.git/HEAD", "ref: refs/heads/main\n")]
+        {
+            fs::write(path(file), text).unwrap();
+        }
+        symlink("1", path("current")).unwrap();
+        let words = format!("/bin/sh -c 'exec python3 {} 8000'", path("current/shop.py").display());
+        let paths = named_in(&words, &|_| false);
+        assert_eq!(paths, [path("current/shop.py")].into());
+        let changes: [&dyn Fn(); 5] = [
+            &|| fs::write(path("1/shop.py"), "b").unwrap(),
+            &|| fs::write(path("1/.git/packed-refs"), "abc refs/heads/main\n").unwrap(),
+            &|| fs::write(path("1/.git/refs/heads/main"), "def\n").unwrap(),
+            &|| {
+                fs::remove_file(path("current"))
+                    .and_then(|()| symlink("2", path("current")))
+                    .unwrap();
+            },
+            &|| fs::write(path("data/project/db/2.sql"), "").unwrap(),
+        ];
+        for change in changes {
+            let code = Code::at(paths.iter().cloned().chain(["project/db".into()]), &path("data"));
+            assert_eq!(code.why_replaced(&code, &path("data")), None);
+            change();
+            assert!(code.why_replaced(&code, &path("data")).is_some());
+        }
+    }
+}

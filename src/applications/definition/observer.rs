@@ -1,0 +1,344 @@
+//! Looks at an application on this machine, and completes its settings by what it sees. It changes nothing.
+
+use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use litefs_py_base::hex;
+use litefs_py_guard::accounts::{Accounts, User};
+use litefs_py_guard::compose::{
+    Docker, Layout, Model, Project, Started, choose_written_files, observe_needs, shows,
+};
+use litefs_py_guard::confinement::{Writable, directory_to_choose};
+use litefs_py_guard::error::GuardError;
+use litefs_py_guard::gaps::is_database;
+use litefs_py_guard::needs::Need;
+use litefs_py_guard::observation::{Observed, Process, list, listening_ports, numbers_in, path_in};
+use litefs_py_guard::payload::Payload;
+use litefs_py_guard::places::{Place, belongs_to_the_machine, undecided};
+use litefs_py_guard::settings::{Settings, Workload};
+use litefs_py_guard::systemd::software::{packages_of, settings_files};
+use litefs_py_guard::systemd::{DropIn, Evidence, Units};
+
+/// The package of such a program says nothing about the format of an application's data.
+const INTERPRETERS: [&str; 9] =
+    ["python", "node", "perl", "ruby", "java", "php", "bash", "dash", "sleep"];
+
+pub(super) fn is_interpreter(program: &Path) -> bool {
+    let name = program.file_name().unwrap_or_default().to_string_lossy();
+    INTERPRETERS.iter().any(|interpreter| name.starts_with(interpreter))
+}
+
+#[derive(Default)]
+pub(super) struct Observation {
+    pub observed: Observed,
+    /// The processes that the application has on this machine now.
+    pub pids: Vec<u32>,
+    pub started: Started,
+    /// What it writes and leaves on each machine, beyond what the user has named.
+    pub local: BTreeSet<PathBuf>,
+    pub notes: Vec<String>,
+    processes: Vec<Process>,
+}
+
+fn evidence<'a>(units: &Units, processes: &'a [Process]) -> Evidence<'a> {
+    let users = Accounts::users();
+    let named = units
+        .all()
+        .filter_map(|unit| Some(users.named(unit.show("User").ok()?.get("User"))?.number));
+    let uids =
+        processes.iter().map(|process| process.uid).chain(named).filter(|uid| *uid != 0).collect();
+    Evidence { processes, names: units.all().map(|unit| unit.stem().to_owned()).collect(), uids }
+}
+
+/// The numbers that a service's command lines, variables and settings name, and its known ports. Blocks.
+fn named_numbers(pids: &[u32], settings: &Settings, observed: &Observed) -> BTreeSet<u16> {
+    let of_process = |pid| ["cmdline", "environ"].map(|name| format!("/proc/{pid}/{name}").into());
+    let files = pids.iter().flat_map(of_process).chain(observed.settings_files.iter().cloned());
+    let mut numbers = observed.port_numbers();
+    numbers.extend(settings.to.iter().map(std::net::SocketAddr::port));
+    for content in files.filter_map(|file: PathBuf| std::fs::read(file).ok()) {
+        numbers.extend(numbers_in(&String::from_utf8_lossy(&content)));
+    }
+    numbers
+}
+
+/// The user that a new command runs as by default. Returns `None` for the guard's own, and if there is no data yet.
+fn owner_of_data(settings: &Settings) -> Result<Option<String>, GuardError> {
+    let own = [settings.data()];
+    let tops =
+        if settings.choices.replicate.is_empty() { &own[..] } else { &settings.choices.replicate };
+    let owners: BTreeSet<_> =
+        tops.iter().filter_map(|top| Some(top.metadata().ok()?.uid())).collect();
+    let ask =
+        |why: String| GuardError::Usage(format!("{why}; say with --user whom the command runs as"));
+    match Vec::from_iter(owners)[..] {
+        [] => Ok(None),
+        [uid] if uid == User::current().uid => Ok(None),
+        [uid] => match User::named(&uid.to_string()) {
+            Ok(user) => Ok(Some(user.name)),
+            Err(_) => Err(ask(format!("its data belongs to the number {uid}, which no user has"))),
+        },
+        _ => Err(ask(format!(
+            "{} belong to different users",
+            list(tops.iter().map(|top| top.display()))
+        ))),
+    }
+}
+
+impl Observation {
+    /// Fails if the application is writing where it could not any more. Notes the other directories that a command names.
+    fn check_writes(&mut self, settings: &Settings, writable: &Writable) -> Result<(), GuardError> {
+        let written = self.processes.iter().flat_map(|process| &process.written);
+        let refused = written.filter(|path| path.is_file() && !writable.includes(path));
+        let directories: BTreeSet<_> =
+            refused.map(|path| directory_to_choose(path).display().to_string()).collect();
+        undecided(&settings.name, &Vec::from_iter(directories))?;
+        if let Workload::Command(words) = &settings.workload {
+            let named = words.iter().skip(1).filter_map(|word| path_in(word.as_encoded_bytes()));
+            let closed = named
+                .filter(|path| !writable.includes(path) && (path.is_dir() || is_database(path)));
+            self.notes.extend(closed.map(|path| {
+                format!(
+                    "it can only read {}; if it writes there, give --replicate or --local",
+                    path.display()
+                )
+            }));
+        }
+        Ok(())
+    }
+
+    /// The first look, from which the places follow. `last` is what the last definition has, if this is an update.
+    pub async fn begin(
+        settings: &mut Settings,
+        last: Option<&Observed>,
+        is_new: bool,
+    ) -> Result<Self, GuardError> {
+        let mut seen = Self { observed: last.cloned().unwrap_or_default(), ..Self::default() };
+        match &mut settings.workload {
+            Workload::Command(_) if is_new && settings.user.is_none() => {
+                settings.user = owner_of_data(settings)?;
+            }
+            Workload::Command(_) => {}
+            Workload::Units { units, is_derived } => {
+                units.all().try_for_each(|unit| unit.check(DropIn::Lasting))?;
+                *units =
+                    units.with_members().map_err(|error| units.main.failure(error.to_string()))?;
+                seen.pids = units.processes();
+                seen.processes = seen.pids.iter().filter_map(|pid| Process::of(*pid)).collect();
+                // On a standby, whatever its packages have made would look like data.
+                if *is_derived && (is_new || !seen.pids.is_empty()) {
+                    let proposed = evidence(units, &seen.processes)
+                        .propose(&settings.choices, &settings.mount);
+                    settings.choices.replicate.extend(proposed);
+                }
+            }
+            Workload::Compose { invocation, .. } => {
+                let docker = Docker::find().await?;
+                docker.has_systemd_driver().await?;
+                if is_new {
+                    *invocation = Started::invocation(&docker, invocation).await?;
+                }
+                let model = Model::read(invocation).await?;
+                choose_written_files(&model, &mut settings.choices);
+                seen.started = Started::find(&docker, &model.config.name).await?;
+                seen.pids = seen.started.processes().concat();
+            }
+        }
+        Ok(seen)
+    }
+
+    /// The second look, once the places are known.
+    pub async fn complete(
+        &mut self,
+        settings: &Settings,
+        payload: &Payload,
+    ) -> Result<(), GuardError> {
+        let files = payload.places.iter().filter(|place| place.is_file);
+        self.observed.files = files.filter_map(|place| place.original.clone()).collect();
+        if let Some(units) = payload.units() {
+            self.observe_units(units, settings, &payload.places);
+        }
+        if let Some(writable) = payload.confinement.writable() {
+            self.check_writes(settings, writable)?;
+        }
+        self.notes.extend(payload.confinement.gap());
+        if let Some((project, (model, layout))) = payload.planned_project() {
+            self.observed.needs = observe_needs(&project.docker, model, layout).await?;
+            self.observe_services(model, &settings.name);
+            self.observe_neighbours(project, model, layout).await?;
+        }
+        Ok(())
+    }
+
+    fn observe_units(&mut self, units: &Units, settings: &Settings, places: &[Place]) {
+        let evidence = evidence(units, &self.processes);
+        let data: Vec<_> = places.iter().filter_map(|place| place.original.clone()).collect();
+        let is_replicated = |path: &Path| {
+            path.starts_with(&settings.mount) || data.iter().any(|it| path.starts_with(it))
+        };
+        let observed = &mut self.observed;
+        let users = Accounts::users().names_of(evidence.uids.iter().copied());
+        observed.users.extend(users.iter().cloned());
+        observed
+            .groups
+            .extend(Accounts::groups().names_of(self.processes.iter().map(|process| process.gid)));
+        let programs: BTreeSet<_> =
+            self.processes.iter().map(|process| process.program.clone()).collect();
+        observed.settings_roots.extend(evidence.settings_roots(&data));
+        observed.settings_files = settings_files(
+            &observed.settings_roots,
+            &[&data[..], &settings.choices.local].concat(),
+        );
+        if self.pids.is_empty() {
+            if observed.ports.is_empty() {
+                self.notes.push("it is not running here, so its ports are unknown; app update on its active machine records them".into());
+            }
+        } else {
+            let ports = listening_ports(&self.pids, &named_numbers(&self.pids, settings, observed));
+            observed.needs = users.into_iter().map(Need::User).collect();
+            observed.needs.extend(
+                ports
+                    .iter()
+                    .filter(|port| port.ip.is_none_or(|ip| ip.is_loopback()))
+                    .copied()
+                    .map(Need::FreePort),
+            );
+            observed.ports = [(String::new(), ports)].into();
+            let is_lasting = |unit: &&litefs_py_guard::systemd::Unit| {
+                unit.is_active() && !unit.processes().is_empty()
+            };
+            observed.lasting = units.all().filter(is_lasting).map(|unit| unit.0.clone()).collect();
+        }
+        let files = units.all().filter_map(|unit| {
+            Some(PathBuf::from(unit.show("FragmentPath").ok()?.get("FragmentPath")))
+        });
+        let main = units
+            .main
+            .show("MainPID")
+            .ok()
+            .and_then(|shown| Process::of(shown.get("MainPID").parse().ok()?));
+        let main = main.map(|process| process.program).filter(|it| !is_interpreter(it));
+        observed.packages.extend(packages_of(
+            &files.filter(|file| file.is_absolute()).chain(main.clone()).collect::<Vec<_>>(),
+        ));
+        // The path of a program that a package has may change with its version.
+        let unpackaged =
+            main.filter(|program| packages_of(std::slice::from_ref(program)).is_empty());
+        observed.needs.extend(
+            unpackaged
+                .filter(|program| !is_replicated(program) && programs.contains(program))
+                .map(Need::Path),
+        );
+        let written = self.processes.iter().flat_map(|process| &process.written);
+        let stays = written.filter(|path| {
+            path.is_file()
+                && !is_replicated(path)
+                && !path.starts_with("/dev")
+                && !path.starts_with("/run")
+        });
+        self.local = stays
+            .map(|path| match path.parent() {
+                Some(parent) if belongs_to_the_machine(parent) && parent.iter().count() > 3 => {
+                    parent.to_owned()
+                }
+                _ => path.clone(),
+            })
+            .collect();
+        if !observed.settings_roots.is_empty() {
+            let roots = list(observed.settings_roots.iter().map(|root| root.display()));
+            self.notes.push(format!(
+                "each machine needs the settings in {roots}; app list says where they differ"
+            ));
+        }
+        if observed.packages.is_empty() {
+            self.notes.push("no Debian package has it, so you have to keep its version the same on all machines".into());
+        }
+    }
+
+    fn observe_services(&mut self, model: &Model, application: &str) {
+        let observed = &mut self.observed;
+        observed.ports.extend(self.started.ports(&observed.port_numbers()));
+        observed.ports.retain(|service, _| model.config.services.contains_key(service));
+        if !self.pids.is_empty() {
+            observed.unhealthy = self
+                .started
+                .running()
+                .filter(|one| one.is_unhealthy())
+                .map(|one| one.service().to_owned())
+                .collect();
+        }
+        let earlier = std::mem::take(&mut observed.hostnames);
+        for (name, service) in &model.config.services {
+            let container = self.started.container_of(name);
+            if service.keeps_hostname() {
+                let present = container.map(|one| one.config.hostname.clone());
+                let made_up = || {
+                    hex(&<sha2::Sha256 as sha2::Digest>::digest(format!("{application}/{name}"))
+                        [..6])
+                };
+                observed.hostnames.insert(
+                    name.clone(),
+                    earlier.get(name).cloned().or(present).unwrap_or_else(made_up),
+                );
+            }
+            if service.network_mode.as_deref() == Some("host") && service.hostname.is_none() {
+                self.notes.push(format!(
+                    "{name} has the host name of its machine, which changes at a move"
+                ));
+            }
+            if !self.pids.is_empty() && service.replicas() > 0 && container.is_none() {
+                self.notes.push(format!("{name} has no container now, and will be started"));
+            }
+        }
+        self.notes.extend(
+            observed
+                .unhealthy
+                .iter()
+                .map(|name| format!("the health check of {name} fails already, so it is ignored")),
+        );
+    }
+
+    async fn observe_neighbours(
+        &mut self,
+        project: &Project,
+        model: &Model,
+        layout: &Layout,
+    ) -> Result<(), GuardError> {
+        let places = layout.places();
+        for neighbour in project.neighbours().await? {
+            let name = neighbour.name();
+            for (mount, place) in neighbour
+                .mounts
+                .iter()
+                .flat_map(|mount| places.iter().map(move |place| (mount, place)))
+            {
+                let is_above =
+                    place.original.as_ref().is_some_and(|path| path.starts_with(&mount.source));
+                if shows(mount, place) {
+                    self.notes.push(format!(
+                        "the container {name} uses {}, and is restarted to see the live data",
+                        place.label
+                    ));
+                } else if is_above
+                    && !mount.propagation.contains("slave")
+                    && !mount.propagation.contains("shared")
+                {
+                    let source = mount.source.display();
+                    self.notes.push(format!("the container {name} sees the live data in {source} only if you bind that with rslave"));
+                }
+            }
+            let is_shared =
+                |network: &&String| model.config.named_networks().any(|(own, _)| own == *network);
+            if let Some(network) = neighbour
+                .networks()
+                .find(is_shared)
+                .filter(|_| !neighbour.is_guarded() && !neighbour.is_one_off())
+            {
+                self.notes.push(format!("the container {name} is in its network {network}, and will not move along unless you add it too"));
+            }
+        }
+        self.notes.dedup();
+        Ok(())
+    }
+}

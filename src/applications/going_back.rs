@@ -1,0 +1,126 @@
+//! Brings back the data that an application had at the stop of an operation that has failed, and keeps what the failed
+//! release has written.
+
+use std::path::Path;
+
+use crate::backup::{REPLACING, Rewind, excluded, name_some};
+use crate::cluster::Cluster;
+use crate::definition::{copy_all, failed_name};
+use crate::error::Error;
+use crate::local_copy;
+use litefs_py_base::engine::{BackupRequest, Naming, PointName};
+use litefs_py_base::releases::{
+    Before, OperationStatus, ReleaseHistory, ReleaseOutcome, SavedState,
+};
+
+/// The name of a restore point has room for this much of an application's name.
+const NAME_BYTES_MAX: usize = 36;
+
+/// The restore point with what the release has written that failed after this state.
+fn failed_point(application: &str, saved: &SavedState) -> Option<PointName> {
+    let application = application.get(..NAME_BYTES_MAX).unwrap_or(application);
+    PointName::try_from(format!("failed-{application}-{}", saved.entry)).ok()
+}
+
+fn has_point(cluster: &Cluster<'_>, point: &PointName) -> bool {
+    let has = &mut |source: &litefs_py_restore::Source| {
+        Ok(source.catalog.named(point.as_str()).is_some())
+    };
+    cluster.node.backup_that(has).is_ok_and(|source| source.is_some())
+}
+
+/// Keeps the present data for as long as their release is in the history, and returns where they are.
+fn keep_failed(
+    cluster: &Cluster<'_>,
+    data: &Path,
+    saved: Option<&SavedState>,
+) -> Result<String, Error> {
+    if let Some(point) = saved.and_then(|saved| failed_point(cluster.name, saved)) {
+        let request = BackupRequest {
+            any_target: true,
+            point: Some(Naming::Keep(point.clone())),
+            ..BackupRequest::default()
+        };
+        // An earlier attempt to go back may have made the point already.
+        if cluster.node.back_up(&request).is_ok() || has_point(cluster, &point) {
+            return Ok(format!("the restore point {}", point.as_str()));
+        }
+    }
+    let kept = failed_name(data);
+    copy_all("the data of the failed release", data, &kept, &cluster.copy_progress())?;
+    Ok(kept.display().to_string())
+}
+
+/// Removes the restore points of the failed releases that were in the history `before`, and have left it.
+pub(crate) fn forget_expired(
+    cluster: &Cluster<'_>,
+    before: &ReleaseHistory,
+    after: &ReleaseHistory,
+) {
+    let expired = before.releases.iter().filter(|it| {
+        it.outcome == ReleaseOutcome::TakenBack && after.numbered(it.number).is_none()
+    });
+    let points = expired.filter_map(|it| failed_point(cluster.name, before.saved.get(&it.number)?));
+    for point in points.filter(|point| has_point(cluster, point)) {
+        let request = BackupRequest {
+            point: Some(Naming::Forget(point.clone())),
+            ..BackupRequest::default()
+        };
+        if let Err(error) = cluster.node.back_up(&request) {
+            cluster
+                .observer
+                .tell(&format!("warning: the restore point {} stays: {error}", point.as_str()));
+        }
+    }
+}
+
+/// Restores the state that an operation has `saved`, and fails unless the directory then has exactly that. An operation
+/// of version 0.5 has only a time.
+pub(crate) fn revert(
+    cluster: &Cluster<'_>,
+    directory: &str,
+    operation: &OperationStatus,
+    saved: Option<&SavedState>,
+) -> Result<(), Error> {
+    let data = cluster.config.mount.path.join(directory);
+    let mut left_out = Vec::new();
+    let kept = match operation.before {
+        Some(Before::Backup { at_ms }) => {
+            let rewind = match saved {
+                Some(saved) => Rewind::of_state(cluster, directory, saved)?,
+                None => Rewind::of_time(cluster, directory, at_ms)?,
+            };
+            let mut prepared = rewind.prepare(cluster)?;
+            let mount = cluster.node.mount()?;
+            left_out = excluded(&mount, directory);
+            let has_written = !prepared.differences(&mount, REPLACING.removes)?.is_empty();
+            let kept = (has_written && data.exists())
+                .then(|| keep_failed(cluster, &data, saved))
+                .transpose()?;
+            Rewind::run(cluster, &mut prepared)?;
+            kept
+        }
+        Some(Before::Copy) => {
+            let copy = cluster.installation().undo_copy(operation.release);
+            local_copy::restore(&copy, &data, saved)?.map(|kept| kept.display().to_string())
+        }
+        Some(Before::Original) | None => return Err(Error::Missing("there is no copy".to_owned())),
+    };
+    let Cluster { observer, name, .. } = cluster;
+    observer.progress("");
+    if let Some(SavedState { entry, .. }) = saved {
+        observer.tell(&format!(
+            "the data of {name} are back, and equal those at the stop (entry {entry} of the log)"
+        ));
+    }
+    if !left_out.is_empty() {
+        observer.tell(&format!(
+            "that is apart from {}, which backup.exclude leaves out",
+            name_some(left_out.iter())
+        ));
+    }
+    if let Some(kept) = kept {
+        observer.tell(&format!("what release {} has written is kept in {kept}", operation.release));
+    }
+    Ok(())
+}

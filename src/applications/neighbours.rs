@@ -1,0 +1,108 @@
+//! How an application fits beside the others: what it must not share with them, and which ones it moves with.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::cluster::Cluster;
+use crate::definition::{Adoption, Claims, Definition, Store};
+use crate::error::Error;
+use litefs_py_base::applications::ApplicationState;
+
+/// Why the application is tied to each other one.
+pub type Ties = BTreeMap<String, String>;
+
+/// The definitions of the other applications.
+fn others(cluster: &Cluster<'_>) -> Result<BTreeMap<String, Definition>, Error> {
+    let mut all = BTreeMap::new();
+    for (name, approval) in
+        cluster.approvals()?.into_iter().filter(|(name, _)| name != cluster.name)
+    {
+        let store = Store::new(&cluster.config.mount.path, &name);
+        match approval.definition.map(|id| store.read(&id)) {
+            Some(Ok(definition)) => _ = all.insert(name, definition),
+            Some(Err(error)) => {
+                cluster.observer.tell(&format!("warning: {name} may collide with it: {error}"));
+            }
+            None => {}
+        }
+    }
+    Ok(all)
+}
+
+/// Whether `name` starts after `first`, directly or through others.
+fn starts_after(all: &BTreeMap<String, Definition>, name: &str, first: &str) -> bool {
+    let mut seen = BTreeSet::new();
+    let mut waiting = vec![name];
+    while let Some(next) = waiting.pop() {
+        let earlier = all.get(next).into_iter().flat_map(|it| &it.options.with).map(String::as_str);
+        waiting.extend(earlier.filter(|it| seen.insert(*it)));
+    }
+    seen.contains(first)
+}
+
+/// Fails if the definition collides with another. Otherwise ties it to the projects that share a network with it.
+pub fn fit(
+    cluster: &Cluster<'_>,
+    adoption: &Adoption,
+    definition: &mut Definition,
+    last: Option<&Definition>,
+) -> Result<Ties, Error> {
+    let name = cluster.name;
+    let refuse = |why: String| Err(Error::Usage(format!("cannot run {name}: {why}")));
+    let others = others(cluster)?;
+    let claims = adoption.claims(definition);
+    let earlier = last.map_or_else(Claims::default, Definition::claims);
+    let mut ties = Ties::new();
+    for (other, its) in &others {
+        let its_claims = its.claims();
+        if let Some(claim) = claims.collision(&its_claims, &earlier) {
+            return refuse(format!("{other} has {claim}"));
+        }
+        if let Some(network) = claims
+            .shared_network(&its_claims)
+            .filter(|_| !definition.options.apart && !its.options.apart)
+        {
+            ties.insert(other.clone(), format!("they share the network {network}"));
+        }
+    }
+    if let Some(observed) = &mut definition.observed {
+        observed.ties = ties.keys().cloned().collect();
+    }
+    let known = cluster.status()?.applications;
+    for other in &definition.options.with {
+        let is_kept = last.is_some_and(|last| last.options.with.contains(other));
+        if !is_kept && known.iter().all(|it| it.name != *other) {
+            return refuse(format!("there is no application {other:?} for --with; add that first"));
+        } else if starts_after(&others, other, name) {
+            return refuse(format!("{other} starts after it, so it cannot start after {other}"));
+        }
+        ties.insert(other.clone(), "it starts first".to_owned());
+    }
+    Ok(ties)
+}
+
+/// Fails if a definition that is complete collides with another.
+pub fn check_claims(cluster: &Cluster<'_>, definition: &Definition) -> Result<(), Error> {
+    let claims = definition.claims();
+    for (other, its) in others(cluster)? {
+        if let Some(claim) = claims.collision(&its.claims(), &Claims::default()) {
+            return Err(Error::Usage(format!("cannot run {}: {other} has {claim}", cluster.name)));
+        }
+    }
+    Ok(())
+}
+
+/// A new application starts where its data is, so its partners have to come here.
+pub fn fetch(cluster: &Cluster<'_>, ties: &Ties) -> Result<(), Error> {
+    let here = &cluster.config.node.name;
+    for name in ties.keys() {
+        let partner = cluster.status()?.applications.into_iter().find(|it| it.name == *name);
+        if partner.is_some_and(|it| {
+            it.state != ApplicationState::Stopped
+                && it.node.as_ref().is_some_and(|node| node != here)
+        }) {
+            cluster.observer.tell(&format!("moving {name} to this machine"));
+            cluster.move_here(name)?;
+        }
+    }
+    Ok(())
+}

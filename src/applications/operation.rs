@@ -1,0 +1,322 @@
+//! This process as the worker of an operation: it tells the cluster each step of an addition, an update, a rollback or a
+//! restore, so that the cluster can end the operation without it (Rule 159).
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use crate::cluster::{Cluster, STOP_TIMEOUT, WAIT};
+use crate::definition::{Definition, UndoCopy};
+use crate::error::Error;
+use crate::going_back;
+use crate::node::{Method, Node, Observer};
+use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
+use litefs_py_base::clock::since_boot;
+use litefs_py_base::exec_ticket::ExecTicket;
+use litefs_py_base::releases::{
+    Offer, OperationAction as Action, OperationPhase, OperationRequest, OperationStatus,
+    ReleaseHistory, ReleaseKind, ReleaseOutcome, WORKER_LEASE_MS,
+};
+use litefs_py_guard::error::failed;
+use litefs_py_guard::one_line;
+
+const LEASE: Duration = Duration::from_millis(WORKER_LEASE_MS);
+const RENEW_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How a new release has fared.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Start {
+    /// It has passed its first check, and clients are let in.
+    Passed,
+    /// It is in effect, and was not started.
+    Untested,
+    /// It has not passed, and stays.
+    Failed {
+        why: String,
+    },
+    TakenBack {
+        why: String,
+    },
+    /// It was taken back, but the release before it cannot be started by itself.
+    Halted {
+        why: String,
+        advice: String,
+    },
+}
+
+/// Looks at a release that is on trial. Returns why it has failed.
+pub type Examine<'a> = &'a mut dyn FnMut(OperationPhase) -> Result<Option<String>, Error>;
+
+/// One worker, as its node knows it.
+#[derive(Clone)]
+struct Worker {
+    node: Arc<dyn Node>,
+    /// The path of its requests.
+    path: String,
+    number: u32,
+}
+
+impl Worker {
+    fn new(cluster: &Cluster<'_>) -> Self {
+        let path = format!("{}/operation?{WAIT}", cluster.path());
+        Self { node: Arc::clone(&cluster.node), path, number: rand::random() }
+    }
+
+    fn ask(&self, action: Action, ticket: Option<&ExecTicket>) -> Result<ReleaseHistory, Error> {
+        let ticket = ticket.map(|ticket| ticket.secret().to_owned());
+        let request = OperationRequest { worker: self.number, action, ticket };
+        self.node.ask(Method::Post, &self.path, Some(&serde_json::json!(request)))
+    }
+}
+
+/// Tells the cluster that this machine has the images of the definition that is offered for an application.
+pub fn report_fetched(cluster: &Cluster<'_>) -> Result<(), Error> {
+    Worker::new(cluster).ask(Action::Fetched, None).map(drop)
+}
+
+/// The time for which the cluster leaves the operation to this process. Two threads keep it until it is dropped.
+#[derive(Default)]
+struct Lease {
+    /// When it ends, in milliseconds of [`since_boot`].
+    until_ms: AtomicU64,
+    is_writing: AtomicBool,
+}
+
+impl Lease {
+    fn keep(worker: Worker, name: &str, observer: &'static dyn Observer) -> Arc<Self> {
+        let lease = Arc::new(Self::default());
+        let (renewed, watched) = (Arc::downgrade(&lease), Arc::downgrade(&lease));
+        std::thread::spawn(move || {
+            std::thread::sleep(RENEW_INTERVAL);
+            // The next round tries again.
+            while renewed.upgrade().map(|lease| lease.renew(&worker)).is_some() {
+                std::thread::sleep(RENEW_INTERVAL);
+            }
+        });
+        let why = format!("the cluster cannot be reached, and takes the change of {name} back");
+        std::thread::spawn(move || {
+            while let Some(is_lost) = watched.upgrade().map(|lease| lease.is_lost_while_writing()) {
+                if is_lost {
+                    // Rule 160: the cluster is about to start the application, whose data this must not change then.
+                    observer.abort(&why);
+                }
+                std::thread::sleep(POLL_INTERVAL);
+            }
+        });
+        lease
+    }
+
+    /// The lease counts from the moment of sending, because the answer may be delayed for any time.
+    fn renew(&self, worker: &Worker) -> Result<(), Error> {
+        let sent = since_boot();
+        worker.ask(Action::Renew, None)?;
+        self.until_ms.fetch_max((sent + LEASE).as_millis() as u64, Ordering::SeqCst);
+        Ok(())
+    }
+
+    fn is_lost_while_writing(&self) -> bool {
+        self.is_writing.load(Ordering::SeqCst)
+            && since_boot() > Duration::from_millis(self.until_ms.load(Ordering::SeqCst))
+    }
+}
+
+/// An operation of which this process is the worker. If it is dropped before its pause, it leaves no trace.
+pub struct Operation<'a> {
+    pub(crate) cluster: &'a Cluster<'a>,
+    worker: Worker,
+    lease: Arc<Lease>,
+    pub release: u64,
+    is_preparing: AtomicBool,
+}
+
+impl<'a> Operation<'a> {
+    /// `revision` is that of the approval on which the plan rests, and `software` is what the application runs now.
+    pub(crate) fn begin(
+        cluster: &'a Cluster<'a>,
+        kind: ReleaseKind,
+        revision: Option<u64>,
+        software: &str,
+    ) -> Result<Self, Error> {
+        cluster.await_turn()?;
+        Self::take(cluster, Action::Begin { kind, revision, software: one_line(software) })
+    }
+
+    /// Takes over an operation whose command has died, and brings its data back.
+    pub fn revert_abandoned(cluster: &'a Cluster<'a>) -> Result<(), Error> {
+        let operation = Self::take(cluster, Action::Claim)?;
+        cluster.history()?.operation.iter().try_for_each(|it| operation.bring_data_back(it))?;
+        UndoCopy::remove(&cluster.installation().undo_directory());
+        Ok(())
+    }
+
+    fn take(cluster: &'a Cluster<'a>, action: Action) -> Result<Self, Error> {
+        let worker = Worker::new(cluster);
+        let Some(status) = worker.ask(action, None)?.operation else {
+            return Err(Error::TryAgain("the operation has ended at once; try again".to_owned()));
+        };
+        let is_preparing = AtomicBool::new(status.phase == OperationPhase::Preparing);
+        let lease = Lease::keep(worker.clone(), cluster.name, cluster.observer);
+        Ok(Self { cluster, worker, lease, release: status.release, is_preparing })
+    }
+
+    pub fn act(&self, action: Action) -> Result<ReleaseHistory, Error> {
+        self.worker.ask(action, None)
+    }
+
+    /// Gives the operation the stored definition that is to replace the present one. Rule 80: a ticket proves that this
+    /// process can write to the node's data directory.
+    pub(crate) fn offer(&self, id: &str, definition: &Definition) -> Result<(), Error> {
+        let data_dir = &self.cluster.config.data_dir;
+        let ticket =
+            ExecTicket::issue(data_dir, rand::random()).map_err(failed("write to", data_dir))?;
+        let software = one_line(&definition.software());
+        let offer = Offer { definition: id.to_owned(), software, changes_software: true };
+        self.worker.ask(Action::Offer(offer), Some(&ticket)).map(drop)
+    }
+
+    fn application(&self) -> Result<Option<ApplicationStatus>, Error> {
+        let all: Vec<ApplicationStatus> = self.cluster.node.get("/applications")?;
+        Ok(all.into_iter().find(|one| one.name == self.cluster.name))
+    }
+
+    /// Stops the application, and returns when this node shows all that it has written. Clients wait from now on.
+    pub fn pause(&self) -> Result<(), Error> {
+        let name = self.cluster.name;
+        let _progress = self.cluster.observer.step(format!("waiting for {name} to stop"));
+        let began = Instant::now();
+        self.is_preparing.store(false, Ordering::SeqCst);
+        while began.elapsed() < STOP_TIMEOUT {
+            self.act(Action::Pause)?;
+            if self.application()?.is_none_or(|it| it.node.is_none()) {
+                // The last answer may have come just before the stop, and then has not closed the epoch.
+                self.act(Action::Pause)?;
+                return self.cluster.barrier().map(drop);
+            }
+        }
+        Err(Error::TryAgain(format!("{name} has not stopped in time")))
+    }
+
+    /// Runs `work`, which changes the application's data. The process exits if it loses its lease meanwhile.
+    pub fn while_writing<T>(&self, work: impl FnOnce() -> T) -> Result<T, Error> {
+        self.lease.renew(&self.worker)?;
+        self.lease.is_writing.store(true, Ordering::SeqCst);
+        let done = work();
+        self.lease.is_writing.store(false, Ordering::SeqCst);
+        Ok(done)
+    }
+
+    /// Takes the operation back after a failure of this process, and waits for that. `ending` is [`Action::Fail`] or
+    /// [`Action::Cancel`]. The caller reports its own failure, so this only tells what has become of the application.
+    pub fn give_up(&self, ending: Action) {
+        // If this fails, the lease runs out, with the same effect.
+        let _ = self.act(ending);
+        if let Err(failure) = self.await_start(&mut |_| Ok(None)) {
+            self.cluster.observer.tell(&failure.to_string());
+        }
+    }
+
+    /// Follows the operation to its end. If its data have to be brought back, this process does that.
+    pub fn await_start(&self, examine: Examine<'_>) -> Result<Start, Error> {
+        let name = self.cluster.name;
+        let began = Instant::now();
+        let release = loop {
+            let advice = || {
+                format!("the cluster goes on by itself, and litefs-py app history {name} shows how")
+            };
+            let mut history = self.cluster.history().map_err(|it| it.with_advice(advice()))?;
+            let Some(status) = history.operation.take().filter(|it| it.release == self.release)
+            else {
+                break history.numbered(self.release).cloned();
+            };
+            let action = match status.phase {
+                OperationPhase::Reverting => {
+                    self.bring_data_back(&status)?;
+                    None
+                }
+                phase @ (OperationPhase::Trial | OperationPhase::Verifying) => {
+                    let failure = examine(phase)?.map(|why| Action::Fail { why: one_line(&why) });
+                    failure.or((phase == OperationPhase::Verifying).then_some(Action::Confirm))
+                }
+                _ => None,
+            };
+            // It is refused if the cluster has decided meanwhile, which the next round sees.
+            if action.is_none_or(|action| self.act(action).is_err()) {
+                self.cluster
+                    .observer
+                    .progress(&format!("waiting for {name}: {} s", began.elapsed().as_secs()));
+                std::thread::sleep(POLL_INTERVAL);
+            }
+        };
+        self.cluster.observer.progress("");
+        let why = release.as_ref().and_then(|it| it.failure.clone());
+        let why = why.unwrap_or_else(|| "its command has lost contact with the cluster".to_owned());
+        Ok(match release.as_ref().map(|it| (it.outcome, it.kind)) {
+            Some((ReleaseOutcome::Passed, _)) => Start::Passed,
+            Some((ReleaseOutcome::Untested, _)) => Start::Untested,
+            Some((ReleaseOutcome::Failed, _)) => Start::Failed { why },
+            Some((_, ReleaseKind::Add)) | None => Start::TakenBack { why },
+            Some(_) => {
+                let state = self.await_settled()?;
+                if let Some(halted) = self.application()?.filter(|it| it.is_halted) {
+                    return Ok(Start::Halted { why, advice: halted.advice_on_halt() });
+                } else if state == ApplicationState::Running {
+                    self.cluster.observer.tell(&format!("{name} runs again as it did before"));
+                }
+                Start::TakenBack { why }
+            }
+        })
+    }
+
+    /// Waits until the application has a state that may last, and returns that.
+    pub fn await_settled(&self) -> Result<ApplicationState, Error> {
+        use ApplicationState::{Failed, Running, Stopped, Waiting};
+        let _progress =
+            self.cluster.observer.step(format!("waiting for {} to start", self.cluster.name));
+        let mut wanted_since = Instant::now();
+        loop {
+            let state = self.application()?.map_or(Waiting, |it| it.state);
+            if matches!(state, Running | Stopped | Failed) || wanted_since.elapsed() > LEASE * 6 {
+                return Ok(state);
+            }
+            if state != Waiting {
+                wanted_since = Instant::now();
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Does nothing if another process is at it.
+    fn bring_data_back(&self, status: &OperationStatus) -> Result<(), Error> {
+        let stays_down = |why: &str| {
+            Error::ReleaseFailed(format!(
+                "{} stays down, because its data cannot be brought back: {why}; litefs-py status says what to do",
+                self.cluster.name
+            ))
+        };
+        let Ok(history) = self.act(Action::Claim) else {
+            return status.trouble.as_deref().map_or(Ok(()), |why| Err(stays_down(why)));
+        };
+        self.pause()?;
+        let Some(application) = self.application()? else { return Ok(()) };
+        let saved = history.saved.get(&status.release);
+        let revert =
+            || going_back::revert(self.cluster, &application.options.directory, status, saved);
+        match self.while_writing(revert)? {
+            Ok(()) => self.act(Action::Reverted).map(drop),
+            Err(failure) => {
+                self.act(Action::GiveUp { why: one_line(&failure.to_string()) })?;
+                Err(stays_down(&failure.to_string()))
+            }
+        }
+    }
+}
+
+impl Drop for Operation<'_> {
+    fn drop(&mut self) {
+        if *self.is_preparing.get_mut() {
+            // If this fails, the lease runs out, with the same effect.
+            let _ = self.act(Action::Cancel { why: String::new() });
+        }
+    }
+}

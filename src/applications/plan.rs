@@ -1,0 +1,155 @@
+//! Describes what a command is about to do.
+
+use std::path::Path;
+
+use crate::cluster::Cluster;
+use crate::definition::{Adoption, Capture, Content, Definition, SERVICE};
+use crate::neighbours::Ties;
+use litefs_py_base::report::size;
+use litefs_py_guard::{Extent, Need, Workload, WriteBehind};
+
+pub fn section(title: &str, lines: impl IntoIterator<Item = String>) -> String {
+    // A name may contain control characters, which a terminal would interpret.
+    let indent = |line: String| format!("  {}\n", line.replace(char::is_control, "?"));
+    let lines: String = lines.into_iter().map(indent).collect();
+    if lines.is_empty() { lines } else { format!("{title}:\n{lines}") }
+}
+
+fn amount(Extent { files, bytes }: Extent) -> String {
+    format!("{} in {files} {}", size(bytes), if files == 1 { "file" } else { "files" })
+}
+
+/// How the application is started, as far as that has been derived.
+fn workload(adoption: &Adoption) -> Vec<String> {
+    let mut lines = Vec::new();
+    if let Workload::Units { units, .. } = &adoption.settings().workload {
+        lines.extend(units.all().map(|unit| unit.0.clone()));
+    }
+    if let Some(invocation) = adoption.capture.as_ref().map(Capture::invocation) {
+        lines.extend(invocation.files.iter().map(|file| file.display().to_string()));
+        lines.extend(
+            invocation.env_files.iter().map(|file| format!("the variables in {}", file.display())),
+        );
+        lines.extend(invocation.profiles.iter().map(|profile| format!("the profile {profile}")));
+        lines.extend(
+            invocation.left_out.iter().map(|name| format!("not {name}, which has never run")),
+        );
+    }
+    lines.extend(adoption.ports().map(|(name, ports)| format!("{name} has to listen on {ports}")));
+    lines
+}
+
+pub fn of_adoption(cluster: &Cluster<'_>, adoption: &Adoption, ties: &Ties) -> String {
+    let data = adoption.settings().data();
+    let places = adoption.places.iter().map(|(place, content)| match content {
+        Content::Copy(extent) => format!("{} ({} to copy)", place.label, amount(*extent)),
+        Content::OnTheMount => format!("{} (already there)", place.label),
+        Content::Empty => format!("{} (new, so it begins empty)", place.label),
+    });
+    let frozen = adoption.capture.iter().flat_map(|capture| {
+        capture
+            .frozen()
+            .iter()
+            .map(|within| capture.invocation().directory().join(within).display().to_string())
+    });
+    let images = adoption.capture.iter().flat_map(Capture::images);
+    let images = images.map(|(name, bytes)| match bytes {
+        Some(bytes) => format!("{name} ({} to copy)", size(bytes)),
+        None => format!("{name} (each machine fetches this version)"),
+    });
+    let needs = adoption.needs().into_iter().map(|need| match need {
+        Need::Network { creation: Some(_), .. } => {
+            format!("{need}, which is created where it is missing")
+        }
+        _ => need.to_string(),
+    });
+    let mut notes: Vec<_> = adoption.notes().cloned().collect();
+    notes.extend(
+        adoption.dropped.iter().map(|it| format!("{} will no longer be used", it.display())),
+    );
+    notes.extend(adoption.capture.as_ref().map(|_| {
+        "the images are pinned, so an updater such as Watchtower skips them; use docker compose pull and up, or app update --pull".to_owned()
+    }));
+    if let Workload::Command(words) = &adoption.settings().workload {
+        let own = if cluster.dev.is_some() { "you" } else { "root" };
+        let user = adoption.settings().user.as_deref().unwrap_or(own);
+        notes.push(format!(
+            "the command runs as {user} in /, and finds {} in LITEFS_PY_APP_DATA",
+            data.display()
+        ));
+        let relative =
+            words.iter().skip(1).map(Path::new).filter(|it| it.is_relative() && it.is_file());
+        notes.extend(
+            relative.map(|it| {
+                format!("it will not find {} from there; give the full path", it.display())
+            }),
+        );
+    }
+    notes.extend(adoption.is_confined().then(|| {
+        "it can write only to the mount, to what is listed here, and to the directories for temporary files, logs and caches".to_owned()
+    }));
+    notes.extend(
+        (!cluster.is_served_here()).then(|| format!("{SERVICE} will be enabled on this machine")),
+    );
+    [
+        section("What runs", workload(adoption)),
+        section(&format!("Replicated, in {}", data.display()), places),
+        section("Frozen, so a change arrives only with app update", frozen),
+        section(
+            "Not replicated, so each machine has its own",
+            adoption.local().iter().map(|it| it.display().to_string()),
+        ),
+        section("Images", images),
+        section("Each machine needs", needs),
+        section("Moves together with", ties.iter().map(|(name, why)| format!("{name} ({why})"))),
+        section("Notes", notes),
+        write_behind(adoption.settings().write_behind).to_owned(),
+        if adoption.is_plain() {
+            String::new()
+        } else {
+            format!("To copy in all: {}\n", amount(adoption.extent()))
+        },
+    ]
+    .concat()
+}
+
+/// What the loss of the machine can still lose.
+fn write_behind(mode: Option<WriteBehind>) -> &'static str {
+    match mode {
+        None => {
+            "Losing the machine loses no COMMIT and no closed file; --write-behind or --write-behind=all would be faster, but \
+             could lose their last 100 ms.\n"
+        }
+        Some(WriteBehind::Files) => {
+            "With write-behind, losing the machine loses the last 100 ms of changes to files, unless a COMMIT, an fsync or an \
+             answer to a client of --listen followed them.\n"
+        }
+        Some(WriteBehind::All) => {
+            "With write-behind, losing the machine loses the last 100 ms of commits and changes to files, unless an fsync, a \
+             COMMIT with synchronous=FULL or an answer to a client of --listen followed them.\n"
+        }
+    }
+}
+
+/// A stored definition may come from anybody who could change the mount, so all of it is shown.
+pub fn of_definition(id: &str, definition: &Definition) -> String {
+    let model = definition.project.iter().map(|project| format!("{:#}", project.model()));
+    [
+        format!(
+            "The definition {id} was made on {}.\n",
+            definition.node.replace(char::is_control, "?")
+        ),
+        section("Options", definition.options.words()),
+        section("Command", definition.command.iter().cloned()),
+        section(
+            "Project",
+            model.flat_map(|text| text.lines().map(str::to_owned).collect::<Vec<_>>()),
+        ),
+    ]
+    .concat()
+}
+
+/// Where the originals are now.
+pub fn of_asides(adoption: &Adoption) -> String {
+    section("The originals are no longer used, and are kept here", adoption.asides())
+}

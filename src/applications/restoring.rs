@@ -1,0 +1,167 @@
+//! Makes a restore an operation of each application whose directory it changes. The cluster then starts those again
+//! whatever becomes of the command, and never on a mixture of two states.
+
+use std::path::Path;
+
+use crate::backup;
+use crate::cluster::Cluster;
+use crate::error::Error;
+use crate::operation::{Operation, Start};
+use litefs_py_base::ClusterVersion;
+use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
+use litefs_py_base::engine::Status;
+use litefs_py_base::releases::{OperationAction as Action, ReleaseHistory, ReleaseKind};
+use litefs_py_guard::one_line;
+use litefs_py_restore::InPlace;
+
+/// The applications whose directories a restore of this path changes.
+pub fn affected_by<'a>(
+    status: &'a Status,
+    root: &'a Path,
+) -> impl Iterator<Item = &'a ApplicationStatus> {
+    status.applications.iter().filter(move |application| {
+        let directory = Path::new(&application.options.directory);
+        directory.starts_with(root) || root.starts_with(directory)
+    })
+}
+
+/// What to tell the user if an application ran other code at the time that is restored.
+pub fn note_on_code(name: &str, history: &ReleaseHistory, restored_ms: i64) -> Option<String> {
+    let (then, present) = (history.release_at(restored_ms)?, history.effective().next_back()?);
+    (then.definition != present.definition).then(|| {
+        format!(
+            "{name} has been updated since then, and its present code stays; litefs-py app rollback {name} {} brings the code of that time back too",
+            then.number
+        )
+    })
+}
+
+/// The operations of the applications that a restore affects.
+pub struct Affected<'a> {
+    /// Each with its application's directory.
+    operations: Vec<(Operation<'a>, String)>,
+}
+
+impl<'a> Affected<'a> {
+    /// Each of `clusters` has the name of an application. Nothing is stopped yet.
+    pub fn begin(clusters: &'a [Cluster<'a>], status: &Status) -> Result<Self, Error> {
+        let mut operations = Vec::new();
+        for cluster in clusters {
+            let name = cluster.name;
+            let Some(application) = status.applications.iter().find(|it| it.name == name) else {
+                continue;
+            };
+            let is_stopped = application.state == ApplicationState::Stopped;
+            if is_stopped {
+                cluster.observer.tell(&format!(
+                    "{name} is stopped, and stays so; litefs-py app start {name} starts it"
+                ));
+            }
+            let feature = format!("a restore of {name}, unless you stop it first,");
+            match status.cluster_version.require(ClusterVersion::V6, &feature) {
+                Err(_) if is_stopped => continue,
+                checked => checked?,
+            }
+            let operation = Operation::begin(cluster, ReleaseKind::Restore, None, "")?;
+            operations.push((operation, application.options.directory.clone()));
+        }
+        Ok(Self { operations })
+    }
+
+    /// Brings the backup up to date while the applications still run.
+    pub fn back_up(&self) -> Result<(), Error> {
+        self.operations.iter().try_for_each(|(it, directory)| {
+            it.cluster.node.back_up_moment(directory.as_ref()).map(drop)
+        })
+    }
+
+    /// The [notes](note_on_code) for a restore to this time.
+    pub fn notes(&self, restored_ms: i64) -> Vec<String> {
+        let note = |cluster: &Cluster<'_>| {
+            note_on_code(cluster.name, &cluster.history().ok()?, restored_ms)
+        };
+        self.operations.iter().filter_map(|(it, _)| note(it.cluster)).collect()
+    }
+
+    /// Stops the applications, for a restore to the time `from_ms`. `has_backup` says whether [`Self::back_up`] has worked.
+    pub fn pause(&self, from_ms: i64, has_backup: bool) -> Result<(), Error> {
+        for (operation, _) in &self.operations {
+            let Cluster { observer, name, .. } = operation.cluster;
+            observer.tell(&format!("stopping {name} for the restore"));
+            operation.pause()?;
+        }
+        for (operation, directory) in &self.operations {
+            // Without a backup, the restore itself decides whether it may go on.
+            if has_backup && let Ok((before, state)) = backup::save(operation.cluster, directory) {
+                operation.act(Action::SaveState { before, state })?;
+            }
+            operation.act(Action::Change { from_ms: Some(from_ms) })?;
+        }
+        Ok(())
+    }
+
+    /// Fails unless the applications' directories have what a restore that has run should have given them.
+    pub fn compare(&self, restore: &mut InPlace<'_>, removes: bool) -> Result<(), Error> {
+        let Some((first, _)) = self.operations.first() else { return Ok(()) };
+        let mut differences = restore.differences(&first.cluster.node.mount()?, removes)?;
+        differences.retain(|path| {
+            self.operations.iter().any(|(_, directory)| path.starts_with(directory))
+        });
+        if differences.is_empty() { Ok(()) } else { Err(backup::differs(differences.iter())) }
+    }
+
+    /// Runs `work` under the leases of all operations.
+    pub fn while_writing<T>(&self, work: impl FnOnce() -> T) -> Result<T, Error> {
+        fn under<T>(
+            operations: &[(Operation<'_>, String)],
+            work: Box<dyn FnOnce() -> T + '_>,
+        ) -> Result<T, Error> {
+            match operations {
+                [] => Ok(work()),
+                [(first, _), rest @ ..] => first.while_writing(|| under(rest, work))?,
+            }
+        }
+        under(&self.operations, Box::new(work))
+    }
+
+    /// Starts each application on the restored data, and returns the first failure.
+    pub fn start_all(&self) -> Result<(), Error> {
+        let tried: Vec<_> = self.operations.iter().map(|(it, _)| it.act(Action::Try)).collect();
+        let mut outcome = Ok(());
+        for ((operation, _), tried) in self.operations.iter().zip(tried) {
+            outcome = outcome.and(tried.and_then(|_| report_start(operation)));
+        }
+        outcome
+    }
+
+    /// After a restore that has changed nothing, starts the applications that ran before it.
+    pub fn cancel(&self, why: &str) {
+        self.operations
+            .iter()
+            .for_each(|(it, _)| it.give_up(Action::Cancel { why: one_line(why) }));
+    }
+
+    /// After a restore that has stopped halfway, brings the applications' earlier data back.
+    pub fn take_back(&self, why: &str) {
+        self.operations.iter().for_each(|(it, _)| it.give_up(Action::Fail { why: one_line(why) }));
+    }
+}
+
+fn report_start(operation: &Operation<'_>) -> Result<(), Error> {
+    let cluster = operation.cluster;
+    let name = cluster.name;
+    let why = match operation.await_start(&mut |_| Ok(None))? {
+        Start::Untested => return Ok(()),
+        Start::Passed => {
+            cluster.observer.tell(&format!("{name} is {}", operation.await_settled()?.word()));
+            return Ok(());
+        }
+        Start::Failed { why } => format!(
+            "{name} has the restored data, but does not work: {why}; see litefs-py app logs {name}"
+        ),
+        Start::TakenBack { why } | Start::Halted { why, .. } => format!(
+            "the restore of {name} was taken back, because it does not work with those data: {why}; to keep them, stop {name} first"
+        ),
+    };
+    Err(Error::Unavailable(why))
+}

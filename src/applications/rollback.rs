@@ -1,0 +1,290 @@
+//! Brings back an earlier release of an application, with its data or without them.
+
+use std::fmt::Write;
+use std::path::PathBuf;
+
+use crate::backup::{Discarded, Rewind, excluded};
+use crate::cluster::Cluster;
+use crate::definition::Definition;
+use crate::deployment::{Deployed, Deployment};
+use crate::error::Error;
+use crate::operation::Operation;
+use crate::update::Attempt;
+use crate::{add, local_copy, plan, settings};
+use litefs_py_base::approvals::Approval;
+use litefs_py_base::date::utc;
+use litefs_py_base::releases::{
+    OperationAction, Release, ReleaseHistory, ReleaseKind, ReleaseOutcome, SavedState,
+};
+use litefs_py_guard::Settings;
+pub use litefs_py_logic::cluster::applications::Destination;
+use litefs_py_logic::cluster::applications::Rollback as Chosen;
+
+/// What the user has given to `app rollback`.
+#[derive(Debug, Clone, Copy)]
+pub struct RollbackRequest {
+    pub destination: Destination,
+    pub keep_data: bool,
+    /// It goes on although the release's code has been replaced.
+    pub force: bool,
+    /// Nobody reads the plan.
+    pub is_unattended: bool,
+}
+
+/// Which data the release gets.
+enum Data {
+    Present,
+    Backup {
+        rewind: Box<Rewind>,
+        at_ms: i64,
+        is_by_time: bool,
+    },
+    /// An update without a backup has left a copy on this machine, because it has failed.
+    Copy {
+        path: PathBuf,
+        at_ms: i64,
+        saved: Option<SavedState>,
+    },
+}
+
+fn find_data(
+    cluster: &Cluster<'_>,
+    history: &ReleaseHistory,
+    chosen: Chosen<'_>,
+    directory: &str,
+) -> Result<Data, Error> {
+    let choices = "--at chooses the data of another time, and --keep-data keeps the present data";
+    let saved = chosen.successor.and_then(|number| history.saved.get(&number));
+    if let Some(at_ms) = chosen.data_ms.filter(|_| cluster.has_backup()) {
+        let rewind = match saved {
+            Some(saved) => Rewind::of_state(cluster, directory, saved),
+            None => Rewind::of_time(cluster, directory, at_ms),
+        };
+        let rewind = Box::new(rewind.map_err(|error| error.with_advice(choices))?);
+        return Ok(Data::Backup {
+            rewind,
+            at_ms,
+            is_by_time: saved.is_none() && chosen.successor.is_some(),
+        });
+    }
+    if let Some(successor) = chosen.successor.and_then(|number| history.numbered(number)) {
+        let path = cluster.installation().undo_copy(successor.number);
+        if successor.node == cluster.config.node.name && path.exists() {
+            return Ok(Data::Copy { path, at_ms: successor.began_ms, saved: saved.cloned() });
+        }
+    }
+    let (name, number) = (cluster.name, chosen.release.number);
+    Err(Error::Missing(format!(
+        "no backup has the data of {name} as release {number} left them; {choices}"
+    )))
+}
+
+/// Whether the last update has left the present release in effect. A script that rolls back after a failed update would
+/// then discard all that the working release has written.
+fn follows_failed_update(history: &ReleaseHistory, has_failed_here: impl Fn(u64) -> bool) -> bool {
+    let is_taken_back =
+        |it: &Release| it.kind == ReleaseKind::Update && it.outcome == ReleaseOutcome::TakenBack;
+    history.releases.last().is_some_and(is_taken_back)
+        || history
+            .effective()
+            .next_back()
+            .is_some_and(|it| it.outcome != ReleaseOutcome::Failed && has_failed_here(it.number))
+}
+
+/// The plan of a rollback. Making it changes nothing.
+pub struct Rollback<'a> {
+    cluster: &'a Cluster<'a>,
+    approval: Approval,
+    present: Definition,
+    release: Release,
+    definition: Definition,
+    settings: Settings,
+    /// It is `None` if there is nothing to do.
+    data: Option<Data>,
+}
+
+impl<'a> Rollback<'a> {
+    pub fn plan(cluster: &'a Cluster<'a>, request: RollbackRequest) -> Result<Self, Error> {
+        let name = cluster.name;
+        let (approval, present) = cluster.present()?;
+        let history = cluster.history()?;
+        let listing = format!("litefs-py app history {name} lists its releases");
+        let missing = |why: &dyn std::fmt::Display| {
+            Error::Missing(format!("cannot roll {name} back: {why}; {listing}"))
+        };
+        let chosen = request.destination.find(&history).map_err(|why| missing(&why))?;
+        let release = chosen.release.clone();
+        let number = release.number;
+        let id = release
+            .definition
+            .as_ref()
+            .ok_or_else(|| missing(&"that release has no definition"))?;
+        let is_blind = request.is_unattended
+            && !request.keep_data
+            && request.destination == Destination::Previous;
+        if is_blind
+            && follows_failed_update(&history, |present| Attempt::has_failed(cluster, present))
+        {
+            return Err(Error::Conflict(format!(
+                "the last update of {name} has not taken effect, so there is nothing to roll back; litefs-py app rollback {name} {number} goes back further, and discards what was written since"
+            )));
+        }
+        // Rule 163: an earlier address may belong to somebody else by now.
+        let definition = cluster
+            .store()
+            .read(id)?
+            .with_address(present.options.address, present.options.interface.as_deref());
+        let settings = settings::of_definition(cluster, &definition)?;
+        if request.keep_data && approval.definition.as_ref() == Some(id) {
+            return Ok(Self {
+                cluster,
+                approval,
+                present,
+                release,
+                definition,
+                settings,
+                data: None,
+            });
+        }
+        if !request.force
+            && let Some(why) = definition.why_code_is_replaced(&present, &settings.data())
+        {
+            return Err(Error::Conflict(format!(
+                "cannot bring back the code of release {number} of {name}, because {why} since; nothing was stopped; put that code back on each machine, and repeat this with --force"
+            )));
+        }
+        add::check_fit(cluster, &settings)?;
+        let data = if request.keep_data {
+            Data::Present
+        } else {
+            find_data(cluster, &history, chosen, &settings.options.directory)?
+        };
+        Ok(Self { cluster, approval, present, release, definition, settings, data: Some(data) })
+    }
+
+    /// Returns `None` if there is nothing to do.
+    pub fn describe(&self) -> Result<Option<String>, Error> {
+        let Release { number, software, .. } = &self.release;
+        let mut text = format!("{} goes back to release {number}: {software}\n", self.cluster.name);
+        if self.definition.project.is_none() {
+            text += "Its program is no part of a release, so each machine runs what it has at that path.\n";
+        }
+        let data = match &self.data {
+            None => return Ok(None),
+            Some(Data::Present) => "Its data stay as they are, so that release has to cope with what later ones have written.\n".to_owned(),
+            Some(Data::Backup { rewind, is_by_time, .. }) => self.describe_loss(rewind, *is_by_time)?,
+            Some(Data::Copy { at_ms, .. }) => format!(
+                "Its data go back to {}. This discards all that was written since, which stays beside its directory.\n",
+                utc(*at_ms)
+            ),
+        };
+        Ok(Some(text + &data))
+    }
+
+    fn describe_loss(&self, rewind: &Rewind, is_by_time: bool) -> Result<String, Error> {
+        let mount = self.cluster.node.mount()?;
+        let mut text = String::new();
+        if is_by_time {
+            text += "Version 0.5 has recorded only the time at which that release ended, so it gets the last state up to then.\n";
+        }
+        // Writing to a string cannot fail.
+        let _ = writeln!(
+            text,
+            "Its data go back to their state {}. This discards all that was written since:",
+            rewind.as_of()
+        );
+        for Discarded { database, transactions } in rewind.discarded(&mount) {
+            let database = database.replace(char::is_control, "?");
+            let _ = match transactions {
+                Some(1) => writeln!(text, "  1 transaction in {database}"),
+                Some(count) => writeln!(text, "  {count} transactions in {database}"),
+                None => writeln!(text, "  the present content of {database}"),
+            };
+        }
+        text += "  all changes of its other files\n";
+        let left_out = excluded(&mount, &self.settings.options.directory);
+        text += &plan::section(
+            "Not going back, because of backup.exclude",
+            left_out.iter().map(|it| it.display().to_string()),
+        );
+        Ok(text + "The present data are backed up first, so another rollback undoes this one.\n")
+    }
+
+    pub fn run(&self) -> Result<Deployed, Error> {
+        let Self { cluster, release, definition, settings, .. } = self;
+        let Some(data) = &self.data else {
+            let why = format!(
+                "{} has the definition of release {} already",
+                cluster.name, release.number
+            );
+            return Ok(Deployed::Nothing { why });
+        };
+        let mut deployment =
+            Deployment::begin(cluster, ReleaseKind::Rollback, &self.approval, &self.present)?;
+        let store = cluster.store();
+        let id = match &release.definition {
+            Some(id) if store.read(id)? == *definition => id.clone(),
+            _ => store.write(definition)?,
+        };
+        deployment.offer(&id, definition)?;
+        let set_back = |operation: &Operation<'_>, at_ms| {
+            operation.act(OperationAction::Change { from_ms: Some(at_ms) })
+        };
+        match data {
+            Data::Present => {
+                deployment.save()?;
+                deployment.switch(|_| Ok(settings.forget_images()?))
+            }
+            Data::Backup { rewind, at_ms, .. } => {
+                let mut prepared = rewind.prepare(cluster)?;
+                deployment.save()?;
+                deployment.switch(|operation| {
+                    set_back(operation, *at_ms)?;
+                    Rewind::run(cluster, &mut prepared)
+                })
+            }
+            Data::Copy { path, at_ms, saved } => deployment.switch(|operation| {
+                set_back(operation, *at_ms)?;
+                if let Some(kept) = local_copy::restore(path, &settings.data(), saved.as_ref())? {
+                    cluster.observer.tell(&format!(
+                        "the data that this has replaced are in {}",
+                        kept.display()
+                    ));
+                }
+                Ok(())
+            }),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ReleaseOutcome::{Failed, Passed, TakenBack};
+
+    #[test]
+    fn only_a_release_that_has_taken_effect_is_rolled_back_blindly() {
+        let follows = |outcomes: &[ReleaseOutcome], has_failed_here: bool| {
+            let release = |(number, outcome): (u64, &ReleaseOutcome)| Release {
+                number,
+                kind: ReleaseKind::Update,
+                definition: None,
+                software: String::new(),
+                node: "n1".into(),
+                began_ms: 0,
+                ended_ms: Some(0),
+                data_before_ms: None,
+                data_from_ms: None,
+                outcome: *outcome,
+                failure: None,
+            };
+            let history = ReleaseHistory {
+                releases: (1..).zip(outcomes).map(release).collect(),
+                ..ReleaseHistory::default()
+            };
+            follows_failed_update(&history, |_| has_failed_here)
+        };
+        assert!(follows(&[Passed, Passed, TakenBack], false) && follows(&[Passed, Passed], true));
+        assert!(!follows(&[Passed, TakenBack, Passed], false) && !follows(&[Passed, Failed], true));
+    }
+}

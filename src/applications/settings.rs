@@ -1,0 +1,59 @@
+//! The settings with which this machine runs a definition.
+
+use std::ffi::OsString;
+use std::path::Path;
+
+use crate::cluster::Cluster;
+use crate::definition::Definition;
+use crate::error::Error;
+use litefs_py_base::approvals::Approval;
+use litefs_py_guard::{Installed, Mode, Options, Settings, Workload, normalize};
+
+/// The settings of a guard with these options.
+pub fn of_options(
+    cluster: &Cluster<'_>,
+    options: &Options,
+    command: &[String],
+) -> Result<Settings, Error> {
+    let (options, command): (Options, Vec<OsString>) = match &cluster.dev {
+        Some(dev) => {
+            (dev.adapt(options)?, command.iter().map(|it| dev.with_own_mount(it).into()).collect())
+        }
+        None => (options.clone(), command.iter().map(OsString::from).collect()),
+    };
+    let settings = options.settings(cluster.name, &command, &cluster.config)?;
+    Ok(Settings { mode: Mode::Defined, shares_machine: cluster.dev.is_some(), ..settings })
+}
+
+/// The settings of the guards of a stored definition.
+pub fn of_definition(cluster: &Cluster<'_>, definition: &Definition) -> Result<Settings, Error> {
+    let mut settings = of_options(cluster, &definition.options, &definition.command)?;
+    settings.mode = definition.mode();
+    settings.choices.files = definition.observed.iter().flat_map(|it| it.files.clone()).collect();
+    Ok(settings)
+}
+
+/// The definition that this machine has installed, and the settings of its guard.
+pub fn installed(
+    cluster: &Cluster<'_>,
+    approval: &Approval,
+    config_file: &Path,
+) -> Result<(Definition, Settings), Error> {
+    let definition = cluster.installation().definition()?;
+    let mut settings = of_definition(cluster, &definition)?;
+    let directory = cluster.installation().directory().to_owned();
+    let version_file =
+        definition.options.app_version.as_ref().map(|_| cluster.installation().version_file());
+    settings.installation = Some(Installed {
+        directory,
+        config: normalize(config_file),
+        version_file,
+        revision: approval.revision,
+    });
+    // A machine that has missed an update does not take over.
+    settings.version = Some(approval.revision.to_string());
+    if let Workload::Compose { original_file, .. } = &mut settings.workload {
+        *original_file = definition.project.as_ref().and_then(|it| it.files.first().cloned());
+    }
+    Ok((definition, settings))
+}

@@ -1,0 +1,265 @@
+//! Follows the start of a release, until it has proven to work or has failed, and then waits for its standbys.
+
+use std::time::{Duration, Instant};
+
+use crate::cluster::{Cluster, warnings};
+use crate::definition::{Adoption, SERVICE, UndoCopy};
+use crate::error::Error;
+use crate::node::block_on;
+use crate::operation::{Operation, Start};
+use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
+use litefs_py_base::engine::Status;
+use litefs_py_base::releases::OperationPhase;
+use litefs_py_guard::{STEADY_TIME, list};
+
+/// How long a command waits for the other machines' guards, and then for their images. Pulls go on after that.
+const GUARD_TIMEOUT: Duration = Duration::from_secs(8);
+const IMAGE_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// A new release has failed if no machine has been able to start it for this long, and one says why.
+const OBSTACLE_TIME: Duration = Duration::from_secs(10);
+
+/// An instance that is ready has failed if it does not become steady within this time. That covers the first verdict of a
+/// container's own health check, unless that keeps finding trouble.
+const PROOF_TIMEOUT: Duration = Duration::from_secs(90);
+const TROUBLE_TIME: Duration = Duration::from_secs(30);
+
+/// Judges an instance by the statuses of its application, from the moment at which it is ready.
+#[derive(Default)]
+pub struct Proof {
+    /// Its epoch when it was first ready, and when that was.
+    ready: Option<(Option<u64>, Instant)>,
+    troubled_since: Option<Instant>,
+}
+
+impl Proof {
+    pub fn was_ready(&self) -> bool {
+        self.ready.is_some()
+    }
+
+    /// Returns `None` while that is open.
+    pub fn judge(&mut self, application: &ApplicationStatus) -> Option<Result<(), String>> {
+        let is_running = application.state == ApplicationState::Running;
+        if self.ready.is_none() && is_running {
+            self.ready = Some((application.epoch, Instant::now()));
+        }
+        let (epoch, since) = self.ready?;
+        if !is_running || application.epoch != epoch {
+            return Some(Err(
+                trouble(application).unwrap_or_else(|| "it ended soon after its start".to_owned())
+            ));
+        }
+        let Some(findings) = application.active_findings() else {
+            // A guard of version 0.3 says nothing, and a later one has said something by now.
+            return (since.elapsed() > STEADY_TIME).then_some(Ok(()));
+        };
+        if findings.steady_epoch == epoch {
+            return Some(Ok(()));
+        }
+        self.troubled_since =
+            self.troubled_since.or(findings.trouble.as_ref().map(|_| Instant::now()));
+        let has_failed = since.elapsed() > PROOF_TIMEOUT
+            || self.troubled_since.is_some_and(|at| at.elapsed() > TROUBLE_TIME);
+        has_failed.then(|| {
+            Err(findings
+                .trouble
+                .clone()
+                .unwrap_or_else(|| "its health check does not pass".to_owned()))
+        })
+    }
+}
+
+/// What keeps all machines from starting the application, unless that is about to pass.
+fn obstacle(status: &Status, name: &str) -> Option<String> {
+    let is_hopeful = |one: &ApplicationStatus| {
+        one.name == name
+            && (!one.guards.is_empty()
+                || one.machines.values().any(|findings| findings.is_fetching))
+    };
+    warnings(status, Some(name))
+        .next()
+        .filter(|_| !status.applications.iter().any(is_hopeful))
+        .cloned()
+}
+
+/// Waits until the new release has passed its first check, or the operation has ended otherwise. That of a new
+/// application also has to be like its `original`.
+pub fn await_start(
+    cluster: &Cluster<'_>,
+    operation: &Operation<'_>,
+    original: Option<&Adoption>,
+) -> Result<Start, Error> {
+    let mut hindered_since = None;
+    operation.await_start(&mut |phase| {
+        if let Some(adoption) = original.filter(|_| phase == OperationPhase::Verifying) {
+            return block_on(adoption.first_change());
+        }
+        let obstacle = obstacle(&cluster.status()?, cluster.name);
+        hindered_since = obstacle.as_ref().and(hindered_since.or(Some(Instant::now())));
+        Ok(obstacle.filter(|_| hindered_since.is_some_and(|at| at.elapsed() > OBSTACLE_TIME)))
+    })
+}
+
+/// Watches a release that has passed until it is steady. Returns why it is not.
+pub fn await_steadiness(cluster: &Cluster<'_>) -> Result<Option<String>, Error> {
+    watch(cluster, |_| false)
+}
+
+/// Like [`await_steadiness`], but it is enough that the application runs, and has had no trouble so far.
+pub fn await_running(cluster: &Cluster<'_>) -> Result<Option<String>, Error> {
+    watch(cluster, |one| {
+        one.state == ApplicationState::Running
+            && one.active_findings().is_none_or(|it| it.trouble.is_none())
+    })
+}
+
+fn watch(
+    cluster: &Cluster<'_>,
+    is_enough: fn(&ApplicationStatus) -> bool,
+) -> Result<Option<String>, Error> {
+    let mut proof = Proof::default();
+    let mut verdict = None;
+    cluster.wait("the first seconds to pass", PROOF_TIMEOUT * 2, |_, application| {
+        verdict = application.and_then(|one| match &one.failure {
+            _ if is_enough(one) => Some(Ok(())),
+            Some(why) if one.state != ApplicationState::Running => Some(Err(why.clone())),
+            _ => proof.judge(one),
+        });
+        verdict.is_some()
+    })?;
+    Ok(verdict.map_or(Some("it does not become steady".to_owned()), Result::err))
+}
+
+/// What the operator can do about a release that stays although it does not work.
+pub fn choices(cluster: &Cluster<'_>, release: u64) -> String {
+    let name = cluster.name;
+    let with_data = format!(
+        "litefs-py app rollback {name} goes back with the data from before, and discards what was written since"
+    );
+    let lines = [
+        Some(format!(
+            "clients may have written to it, so nothing was taken back; litefs-py app logs {name} may say more"
+        )),
+        Some(format!("litefs-py app update {name} installs a correction")),
+        Some(format!("litefs-py app rollback {name} --keep-data goes back, and keeps the data")),
+        (cluster.has_backup() || cluster.installation().undo_copy(release).exists())
+            .then_some(with_data),
+    ];
+    lines.into_iter().flatten().collect::<Vec<_>>().join("\n")
+}
+
+/// Rule 158: watches a release that has passed, and waits for its standbys. If it fails now, the operator chooses.
+pub fn confirm_release(cluster: &Cluster<'_>, release: u64) -> Result<Placement, Error> {
+    let name = cluster.name;
+    if let Some(why) = await_steadiness(cluster)? {
+        let why = format!(
+            "{name} has failed after its first check: {why}\n{}",
+            choices(cluster, release)
+        );
+        return Err(Error::ReleaseFailed(why));
+    }
+    UndoCopy::remove(&cluster.installation().undo_directory());
+    await_standbys(cluster)
+}
+
+/// The failure of a new application that stays added.
+pub fn not_running(name: &str, why: &str) -> Error {
+    let advice = format!(
+        "see litefs-py app logs {name}, and correct it with litefs-py app update {name}, or undo the addition with litefs-py app remove {name}"
+    );
+    Error::Unavailable(format!("{name} is not running: {why}; {advice}"))
+}
+
+/// The members on whose machines the application neither runs nor could run.
+fn lacking<'a>(status: &'a Status, application: Option<&ApplicationStatus>) -> Vec<&'a String> {
+    let has = |member: &String| {
+        application
+            .is_some_and(|one| one.node.as_ref() == Some(member) || one.standbys.contains(member))
+    };
+    status.members.iter().map(|it| &it.name).filter(|it| !has(it)).collect()
+}
+
+/// Where an application runs, and could run.
+#[derive(Debug, Default)]
+pub struct Placement {
+    /// The lines for the user.
+    pub text: String,
+    pub has_standby: bool,
+}
+
+/// Waits for the standbys of an application that is running.
+pub fn await_standbys(cluster: &Cluster<'_>) -> Result<Placement, Error> {
+    let name = cluster.name;
+    let is_complete = |status: &Status, one: Option<&ApplicationStatus>| {
+        // The report of an obstacle can outlast it by a moment.
+        lacking(status, one).is_empty() && warnings(status, Some(name)).next().is_none()
+    };
+    cluster.wait("the standbys", GUARD_TIMEOUT, is_complete)?;
+    let mut fetched_at = None;
+    let status = cluster.wait("the standbys' images", IMAGE_TIMEOUT, |status, one| {
+        let is_fetching =
+            one.is_some_and(|one| one.machines.values().any(|findings| findings.is_fetching));
+        fetched_at = is_fetching.then(Instant::now).or(fetched_at);
+        is_complete(status, one) || fetched_at.is_none_or(|at| at.elapsed() > GUARD_TIMEOUT)
+    })?;
+    let Some(application) = status.applications.iter().find(|one| one.name == name) else {
+        return Ok(Placement::default());
+    };
+    let place = application.node.as_deref().unwrap_or("no machine");
+    let standbys = match &application.standbys[..] {
+        [] => "no standby yet".to_owned(),
+        names => format!("standbys on {}", list(names)),
+    };
+    let mut lines =
+        vec![format!("{name} is {} on {place}, with {standbys}", application.state.word())];
+    lines.extend(warnings(&status, Some(name)).cloned());
+    lines.extend(notes(application));
+    // A guard that is running has said itself what is in its way.
+    for member in lacking(&status, Some(application))
+        .into_iter()
+        .filter(|it| !application.machines.contains_key(*it) || status.drained.contains(it))
+    {
+        let advice = if !status.members.iter().any(|one| one.name == *member && one.reachable) {
+            "it cannot be reached, and gets the definition when it is back".to_owned()
+        } else if status.drained.contains(member) {
+            format!("it is drained, until litefs-py app undrain {member}")
+        } else if cluster.dev.is_some() {
+            format!("litefs-py app logs {name} may say why")
+        } else {
+            format!("to make it one, run there: systemctl enable --now {SERVICE}")
+        };
+        lines.push(format!("{name}: {member} is no standby; {advice}"));
+    }
+    Ok(Placement { text: lines.join("\n") + "\n", has_standby: !application.standbys.is_empty() })
+}
+
+/// What its guards want the user to know.
+pub fn notes(application: &ApplicationStatus) -> impl Iterator<Item = String> {
+    application.machines.iter().flat_map(move |(node, findings)| {
+        findings.notes.iter().map(move |note| format!("{}: on {node}, {note}", application.name))
+    })
+}
+
+/// What is wrong with an application, and what to do about it.
+pub fn trouble(application: &ApplicationStatus) -> Option<String> {
+    let ApplicationStatus { name, state, guards, standbys, failure, .. } = application;
+    Some(match (state, failure) {
+        _ if application.is_halted => application.advice_on_halt(),
+        (ApplicationState::Failed, Some(why)) => {
+            format!(
+                "it failed on every machine, last {why}; the cluster keeps trying, and litefs-py app start {name} tries at once"
+            )
+        }
+        (ApplicationState::Waiting, _) if guards.is_empty() => {
+            "no guard is running; start litefs-py-apps.service or litefs-py run on a machine"
+                .to_owned()
+        }
+        (ApplicationState::Waiting, _) if standbys.is_empty() => {
+            format!(
+                "each machine with a guard is unfit, or has an older version than the last one that ran; upgrade one, or run litefs-py app start {name} --reset-version"
+            )
+        }
+        (_, Some(why)) => format!("it last failed {why}"),
+        _ => return None,
+    })
+}

@@ -1,0 +1,152 @@
+//! Gives the crate `applications` this machine's node, and the terminal.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use serde_json::Value;
+
+use crate::backup::source::SourceArgs;
+use crate::backup::{LiveMount, back_up_within_timeout, failure_of, node_error};
+use crate::output::{show_progress, size, tell};
+use crate::progress::Progress;
+use crate::target::Target;
+use crate::{Exit, Failure, block_on, dev};
+use litefs_py_applications::{Cluster, Error, Method, Node, Observer};
+use litefs_py_backup::Moment;
+use litefs_py_base::engine::BackupRequest;
+use litefs_py_restore::{Mount, Source};
+
+const BAR_COLUMNS: u64 = 24;
+const BAR_INTERVAL: Duration = Duration::from_millis(50);
+
+/// An application on the node of `target`.
+pub fn open<'a>(target: &Target, name: &'a str) -> Result<Cluster<'a>, Failure> {
+    let config = target.running_config()?;
+    let dev = dev::machine_of(&config);
+    let node = Arc::new(LocalNode(SourceArgs::of(target.clone())));
+    Ok(Cluster { node, observer: &Terminal, config, name, dev })
+}
+
+/// Rule 80: a definition needs root on a member, or the user who runs a `dev` cluster, so that nobody else can run
+/// code on all machines.
+pub fn open_as_root<'a>(target: &Target, name: &'a str) -> Result<Cluster<'a>, Failure> {
+    let refuse = |advice: &str| {
+        let why = "only root on the machine of a node can do this, because the application runs as root on all machines";
+        Err(Failure::new(Exit::NoPermission, format!("{why}; {advice}")))
+    };
+    if target.api.is_some() {
+        return refuse("run it there, without --api");
+    }
+    let cluster = open(target, name);
+    if let Ok(Cluster { dev: Some(dev), .. }) = &cluster {
+        dev.check_user()?;
+    } else if target.dir.is_none() && !rustix::process::geteuid().is_root() {
+        return refuse("use sudo, or name a dev cluster with --dir");
+    }
+    cluster
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        let message = error.to_string();
+        let exit = match error {
+            Error::Usage(_) => Exit::Usage,
+            Error::Conflict(_) => Exit::Data,
+            Error::Missing(_) => Exit::NoInput,
+            Error::Exists(_) => Exit::CannotCreate,
+            Error::NoPermission(_) => Exit::NoPermission,
+            Error::Config(_) => Exit::Config,
+            Error::Unavailable(_) | Error::TakenBack(_) | Error::Upgrade(_) => Exit::Unavailable,
+            Error::TryAgain(_) => Exit::TryAgain,
+            Error::System(_) => Exit::OsError,
+            Error::ReleaseFailed(_) => Exit::ReleaseFailed,
+            Error::WithAdvice { source, .. } => Self::from(*source).exit,
+            Error::Node(error) => return failure_of(&error),
+            Error::Guard(error) => return error.into(),
+            Error::Restore(error) => return error.into(),
+            Error::Backup(error) => return error.into(),
+        };
+        Self::new(exit, message)
+    }
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Self {
+        Self::Node(node_error(failure))
+    }
+}
+
+struct LocalNode(SourceArgs);
+
+impl Node for LocalNode {
+    fn request(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value, Error> {
+        Ok(block_on(async {
+            let client = self.0.node.client().await?;
+            match method {
+                Method::Get => client.get(path).await,
+                Method::Post => client.post(path, body).await,
+                Method::Delete => client.delete(path).await,
+            }
+        })?)
+    }
+
+    fn mount(&self) -> Result<Mount, Error> {
+        Ok(LiveMount::open(&self.0)?.mount)
+    }
+
+    fn back_up(&self, request: &BackupRequest) -> Result<(), Error> {
+        Ok(back_up_within_timeout(&self.0.node, request).map(drop)?)
+    }
+
+    fn back_up_moment(&self, root: &Path) -> Result<Moment, Error> {
+        Ok(self.0.back_up_moment(root)?)
+    }
+
+    fn backup_at(&self, at_ms: i64) -> Result<Source, Error> {
+        Ok(self.0.open_for_time(self.0.open()?, at_ms))
+    }
+
+    fn backup_that(
+        &self,
+        suits: &mut dyn FnMut(&Source) -> Result<bool, Error>,
+    ) -> Result<Option<Source>, Error> {
+        Ok(self.0.open_that(|source| Ok(suits(source)?))?)
+    }
+}
+
+struct Terminal;
+
+impl Observer for Terminal {
+    fn tell(&self, line: &str) {
+        tell(line);
+    }
+
+    fn progress(&self, text: &str) {
+        show_progress(text);
+    }
+
+    fn step(&self, text: String) -> Box<dyn Send> {
+        Box::new(Progress::start(text))
+    }
+
+    fn abort(&self, why: &str) -> ! {
+        tell(&format!("litefs-py: {why}"));
+        std::process::exit(Exit::TryAgain as i32)
+    }
+
+    fn copying(&self, label: &str, done_bytes: u64, all_bytes: u64) {
+        static SHOWN: Mutex<Option<Instant>> = Mutex::new(None);
+        let Some(mut shown) =
+            SHOWN.try_lock().filter(|it| it.is_none_or(|at| at.elapsed() > BAR_INTERVAL))
+        else {
+            return;
+        };
+        *shown = Some(Instant::now());
+        let filled = (done_bytes * BAR_COLUMNS).checked_div(all_bytes).unwrap_or(0);
+        let bar: String =
+            (0..BAR_COLUMNS).map(|column| if column < filled { '#' } else { '.' }).collect();
+        show_progress(&format!("[{bar}] {} of {}: {label}", size(done_bytes), size(all_bytes)));
+    }
+}

@@ -1,0 +1,160 @@
+//! Keeps all clients from an instance that is on trial, or that is being drained (Rule 157).
+//!
+//! The data of a failed release may go back only if no client has written to it. Forwarded clients wait at the guards'
+//! ports. For all others, the guard closes the instance's ports with a [`firewall`], whose [`rules`] let only the guard,
+//! the health check and the instance itself connect. Rules name programs by their [`control_groups`], and the containers of
+//! a project by their [`networks`]. A `dev` cluster has no firewall without root, so its guard keeps a [`watch`] instead.
+//!
+//! Whenever [`ClosedPorts`] cannot be sure that it has kept all clients away, it returns an error. The guard then tells
+//! the leader, and no automatic step takes the data back.
+
+mod control_groups;
+mod firewall;
+mod networks;
+mod rules;
+mod watch;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use procfs::net::UnixState;
+use procfs::process::Process;
+
+use super::blocking;
+use super::compose::config::Published;
+use super::health::Probe;
+use super::observation::{Port, Protocol, listening_ports, sockets_of};
+use super::payload::Payload;
+use super::settings::Settings;
+use firewall::Firewall;
+pub use firewall::remove as remove_firewall;
+use litefs_py_base::applications::EXEC_SOCKET;
+use watch::Watch;
+
+/// The ports that the application is known to take on its machine.
+fn ports_on_machine(settings: &Settings, payload: &Payload) -> BTreeSet<Port> {
+    let mut ports: BTreeSet<_> =
+        settings.to.iter().map(|to| Port::new(to.ip(), to.port(), Protocol::Tcp)).collect();
+    let observed = payload.mode.observation();
+    let Some((model, _)) = payload.plan.as_deref() else {
+        // The ports of a clone are in its own network, and the same ones on the machine are its original's.
+        let own = observed.filter(|_| payload.mode.origin().is_none());
+        ports.extend(own.iter().flat_map(|it| it.ports.values().flatten()));
+        return ports;
+    };
+    for (name, service) in &model.config.services {
+        ports.extend(service.ports.iter().filter_map(Published::port));
+        if service.network_mode.as_deref() == Some("host") {
+            ports.extend(observed.iter().flat_map(|it| it.ports_of(name)));
+        }
+    }
+    ports
+}
+
+/// Why this machine cannot keep all clients from the instance. Returns `None` if it can.
+pub fn obstacle(settings: &Settings, payload: &Payload) -> Option<&'static str> {
+    // An application without a port gets its work in some way that no firewall covers.
+    let has_ports = settings.address.is_some()
+        || matches!(settings.health.probe, Probe::Url(_))
+        || !ports_on_machine(settings, payload).is_empty()
+        || payload.mode.observation().is_some_and(|it| !it.port_numbers().is_empty());
+    if has_ports { obstacle_to_closing(settings, payload) } else { Some("no port of it is known") }
+}
+
+/// Like [`obstacle`], for an application that is known to have ports.
+pub fn obstacle_to_closing(settings: &Settings, payload: &Payload) -> Option<&'static str> {
+    if Watch::suits(settings) {
+        return None;
+    }
+    firewall::obstacle().or_else(|| networks::obstacle(&payload.plan.as_deref()?.0.config))
+}
+
+/// A Unix socket on which the instance takes connections of other users. No firewall covers that. Blocks.
+pub fn shared_socket(payload: &Payload) -> Option<PathBuf> {
+    // The sockets of a container are in its own file system.
+    if payload.project().is_some() {
+        return None;
+    }
+    payload.processes().into_iter().find_map(|pid| {
+        let process = Process::new(pid.cast_signed()).ok()?;
+        let own: BTreeSet<_> = sockets_of(&process).collect();
+        let listening = process.unix().ok()?.into_iter().filter(|socket| {
+            own.contains(&socket.inode)
+                && i32::from(socket.socket_type) == libc::SOCK_STREAM
+                && socket.state == UnixState::UNCONNECTED
+        });
+        let root = PathBuf::from(format!("/proc/{pid}/root"));
+        let is_writable =
+            |path: &Path| root.join(path).metadata().is_ok_and(|it| it.mode() & 0o022 != 0);
+        listening.filter_map(|socket| socket.path).find(|path| {
+            !path.ends_with(EXEC_SOCKET) && path.strip_prefix("/").is_ok_and(is_writable)
+        })
+    })
+}
+
+enum Means {
+    Firewall(Box<Firewall>),
+    Watch(Watch),
+}
+
+/// The ports of an instance, while they are closed.
+pub struct ClosedPorts {
+    payload: Arc<Payload>,
+    means: Means,
+}
+
+impl ClosedPorts {
+    /// New connections wait from now on, and those that are open stay so.
+    pub async fn close(settings: &Arc<Settings>, payload: &Arc<Payload>) -> io::Result<Self> {
+        if let Some(why) = obstacle_to_closing(settings, payload) {
+            return Err(io::Error::other(why));
+        }
+        let mut ports = ports_on_machine(settings, payload);
+        // A socket stays in the control group in which it was made, and a guard that is no service enters its own only now.
+        if payload.project().is_none() && payload.mode.origin().is_none() {
+            let payload = Arc::clone(payload);
+            let find = move || Ok(listening_ports(&payload.processes(), &BTreeSet::new()));
+            ports.extend(
+                blocking::run(find).await?.into_iter().filter(|it| it.protocol == Protocol::Tcp),
+            );
+        }
+        let means = match Firewall::install(settings, payload, ports).await {
+            Ok(firewall) => Means::Firewall(Box::new(firewall)),
+            Err(_) if Watch::suits(settings) => Means::Watch(Watch::begin(settings)?),
+            Err(error) => return Err(error),
+        };
+        Ok(Self { payload: Arc::clone(payload), means })
+    }
+
+    /// Follows the instance as it starts. Call it several times a second. `checks` has the addresses from which the health
+    /// check has connected.
+    pub async fn renew(&mut self, checks: &[SocketAddr]) -> io::Result<()> {
+        match &mut self.means {
+            Means::Firewall(firewall) => firewall.renew().await,
+            Means::Watch(watch) => watch.look(checks)?,
+        }
+        let payload = Arc::clone(&self.payload);
+        match blocking::run(move || Ok(shared_socket(&payload))).await? {
+            Some(path) => Err(io::Error::other(format!("it listens on {}", path.display()))),
+            None => Ok(()),
+        }
+    }
+
+    /// Fails if the ports have not been closed all the time. Call it when the instance has ended.
+    pub async fn confirm(&mut self, checks: &[SocketAddr]) -> io::Result<()> {
+        match &mut self.means {
+            Means::Firewall(firewall) => firewall.confirm().await,
+            Means::Watch(watch) => watch.look(checks).and_then(|()| watch.look(checks)),
+        }
+    }
+
+    pub async fn open(&self) {
+        if let Means::Firewall(firewall) = &self.means {
+            firewall.uninstall().await;
+        }
+    }
+}

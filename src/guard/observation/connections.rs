@@ -1,0 +1,114 @@
+//! The TCP connections of a network namespace, as the kernel describes them (`sock_diag(7)`, `linux/tcp.h`).
+
+use std::fs::File;
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::AsFd;
+use std::time::Duration;
+
+use rustix::net::netlink::SOCK_DIAG;
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+
+use crate::address::netlink::{find_attribute, ip_of, request_to, u32_at};
+
+const SOCK_DIAG_BY_FAMILY: u16 = 20;
+const INET_DIAG_INFO: u8 = 2;
+
+/// The sizes of `inet_diag_sockid` and `inet_diag_msg`.
+const ID_BYTES: usize = 48;
+const MESSAGE_BYTES: usize = 72;
+
+/// The states of a socket that listens, or whose connection has not been made: `SYN_SENT`, `SYN_RECV`, `CLOSE` and `LISTEN`.
+const UNCONNECTED_STATES: u32 = 1 << 2 | 1 << 3 | 1 << 7 | 1 << 10;
+const ESTABLISHED: u8 = 1;
+const CLOSE_WAIT: u8 = 8;
+
+/// One end of a connection. It may have ended up to a minute ago.
+#[derive(Debug, Clone)]
+pub struct Connection {
+    pub local: SocketAddr,
+    pub peer: SocketAddr,
+    pub inode: u64,
+    /// How long ago data last passed, in either direction.
+    pub silence: Duration,
+    /// This end has received data since it last sent some, or has not delivered all of its own.
+    pub owes_answer: bool,
+}
+
+fn parse(message: &[u8]) -> Option<Connection> {
+    let ip_bytes = if i32::from(*message.first()?) == libc::AF_INET { 4 } else { 16 };
+    let address = |port_at: usize, ip_at: usize| {
+        let port = u16::from_be_bytes(*message.get(port_at..)?.first_chunk()?);
+        Some(SocketAddr::new(ip_of(message.get(ip_at..ip_at + ip_bytes)?)?.to_canonical(), port))
+    };
+    let is_open = matches!(*message.get(1)?, ESTABLISHED | CLOSE_WAIT);
+    let (unread_bytes, unsent_bytes) = (u32_at(message, 56)?, u32_at(message, 60)?);
+    // A connection that has ended has no `tcp_info`.
+    let info = find_attribute(message, MESSAGE_BYTES, INET_DIAG_INFO.into()).unwrap_or_default();
+    let [sent_ago_ms, received_ago_ms, segments_in, segments_out] =
+        [44, 52, 152, 156].map(|at| u32_at(info, at).unwrap_or(0));
+    let is_asked = segments_in > 0 && (segments_out == 0 || received_ago_ms < sent_ago_ms);
+    Some(Connection {
+        local: address(4, 8)?,
+        peer: address(6, 24)?,
+        inode: u32_at(message, 68)?.into(),
+        silence: Duration::from_millis(sent_ago_ms.min(received_ago_ms).into()),
+        owes_answer: is_open && (is_asked || unread_bytes > 0 || unsent_bytes > 0),
+    })
+}
+
+/// The connections in this thread's network namespace.
+pub fn of_machine() -> io::Result<Vec<Connection>> {
+    let mut all = Vec::new();
+    for family in [libc::AF_INET, libc::AF_INET6] {
+        let wanted =
+            [family.cast_unsigned() as u8, libc::IPPROTO_TCP as u8, 1 << (INET_DIAG_INFO - 1), 0];
+        let body = [&wanted[..], &(!UNCONNECTED_STATES).to_ne_bytes(), &[0; ID_BYTES]].concat();
+        let messages = request_to(Some(SOCK_DIAG), SOCK_DIAG_BY_FAMILY, libc::NLM_F_DUMP, &body)?;
+        all.extend(messages.iter().filter_map(|message| parse(message)));
+    }
+    Ok(all)
+}
+
+/// The connections in the network namespace of a process. It needs root.
+pub fn beside(pid: u32) -> io::Result<Vec<Connection>> {
+    let namespace = File::open(format!("/proc/{pid}/ns/net"))?;
+    let list = move || {
+        move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
+        of_machine()
+    };
+    let listed = std::thread::Builder::new().spawn(list)?.join();
+    listed.unwrap_or_else(|_| Err(io::Error::other("the thread has panicked")))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Write};
+    use std::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    #[test]
+    fn a_server_owes_an_answer_from_the_request_on() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut client = TcpStream::connect(address).unwrap();
+        let mut server = listener.accept().unwrap().0;
+        let owes_answer = || {
+            let found = of_machine().unwrap().into_iter().find(|it| it.local == address).unwrap();
+            found.owes_answer
+        };
+        assert!(!owes_answer());
+        client.write_all(b"?").unwrap();
+        server.read_exact(&mut [0]).unwrap();
+        assert!(owes_answer());
+        server.write_all(b"!").unwrap();
+        client.read_exact(&mut [0]).unwrap();
+        // The client's kernel may delay its acknowledgement.
+        let began = std::time::Instant::now();
+        while owes_answer() {
+            assert!(began.elapsed() < Duration::from_secs(30));
+            std::thread::yield_now();
+        }
+    }
+}

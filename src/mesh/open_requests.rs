@@ -1,0 +1,262 @@
+//! Tells which forwarded connections have a request that the instance has not answered yet, so that a stop can wait for
+//! those and for no others.
+//!
+//! In HTTP/1, the answer's head says where the answer ends (RFC 9112, 6.3). In any other protocol, a request is open from
+//! the client's bytes until the instance's next ones.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// A connection is expected to bring its first request within this time, which covers a TLS handshake.
+const OPENING_TIME: Duration = Duration::from_millis(250);
+
+/// A client that sends one HTTP request after the other sends the next one within this time.
+const NEXT_REQUEST_TIME: Duration = Duration::from_millis(50);
+
+const HEADERS_MAX: usize = 128;
+const LAST_CHUNK: &[u8] = b"\r\n0\r\n\r\n";
+
+/// The first byte of a TLS record with encrypted content (RFC 8446, 5.1), and the size of the longest one that has only a
+/// control frame of HTTP/2, such as `WINDOW_UPDATE` or `PING`. Nothing answers those.
+const TLS_RECORD: u8 = 23;
+const TLS_CONTROL_BYTES_MAX: usize = 39;
+
+/// How far the last request of a connection is.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Progress {
+    /// Nothing is owed to the client.
+    Idle,
+    /// An answer in HTTP/1 is complete.
+    Answered,
+    Asked {
+        is_head: bool,
+    },
+    /// An answer has this many bytes to go.
+    Body {
+        left_bytes: u64,
+    },
+    /// An answer comes in chunks, and these are its last bytes so far.
+    Chunks {
+        tail: Vec<u8>,
+    },
+    /// An answer ends with the connection.
+    UntilClose,
+    /// It is a WebSocket or a stream of events, which would never end.
+    Endless,
+}
+
+impl Progress {
+    fn after_request(&mut self, bytes: &[u8]) {
+        let is_control = bytes.first() == Some(&TLS_RECORD) && bytes.len() <= TLS_CONTROL_BYTES_MAX;
+        if matches!(self, Self::Idle | Self::Answered) && !is_control {
+            *self = Self::Asked { is_head: bytes.starts_with(b"HEAD ") };
+        }
+    }
+
+    fn after_answer(&mut self, bytes: &[u8]) {
+        match self {
+            Self::Asked { is_head } => *self = Self::after_head(*is_head, bytes),
+            Self::Body { left_bytes } if *left_bytes > bytes.len() as u64 => {
+                *left_bytes -= bytes.len() as u64;
+            }
+            Self::Body { .. } => *self = Self::Answered,
+            Self::Chunks { tail } => {
+                tail.extend(&bytes[bytes.len().saturating_sub(LAST_CHUNK.len())..]);
+                tail.drain(..tail.len().saturating_sub(LAST_CHUNK.len()));
+                if tail == LAST_CHUNK {
+                    *self = Self::Answered;
+                }
+            }
+            Self::Idle | Self::Answered | Self::UntilClose | Self::Endless => {}
+        }
+    }
+
+    fn after_head(is_head: bool, bytes: &[u8]) -> Self {
+        let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
+        let mut head = httparse::Response::new(&mut headers);
+        let Ok(httparse::Status::Complete(head_bytes)) = head.parse(bytes) else {
+            return Self::Idle;
+        };
+        let value = |name: &str| {
+            let header = head.headers.iter().find(|it| it.name.eq_ignore_ascii_case(name))?;
+            str::from_utf8(header.value).ok()
+        };
+        let is_events = value("content-type").is_some_and(|it| it.starts_with("text/event-stream"));
+        let mut progress = match head.code {
+            Some(101) => Self::Endless,
+            Some(100..200) => Self::Asked { is_head },
+            Some(204 | 304) => Self::Answered,
+            _ if is_head => Self::Answered,
+            _ if is_events => Self::Endless,
+            _ if value("transfer-encoding").is_some() => Self::Chunks { tail: b"\r\n".into() },
+            _ => match value("content-length").and_then(|it| it.trim().parse().ok()) {
+                Some(0) => Self::Answered,
+                Some(left_bytes) => Self::Body { left_bytes },
+                None => Self::UntilClose,
+            },
+        };
+        if head_bytes < bytes.len() {
+            progress.after_answer(&bytes[head_bytes..]);
+        }
+        progress
+    }
+}
+
+struct Connection {
+    progress: Progress,
+    opened: Instant,
+    /// When its last bytes passed, in either direction.
+    active: Instant,
+}
+
+impl Connection {
+    fn has_open_request(&self) -> bool {
+        match self.progress {
+            Progress::Idle => self.opened.elapsed() < OPENING_TIME,
+            Progress::Answered => self.active.elapsed() < NEXT_REQUEST_TIME,
+            Progress::Endless => false,
+            _ => true,
+        }
+    }
+}
+
+/// The requests that one process has forwarded to one instance.
+#[derive(Default)]
+pub struct OpenRequests {
+    connections: Mutex<BTreeMap<u64, Arc<Mutex<Connection>>>>,
+    next_number: AtomicU64,
+    is_draining: AtomicBool,
+}
+
+impl OpenRequests {
+    /// Follows a new connection, until the result is dropped.
+    pub fn follow(self: &Arc<Self>) -> Exchange {
+        let now = Instant::now();
+        let connection = Connection { progress: Progress::Idle, opened: now, active: now };
+        let connection = Arc::new(Mutex::new(connection));
+        let number = self.next_number.fetch_add(1, Ordering::Relaxed);
+        self.connections.lock().insert(number, Arc::clone(&connection));
+        Exchange { all: Arc::clone(self), number, connection }
+    }
+
+    /// While the instance is being drained, each answer in HTTP/1 tells its client to use a new connection.
+    pub fn set_draining(&self, is_draining: bool) {
+        self.is_draining.store(is_draining, Ordering::Relaxed);
+    }
+
+    /// How long ago an open request last made progress. Returns `None` if none is open.
+    pub fn shortest_silence(&self) -> Option<Duration> {
+        let silence = |connection: &Arc<Mutex<Connection>>| {
+            let connection = connection.lock();
+            connection.has_open_request().then(|| connection.active.elapsed())
+        };
+        self.connections.lock().values().filter_map(silence).min()
+    }
+}
+
+/// One connection among the [`OpenRequests`].
+pub struct Exchange {
+    all: Arc<OpenRequests>,
+    number: u64,
+    connection: Arc<Mutex<Connection>>,
+}
+
+impl Exchange {
+    /// The instance has closed its half, so it will answer nothing more.
+    pub(crate) fn note_end(&self) {
+        self.all.connections.lock().remove(&self.number);
+    }
+
+    /// Call this before the client's bytes are passed on.
+    pub(crate) fn note_request(&self, bytes: &[u8]) {
+        let mut connection = self.connection.lock();
+        connection.progress.after_request(bytes);
+        connection.active = Instant::now();
+    }
+
+    /// Call this before the instance's bytes are passed on. If they begin an answer that has to be the connection's last
+    /// one, it returns the length of their status line, behind which that header belongs.
+    pub(crate) fn note_answer(&self, bytes: &[u8]) -> Option<usize> {
+        let mut connection = self.connection.lock();
+        let was_asked = matches!(connection.progress, Progress::Asked { .. });
+        connection.progress.after_answer(bytes);
+        connection.active = Instant::now();
+        let is_final = was_asked
+            && !matches!(
+                connection.progress,
+                Progress::Idle | Progress::Asked { .. } | Progress::Endless
+            );
+        if !is_final || !self.all.is_draining.load(Ordering::Relaxed) {
+            return None;
+        }
+        bytes.iter().position(|byte| *byte == b'\n').map(|at| at + 1)
+    }
+}
+
+impl Drop for Exchange {
+    fn drop(&mut self) {
+        self.note_end();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whether a request is open after each part. A part that begins with `>` is the client's.
+    fn open_after(parts: &[&str]) -> Vec<bool> {
+        let mut progress = Progress::Idle;
+        let step = |part: &&str| {
+            match part.strip_prefix('>') {
+                Some(request) => progress.after_request(request.as_bytes()),
+                None => progress.after_answer(part.as_bytes()),
+            }
+            !matches!(progress, Progress::Idle | Progress::Answered | Progress::Endless)
+        };
+        parts.iter().map(step).collect()
+    }
+
+    #[test]
+    fn an_http_request_is_open_until_the_end_of_its_answer() {
+        let sized = "HTTP/1.1 200 OK\r\ncontent-LENGTH: 4\r\n\r\n";
+        assert_eq!(open_after(&[">GET /", sized, "ab", "cd"]), [true, true, true, false]);
+        assert_eq!(open_after(&[">HEAD /", sized]), [true, false]);
+        let chunked = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n";
+        let parts = [">GET /", chunked, "2\r\nab\r\n0\r", "\n\r\n", ">GET /"];
+        assert_eq!(open_after(&parts), [true, true, true, false, true]);
+        let parts =
+            [">POST /", "HTTP/1.1 100 Continue\r\n\r\n", ">body", "HTTP/1.1 204 No\r\n\r\n"];
+        assert_eq!(open_after(&parts), [true, true, true, false]);
+        assert_eq!(open_after(&[">GET /", "HTTP/1.0 200 OK\r\n\r\nall of it"]), [true, true]);
+    }
+
+    #[test]
+    fn nothing_waits_for_a_stream_or_a_control_frame() {
+        let parts = [">GET /", "HTTP/1.1 101 Switching\r\n\r\n", ">pong"];
+        assert_eq!(open_after(&parts), [true, false, false]);
+        let events = "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\n";
+        assert_eq!(open_after(&[">GET /", events]), [true, false]);
+        assert_eq!(open_after(&[">query", "rows", ">\x17short"]), [true, false, false]);
+    }
+
+    #[test]
+    fn only_an_answer_of_a_draining_instance_ends_its_connection() {
+        let all = Arc::new(OpenRequests::default());
+        let exchange = all.follow();
+        for (is_draining, status_bytes) in [(false, None), (true, Some(17))] {
+            all.set_draining(is_draining);
+            exchange.note_request(b"GET /");
+            assert_eq!(exchange.note_answer(b"HTTP/1.1 200 OK\r\n\r\n"), status_bytes);
+            exchange.connection.lock().progress = Progress::Idle;
+        }
+        exchange.note_request(b"GET /");
+        assert!(all.shortest_silence().is_some());
+        drop(exchange);
+        assert_eq!(all.shortest_silence(), None);
+    }
+}
