@@ -10,6 +10,7 @@ use crate::cluster::Cluster;
 use crate::error::Error;
 use litefs_py_backup::Moment;
 use litefs_py_base::releases::{Before, SavedState};
+use litefs_py_base::text::printable;
 use litefs_py_base::{DatabaseName, Position, Txid, hex};
 use litefs_py_guard::list;
 use litefs_py_restore::{
@@ -85,7 +86,7 @@ fn has_state(moment: &Moment, directory: &str, saved: &SavedState) -> bool {
 /// Names some of these paths for a message.
 pub fn name_some<P: AsRef<Path>>(paths: impl ExactSizeIterator<Item = P>) -> String {
     let more = paths.len().saturating_sub(NAMED_PATHS_MAX);
-    let name = |path: P| path.as_ref().to_string_lossy().replace(char::is_control, "?");
+    let name = |path: P| printable(&path.as_ref().to_string_lossy());
     let names = list(paths.take(NAMED_PATHS_MAX).map(name));
     if more == 0 { names } else { format!("{names} and {more} more") }
 }

@@ -6,11 +6,12 @@ use crate::cluster::Cluster;
 use crate::definition::{Adoption, Capture, Content, Definition, SERVICE};
 use crate::neighbours::Ties;
 use litefs_py_base::report::size;
+use litefs_py_base::text::printable;
 use litefs_py_guard::{Extent, Need, Workload, WriteBehind};
 
 pub fn section(title: &str, lines: impl IntoIterator<Item = String>) -> String {
     // A name may contain control characters, which a terminal would interpret.
-    let indent = |line: String| format!("  {}\n", line.replace(char::is_control, "?"));
+    let indent = |line: String| format!("  {}\n", printable(&line));
     let lines: String = lines.into_iter().map(indent).collect();
     if lines.is_empty() { lines } else { format!("{title}:\n{lines}") }
 }
@@ -135,10 +136,7 @@ fn write_behind(mode: Option<WriteBehind>) -> &'static str {
 pub fn of_definition(id: &str, definition: &Definition) -> String {
     let model = definition.project.iter().map(|project| format!("{:#}", project.model()));
     [
-        format!(
-            "The definition {id} was made on {}.\n",
-            definition.node.replace(char::is_control, "?")
-        ),
+        format!("The definition {id} was made on {}.\n", printable(&definition.node)),
         section("Options", definition.options.words()),
         section("Command", definition.command.iter().cloned()),
         section(

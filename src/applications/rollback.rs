@@ -16,6 +16,7 @@ use litefs_py_base::date::utc;
 use litefs_py_base::releases::{
     OperationAction, Release, ReleaseHistory, ReleaseKind, ReleaseOutcome, SavedState,
 };
+use litefs_py_base::text::printable;
 use litefs_py_guard::Settings;
 pub use litefs_py_logic::cluster::applications::Destination;
 use litefs_py_logic::cluster::applications::Rollback as Chosen;
@@ -194,7 +195,7 @@ impl<'a> Rollback<'a> {
             rewind.as_of()
         );
         for Discarded { database, transactions } in rewind.discarded(&mount) {
-            let database = database.replace(char::is_control, "?");
+            let database = printable(&database);
             let _ = match transactions {
                 Some(1) => writeln!(text, "  1 transaction in {database}"),
                 Some(count) => writeln!(text, "  {count} transactions in {database}"),
