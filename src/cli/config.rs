@@ -11,12 +11,13 @@ use super::client::{Address, CHANGE_TIMEOUT, Client};
 use super::config_file::{load_config, read_file};
 use super::output::{json, print, table, tell};
 use super::target::{ConfigFile, Target};
-use super::{CONFIG_PATH, Exit, Failure, block_on, named_files};
+use super::{CONFIG_PATH, Exit, Failure, block_on, doctor};
 use litefs_py_base::config::{self, ConfigView, SecretUrl, flat, hide_tokens, is_shared, patch_of};
 use litefs_py_base::engine::Status;
 use litefs_py_base::report::doctor::{Check, State};
 use litefs_py_base::text;
 use litefs_py_litefs::{ImportOptions, import_config};
+use litefs_py_node::setup::named_files;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -144,9 +145,8 @@ fn check(file: &Path, text_only: bool) -> Result<(), Failure> {
     // A problem that the running node reports is not the file's fault, so it does not change the exit code.
     let client = Client { address: Address::Socket(config.api.socket), token: None };
     let status = block_on(client.get::<Status>("/cluster")).ok();
-    let running =
-        status.map(|status| named_files::of_cluster(&status.backups, &status.config_differences));
-    let running = running.unwrap_or_default();
+    let mut running = status.map_or_default(|status| doctor::cluster::inspect(&status));
+    running.retain(|check| matches!(&*check.name, "backup" | "settings"));
     for check in files.iter().chain(&running).filter(|check| check.state != State::Fine) {
         tell(&format!("warning: {}", line(check)));
     }

@@ -183,7 +183,7 @@ def test_a_reboot_is_quiet_and_the_history_survives_it(cluster, tmp_path):
     node = cluster.followers()[0]
     with Inbox(node) as inbox:
         cluster.kill(stopped, signal.SIGTERM)
-        wait_for(lambda: incidents(node, "member_lost", stopped.name)[-1:], LONG, "the incident")
+        wait_for(lambda: "member_lost" in str(node.ask("/cluster")[1]), LONG, "the absence")
         # A later problem is told, so the loss has lasted long enough for a message.
         target = Target.in_directory(tmp_path / "backup")
         with inbox.incident("backup_failing") as message, backing_up(cluster.running(), target):

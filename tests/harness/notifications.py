@@ -58,7 +58,8 @@ class Inbox:
             told = self.told(kind, subject)
             return [one for one in told if (one["about"]["until_ms"] is not None) == is_over]
 
-        return wait_for(found, LONG, f"a message about {kind}{' being over' * is_over}")[-1]
+        # Some problems last for a minute after their cause.
+        return wait_for(found, 4 * LONG, f"a message about {kind}{' being over' * is_over}")[-1]
 
     @contextmanager
     def incident(self, kind, subject=None):

@@ -3,6 +3,7 @@
 - Each process that runs tests has its own network and mount namespace. With `-n 3` there are three such processes,
   and each runs one file at a time, so clusters that run at the same time cannot see each other.
 - Tests do not depend on the signals, umask, locale, time zone or proxies of whoever starts them.
+- The files of a test file that has passed are removed at once (temporary.py).
 - The JUnit report has the processor time of each test, including that of its nodes and clients.
 """
 
@@ -13,6 +14,7 @@ import pytest
 
 from harness import isolation
 from harness.processes import cpu_seconds_of_tree
+from harness.temporary import Cleaner
 
 CPU_SECONDS_BEFORE = pytest.StashKey()
 
@@ -22,6 +24,7 @@ def pytest_configure(config):
     if getattr(config.option, "numprocesses", None) and not is_worker:
         # This process only distributes the tests. Its workers need the machine's network to begin with.
         return
+    config.pluginmanager.register(Cleaner(config))
     isolation.reset_inherited_state()
     time.tzset()
     if os.geteuid() == 0 and os.path.exists("/dev/fuse") and isolation.has_namespaces():

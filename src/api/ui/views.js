@@ -1,6 +1,5 @@
 // Shows what the node has answered. `view` has its last answers: status, nodes, databases, incidents and restore.
 
-const DAY_MS = 86400e3;
 const DATABASES_PER_PAGE = 50;
 // A backup or a webhook that is further behind is a problem.
 const BEHIND_MAX_MS = 60e3;
@@ -13,35 +12,8 @@ const webhooks = () => reports().flatMap((report) => report.status.webhooks);
 const txid = (database) => parseInt(database.position, 16);
 const bytes = (database) => database.pages * database.page_size;
 
-// Nodes renew their certificates when a third of the time is left, which is 30 days by default.
-const expiresSoon = (seconds) => seconds * 1e3 - Date.now() < 14 * DAY_MS;
-const isDiskLow = (report) => report.disk_bytes && report.disk_free_bytes < Math.max(2 ** 30, report.disk_bytes / 20);
-
-// What needs attention, but puts nothing at risk yet. Each is [text, next step], as a problem is.
-function findWarnings() {
-  const warnings = new Map();
-  const add = (condition, text, nextStep) => condition && warnings.set(text, nextStep);
-  for (const { name, report } of view.nodes.filter((node) => node.report)) {
-    add(isDiskLow(report), `${name} has only ${size(report.disk_free_bytes)} of free disk`, "make room there");
-    for (const [which, seconds] of Object.entries(report.certificates_expire_seconds)) {
-      add(expiresSoon(seconds), `${name}: the certificate "${which}" is valid until ${utc(seconds * 1e3)}`, `run litefs-py doctor on ${name}`);
-    }
-    for (const path of report.status.unpublished_files) {
-      add(path, `only ${name} has the newest content of ${isolated(path)}`, `read in the log of ${name} why it was refused`);
-    }
-    for (const { node, why } of report.status.catch_up_failures) add(why, `${node} cannot catch up: ${why}`, `run litefs-py doctor on ${node}`);
-  }
-  for (const target of webhooks()) {
-    const why = target.failure ?? (target.behind_ms > BEHIND_MAX_MS && `${duration(target.behind_ms)} behind`);
-    add(why, `${target.url}: ${why}`, "repair the webhook, or remove it from the setting webhooks");
-  }
-  for (const { kind, until_ms, text, next_step } of view.incidents) add(kind === "notify_failing" && until_ms === null, text, next_step);
-  for (const { key, nodes } of view.status.config_differences) {
-    add(!key.startsWith("backup"), `${key} differs on ${nodes.join(" and ")}`, "give all nodes the same value");
-  }
-  for (const node of view.status.drained) add(node, `${node} is drained, and runs no applications`, `litefs-py app undrain ${node} ends that`);
-  return [...warnings];
-}
+// What an operator has to remember, although it is no problem. Each is [text, next step], as a problem is.
+const findWarnings = () => view.status.drained.map((node) => [`${node} is drained, and runs no applications`, `litefs-py app undrain ${node} ends that`]);
 
 // The node takes some seconds to give up a member that is frozen. One that has not answered the page is not known to be fine.
 function safetyOf({ level, problems }) {
@@ -77,9 +49,10 @@ function showVerdict() {
 }
 
 function showMembers() {
-  const certificate = (seconds) => {
+  const toneOf = (kind, name) => (view.status.safety.problems.some((one) => one.kind === kind && one.subject === name) ? "bad" : "");
+  const certificate = (seconds, name) => {
     const left = seconds * 1e3 - Date.now();
-    return seconds ? [left > 0 ? `${duration(left)} left` : "expired", expiresSoon(seconds) ? "bad" : ""] : null;
+    return seconds ? [left > 0 ? `${duration(left)} left` : "expired", toneOf("certificate_expiring", name)] : null;
   };
   const rows = view.status.members.map((member) => {
     const report = view.nodes.find((node) => node.name === member.name)?.report;
@@ -97,8 +70,8 @@ function showMembers() {
       member.name, waiting ? [`${role}; its ${waiting.change} waits: ${waiting.why}`, "warn"] : role, state, member.address,
       status?.lag_ms == null ? null : duration(status.lag_ms),
       status?.version, status && duration(status.uptime_seconds * 1e3),
-      [disk, report && isDiskLow(report) ? "bad" : ""],
-      certificate(report?.certificates_expire_seconds.node), certificate(report?.certificates_expire_seconds.ca),
+      [disk, toneOf("disk_low", member.name)],
+      certificate(report?.certificates_expire_seconds.node, member.name), certificate(report?.certificates_expire_seconds.ca, member.name),
     ];
   });
   const { witness } = view.status;

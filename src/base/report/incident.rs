@@ -36,14 +36,12 @@ pub enum IncidentKind {
     ApplicationStarted,
     ApplicationMoved,
     ApplicationStopped,
-    /// An instance has ended without being asked to.
+    /// An instance has ended without being asked to. It lasts until the application runs again.
     ApplicationLost,
     /// An application was started again after such an end.
     Failover,
     Release,
     Restore,
-    /// A receiver of messages, or the heartbeat's URL, does not answer.
-    NotifyFailing,
     #[serde(untagged)]
     Problem(ProblemKind),
 }

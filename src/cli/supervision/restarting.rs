@@ -22,7 +22,8 @@ const RESTART_DELAY_MAX: Duration = Duration::from_secs(5);
 /// What a signal asks the supervisor to do with the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Request {
-    Stop,
+    /// The node gets this signal.
+    Stop(Signal),
     Restart,
 }
 
@@ -50,6 +51,7 @@ async fn supervise(program: &NodeProgram, fd_store: &FdStore) -> Result<(), Fail
     let mut term = listen(SignalKind::terminate())?;
     let mut int = listen(SignalKind::interrupt())?;
     let mut again = listen(SignalKind::user_defined2())?;
+    let mut failure = listen(SignalKind::user_defined1())?;
     let mut backoff = Backoff::new(RESTART_DELAY, RESTART_DELAY_MAX);
     loop {
         // The first process of a container inherits the helpers of earlier daemons. tokio has no child at this moment.
@@ -58,18 +60,20 @@ async fn supervise(program: &NodeProgram, fd_store: &FdStore) -> Result<(), Fail
         let started = Instant::now();
         let request = tokio::select! {
             () = node.wait() => None,
-            _ = term.recv() => Some(Request::Stop),
-            _ = int.recv() => Some(Request::Stop),
+            _ = term.recv() => Some(Request::Stop(Signal::TERM)),
+            _ = int.recv() => Some(Request::Stop(Signal::TERM)),
+            _ = failure.recv() => Some(Request::Stop(Signal::USR1)),
             _ = again.recv() => Some(Request::Restart),
         };
         match request {
             Some(Request::Restart) if fd_store.has_mount() => node.signal(Signal::USR2),
-            Some(_) => node.signal(Signal::TERM),
+            Some(Request::Restart) => node.signal(Signal::TERM),
+            Some(Request::Stop(signal)) => node.signal(signal),
             None => {}
         }
         node.wait().await;
         let Some(end) = node.ended() else { continue };
-        if request == Some(Request::Stop) || end.code == Some(Exit::Config as i32) {
+        if matches!(request, Some(Request::Stop(_))) || end.code == Some(Exit::Config as i32) {
             return match end.code {
                 Some(0) => Ok(()),
                 code => std::process::exit(code.unwrap_or(Exit::Software as i32)),
@@ -89,6 +93,7 @@ async fn supervise(program: &NodeProgram, fd_store: &FdStore) -> Result<(), Fail
                 _ = again.recv() => {}
                 _ = term.recv() => return Ok(()),
                 _ = int.recv() => return Ok(()),
+                _ = failure.recv() => return Ok(()),
             }
         }
     }

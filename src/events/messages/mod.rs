@@ -4,7 +4,11 @@
 mod delivery;
 mod message;
 mod schedule;
+#[cfg(test)]
+mod tests;
+mod topic;
 
 pub use delivery::{DeliveryError, call_heartbeat, deliver, read_url};
 pub use message::Message;
-pub use schedule::{Situation, with_told};
+pub use schedule::{Addressee, Situation};
+pub use topic::Topic;

@@ -274,6 +274,8 @@ class SafetyProblem:
     kind: str = "other"
     subject: str = ""
     next_step: str = ""
+    node: str | None = None
+    is_planned: bool = False
 
 
 @dataclass(frozen=True)
