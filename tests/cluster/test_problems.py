@@ -84,17 +84,23 @@ def test_an_empty_cluster_is_safe_and_a_move_is_calm(safe):
 
 def test_a_restart_is_planned_unless_something_has_failed(safe):
     node, stopped = safe.leader(), safe.followers()[0]
-    for how, is_planned in ((signal.SIGTERM, True), (signal.SIGUSR1, False)):
-        with watching(node) as seen:
-            safe.kill(stopped, how)
-            wait_for(lambda: any(one["kind"] == "member_lost" for one in seen), LONG, "the loss")
-            lost = next(one for one in safety(node)["problems"] if one["kind"] == "member_lost")
+
+    def losses():
+        return [one for one in safety(node)["problems"] if one["kind"] == "member_lost"]
+
+    for how, is_planned in ((signal.SIGUSR1, False), (signal.SIGTERM, True)):
+        safe.kill(stopped, how)
+        (lost,) = wait_for(losses, LONG, "the loss")
+        assert (lost["is_planned"], "member remove" in lost["next_step"]) == (
+            is_planned,
+            not is_planned,
+        )
+        wait_for(lambda: "member_lost" in str(history(node)), LONG, "the first loss")
         safe.heal()
-        if is_planned:
-            assert lost["is_planned"] and "member remove" not in lost["next_step"]
-        else:
-            wait_for(lambda: "member_lost" in str(history(node)), LONG, "the incident")
         wait_until_calm(node)
+    assert [one["subject"] for one in history(node) if one["kind"] == "member_stopped"] == [
+        stopped.name
+    ]
 
 
 def test_every_interface_shows_a_problem(safe):
@@ -125,16 +131,18 @@ def test_short_problems_add_up_and_stop_the_heartbeat(safe):
     node, lost = safe.leader(), safe.followers()[0]
     with Inbox() as inbox:
         set_everywhere(node, "notify", [inbox.receiver | {"after": "15s"}])
-        for number in range(4):
+        for _ in range(4):
             safe.kill(lost)
             time.sleep(5)
+            set_everywhere(node, "heartbeat", f"{inbox.url}/beat")
+            returning = time.monotonic()
             safe.heal()
-            if number == 0:
-                set_everywhere(node, "heartbeat", f"{inbox.url}/beat")
             if inbox.told("member_lost"):
                 break
             wait_until_calm(node)
-        assert inbox.bodies("/beat") == []
+            # On a slow machine, the cluster may have been safe for long enough by now.
+            assert inbox.bodies("/beat") == [] or time.monotonic() - returning >= 45
+            inbox.requests[:] = [one for one in inbox.requests if one[0] != "/beat"]
         wait_for(lambda: inbox.told("member_lost", lost.name), LONG, "the message")
         for key in ("notify", "heartbeat"):
             set_everywhere(node, key, None)

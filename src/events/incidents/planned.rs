@@ -107,8 +107,8 @@ impl Work<'_> {
     }
 
     fn is_being_changed(&self, application: &ApplicationStatus) -> bool {
-        let outage = self.list.open(IncidentKind::ApplicationLost, &application.name);
-        if outage.is_some_and(|outage| outage.incident.level != SafetyLevel::Safe) {
+        let mut outages = self.alike(IncidentKind::ApplicationLost, &application.name);
+        if outages.any(|outage| outage.is_open() && outage.level != SafetyLevel::Safe) {
             return false;
         }
         let mut releases = self.alike(IncidentKind::Release, &application.name);

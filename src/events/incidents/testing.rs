@@ -5,8 +5,9 @@ use serde_json::json;
 use super::List;
 use litefs_py_base::engine::{ProblemKind, SafetyProblem, Status};
 
+/// The subjects and times of the incidents that people see.
 pub fn spans(list: &List) -> Vec<(&str, i64, Option<i64>)> {
-    list.incidents().map(|one| (one.subject.as_str(), one.since_ms, one.until_ms)).collect()
+    list.shown().map(|one| (one.subject.as_str(), one.since_ms, one.until_ms)).collect()
 }
 
 /// The status of n1 with these problems, in which the application web has this state.

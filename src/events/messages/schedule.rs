@@ -67,13 +67,13 @@ struct Series<'a> {
     entries: Vec<&'a Entry>,
 }
 
-impl<'a> Series<'a> {
+impl Series<'_> {
     fn told(&self, entry: &Entry) -> Option<Told> {
         entry.told.get(self.id).copied()
     }
 
-    fn untold(&self) -> impl Iterator<Item = &'a Entry> {
-        self.entries.iter().copied().filter(|entry| self.told(entry).is_none())
+    fn has_untold(&self) -> bool {
+        self.entries.iter().any(|entry| self.told(entry).is_none())
     }
 
     /// The times of the messages about it in the last day.
@@ -103,20 +103,26 @@ impl Situation<'_> {
         let after_ms = i64::try_from(to.after.as_millis()).unwrap_or(i64::MAX);
         let mut due = Vec::new();
         let mut unknown = Vec::new();
+        // All summaries share a message. Only the leader sends them, or each side of a partition would.
+        let (mut summaries, mut is_summary_due) = (Vec::new(), false);
         for series in self.series(to) {
             let Some(topic) = self.topic(&series, after_ms) else { continue };
             match series.entries.iter().filter_map(|it| series.told(it)).min_by_key(urgency) {
                 Some(Told::Owed(_) | Told::EndOwed(_)) => due.push(topic),
                 Some(Told::Begun(level)) => {
                     let is_worse = topic.level() == SafetyLevel::Failing && level < topic.level();
-                    let has_news = series.untold().next().is_some();
-                    if topic.is_over || is_worse || (has_news && series.allows_summary(self.now_ms))
-                    {
+                    if topic.is_over || is_worse {
                         due.push(topic);
+                    } else if series.has_untold() && self.voice == Voice::Cluster {
+                        is_summary_due |= series.allows_summary(self.now_ms);
+                        summaries.push(topic);
                     }
                 }
                 Some(Told::Ended) | None => unknown.push(topic),
             }
+        }
+        if is_summary_due {
+            due.extend(summaries);
         }
         let is_long = |topic: &Topic, time_ms| self.lasting_ms([topic], after_ms) >= time_ms;
         let (events, problems): (Vec<_>, Vec<_>) =

@@ -221,7 +221,7 @@ fn a_failure_gives_one_message_and_its_end_another() {
     assert_eq!(cluster.run(100), ["730 +n2 +web"]);
     assert!(cluster.heartbeats.last() < Some(&700));
     cluster.start(1);
-    assert_eq!(cluster.run(100), ["805 -web", "809 -n2"]);
+    assert_eq!(cluster.run(100), ["805 -n2 -web"]);
     assert!(cluster.heartbeats.last() > Some(&800));
 }
 
@@ -268,14 +268,14 @@ fn short_problems_add_up_also_across_kinds_and_leaders() {
 fn a_failing_switch_gives_one_message_from_each_side_and_then_summaries() {
     let mut cluster = Cluster::new();
     cluster.run(1);
-    while cluster.second < 3600 {
+    while cluster.second < 1500 {
         cluster.is_switch_down = true;
         cluster.run(22);
         cluster.is_switch_down = false;
         cluster.run(12);
     }
-    let seconds: BTreeSet<_> = cluster.messages.iter().map(|(second, _)| *second).collect();
-    assert!(seconds.first() < Some(&60) && seconds.len() <= 8, "{:?}", cluster.messages);
+    let minutes: Vec<_> = cluster.messages.iter().map(|(second, _)| second / 60).collect();
+    assert_eq!(minutes, [0, 0, 0, 1, 10, 20], "{:?}", cluster.messages);
     assert!(cluster.messages.iter().all(|(_, text)| !text.contains('-')), "{:?}", cluster.messages);
     assert_eq!(cluster.heartbeats, [0]);
     cluster.run(300);
