@@ -342,7 +342,7 @@ fn rule_177_a_reboot_is_quiet_for_ten_minutes_and_hides_nothing_else() {
 }
 
 #[test]
-fn a_loop_of_restarts_uses_the_ten_minutes_up_and_excuses_no_other_member() {
+fn rule_177_a_loop_of_restarts_uses_the_ten_minutes_up_and_excuses_no_other_member() {
     let restart = |cluster: &mut Cluster, rounds| {
         for _ in 0..rounds {
             cluster.stop(0);
