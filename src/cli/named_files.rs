@@ -52,6 +52,8 @@ pub fn secrets(config: &Config) -> Vec<Check> {
             url.file().map(|path| file(key, path, || litefs_py_node::read_url(url).map(drop))),
         );
     }
+    let misread = config.url_errors();
+    checks.extend(misread.map(|(key, why)| Check::wrong(key, why.to_string(), "correct the URL")));
     checks.extend(config.litefs.binary.iter().map(|path| readable("litefs.binary", path)));
     checks
 }

@@ -122,7 +122,11 @@ def test_the_heartbeat_and_the_checks_follow_the_backup(cluster, db, tmp_path):
             assert cli(cluster, "status", "--check").returncode == TRY_AGAIN
             set_everywhere(node, "backup.targets", [target.settings])
         wait_for(lambda: inbox.bodies("/beat") and node.ask("/safe")[0] == 200, LONG, "a heartbeat")
+        called = time.monotonic()
         wait_for(lambda: cli(cluster, "status", "--check").returncode == 0, LONG, "the check")
+        assert cli(cluster, "config", "set", "heartbeat", url_file).stderr == ""
+        wait_for(lambda: inbox.bodies("/beat")[1:], 60, "the next heartbeat")
+        assert time.monotonic() - called < 55, "a monitor expects a call every minute"
 
         back_up(node)
         cluster.command("restore", db, "--in-place", "--config", node.config)

@@ -218,6 +218,7 @@ def parts(seed: int, scale: int = 1) -> dict[str, Part]:
         "added-deploys": machines(20, "deploy_faults").after(LITEFS_PY_SEED=str(seed)),
         "added-tools": machines(10, "app_tools"),
         "added-services": machines(10, "service_shapes"),
+        "mail": machines(10, "mail"),
         "flake-embedded": machines(35, "--flake"),
         "flake-litefs": machines(30, "--flake", "--engine=litefs"),
         "flake-modules": replace(

@@ -4,8 +4,11 @@ const DAY_MS = 86400e3;
 const DATABASES_PER_PAGE = 50;
 // A backup or a webhook that is further behind is a problem.
 const BEHIND_MAX_MS = 60e3;
+// A check that has not passed is repeated after this time.
+const DOCTOR_INTERVAL_MS = 60e3;
 
 let view = null;
+let doctorDueMs = Infinity;
 let databasesShown = DATABASES_PER_PAGE;
 
 const reports = () => view.nodes.flatMap((node) => node.report ?? []);
@@ -172,6 +175,21 @@ function describeRestore({ request, restored, failure }) {
   return [`${name} was restored${into} as of ${utc(restored.time_ms)}.${undo}`, ...(restored.notes ?? [])].join("\n");
 }
 
+// Only the node that was asked knows a restore that is under way or has failed. The history has the others.
+function showRestores() {
+  const restores = view.incidents.filter(({ kind }) => kind === "restore");
+  const last = restores.at(-1);
+  const lines = last ? [`${utc(last.since_ms)}: ${[last.text, last.next_step].filter(Boolean).join("; ")}.`] : [];
+  if (view.restore && !view.restore.restored) {
+    const { request, began_ms, failure } = view.restore;
+    const path = plainPath(request.new_name ?? request.database);
+    const isRedone = restores.some(({ subject, since_ms }) => since_ms > began_ms && isWithin(path, plainPath(subject)));
+    if (!failure || !isRedone) lines.push(`${utc(began_ms)}: ${describeRestore(view.restore)}`);
+  }
+  setText(byId("last-restore"), lines.join("\n"));
+  byId("last-restore").hidden = !lines.length;
+}
+
 function showTargets() {
   const state = ({ failure, behind_ms }) =>
     failure ? [failure, "bad"] : behind_ms > 2e3 ? [`${duration(behind_ms)} behind`, "warn"] : ["up to date", "good"];
@@ -181,11 +199,6 @@ function showTargets() {
   const backups = view.status.backups.map((one) => [one.url, state(one), time(one.restorable_from_ms), time(one.stored_ms), proven(one)]);
   const columns = ["Target", "State", "Restorable from", "Newest state", "Last test restore"];
   showTable("backups", columns, backups, "There is no backup: backup.targets is empty.");
-  // Only the node that was asked knows a restore that is under way or has failed. The history has the others.
-  const last = view.incidents.findLast(({ kind }) => kind === "restore");
-  const done = last && `${utc(last.since_ms)}: ${[last.text, last.next_step].filter(Boolean).join("; ")}.`;
-  setText(byId("last-restore"), view.restore && !view.restore.restored ? describeRestore(view.restore) : done ?? "");
-  byId("last-restore").hidden = !byId("last-restore").textContent;
   byId("webhooks-section").hidden = !webhooks().length;
   showTable("webhooks", ["URL", "State"], webhooks().map((one) => [one.url, state(one)]));
 }
@@ -203,12 +216,14 @@ async function showDoctor() {
   const tones = { wrong: "bad", warning: "warn", fine: "good" };
   const rank = (check) => Object.keys(tones).indexOf(check.state);
   let [checks, failure] = [[], null];
+  doctorDueMs = Infinity;
   try {
     checks = (await ask("doctor")).sort((a, b) => rank(a) - rank(b));
   } catch (error) {
     failure = `The state of the machine is unknown: ${error.message}`;
   }
   const [passed, others] = [true, false].map((isFine) => checks.filter(({ state }) => (state === "fine") === isFine));
+  if (failure || others.length) doctorDueMs = Date.now() + DOCTOR_INTERVAL_MS;
   const rows = others.map((one) => [one.name, [one.state, tones[one.state]], one.found, one.advice]);
   showTable("doctor-findings", ["Check", "State", "Found", "What to do"], rows, failure);
   showTable("doctor-passed", ["Check", "Found"], passed.map((one) => [one.name, one.found]));
@@ -219,6 +234,6 @@ async function showDoctor() {
 
 function showAll() {
   byId("cluster").hidden = false;
-  const parts = [showVerdict, showApplications, showGraphs, showMembers, showDatabases, showFiles, showTargets, showHistory, showDiverged];
+  const parts = [showVerdict, showApplications, showGraphs, showMembers, showDatabases, showFiles, showTargets, showRestores, showHistory, showDiverged];
   for (const show of parts) show();
 }

@@ -104,4 +104,7 @@ pub struct TestDelivery {
     pub receiver: Option<String>,
     /// Why it has failed, or null if it has worked.
     pub failure: Option<String>,
+    /// Whether the receiver is a command. A mail program succeeds before it has delivered the mail.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_command: bool,
 }

@@ -1,7 +1,10 @@
 //! The messages that tell a person of incidents. The [`Situation`] decides which are due, [`Message`] words them, and
 //! [`deliver`] sends them.
 
+mod answer;
+mod command;
 mod delivery;
+mod formats;
 mod message;
 mod schedule;
 

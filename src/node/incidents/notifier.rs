@@ -28,7 +28,8 @@ calls! {
     pub NotifyTestCall = 121: Json<()> => Json<Vec<TestDelivery>>;
 }
 
-const HEARTBEAT_INTERVAL: Duration = Duration::from_mins(1);
+/// The pause after a call. A monitor that expects one a minute is content even if the next one has to be repeated.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The pause after a failure. ntfy.sh allows a request every 5 s.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -176,6 +177,7 @@ impl Notifier {
                     node: self.peers.name_of(node),
                     receiver: None,
                     failure: Some(why),
+                    is_command: false,
                 }]
             };
             let deliveries = if node == self.peers.me() {
@@ -196,6 +198,7 @@ impl Notifier {
         let one = async |job: Job| TestDelivery {
             node: self.name.clone(),
             receiver: Some(job.destination()),
+            is_command: matches!(&job, Job::Message(receiver, _) if receiver.command.is_some()),
             failure: job.run().await,
         };
         join_all(Job::tests(&self.config.running()).into_iter().map(one)).await
