@@ -49,6 +49,8 @@ pub fn secrets(config: &Config) -> Vec<Check> {
     for (key, url) in config.secret_urls() {
         checks.extend(url.file().map(|path| file(key, path, || crate::read_url(url).map(drop))));
     }
+    let misread = config.url_errors();
+    checks.extend(misread.map(|(key, why)| Check::wrong(key, why.to_string(), "correct the URL")));
     checks.extend(config.litefs.binary.iter().map(|path| readable("litefs.binary", path)));
     checks
 }
