@@ -91,19 +91,17 @@ def test_a_disk_that_runs_low(tmp_path):
     node = Machine(tmp_path, "n1")
     node.data.mkdir(parents=True)
     run("mount", "-t", "tmpfs", "-o", "size=256m,mode=700", "tmpfs", node.data)
-    try:
-        with (
-            taken_down([node]),
-            Inbox(node.init().start()) as inbox,
-            inbox.incident("disk_low", "n1") as message,
-        ):
-            disk = os.statvfs(node.data)
-            run("fallocate", "-l", disk.f_bavail * disk.f_frsize - (95 << 20), node.data / "filler")
-            message()
-            assert inbox.told("member_unfit") == []
-            (node.data / "filler").unlink()
-    finally:
-        run("umount", "-l", node.data)
+    # Taking the node down removes that mount too.
+    with (
+        taken_down([node]),
+        Inbox(node.init().start()) as inbox,
+        inbox.incident("disk_low", "n1") as message,
+    ):
+        disk = os.statvfs(node.data)
+        run("fallocate", "-l", disk.f_bavail * disk.f_frsize - (95 << 20), node.data / "filler")
+        message()
+        assert inbox.told("member_unfit") == []
+        (node.data / "filler").unlink()
 
 
 def test_few_file_descriptors(cluster, inbox):
