@@ -21,6 +21,11 @@ pub fn inspect(config: &Config, safety: &Safety) -> Vec<Check> {
         checks.push(Check::fine("notify", format!("messages go to {}", receivers.join(" and "))));
     }
     checks.push(match &config.heartbeat {
+        Some(url) if safety.problems.iter().any(|problem| !problem.is_planned) => Check::warning(
+            "heartbeat",
+            format!("{url} is not called, because the cluster is not safe"),
+            "solve the problems that are listed here; a monitor may raise no alarm before its first call",
+        ),
         Some(url) => Check::fine("heartbeat", format!("{url} is called while all is safe")),
         None => Check::warning(
             "heartbeat",
