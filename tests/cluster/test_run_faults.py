@@ -517,6 +517,27 @@ def test_a_node_that_keeps_ending_is_restarted_ever_more_slowly(tmp_path):
         end_process(process)
 
 
+def test_a_second_supervisor_of_a_node_waits_for_the_first(tmp_path):
+    machine = Machine(tmp_path, "twice", PROGRAM).init()
+    command = ["env", "LITEFS_PY_DEV_NODE_PROGRAM=false", PROGRAM, "node", "--restart"]
+    processes = []
+
+    def start(log, words):
+        processes.append(spawn(*command, "--config", machine.config, log=log))
+        wait_for(lambda: words in log.read_text(), LONG, words)
+
+    try:
+        start(tmp_path / "first", "starting it again")
+        start(second := tmp_path / "second", "waiting for the other node")
+        assert "starting it again" not in second.read_text()
+        processes[0].terminate()
+        wait_for(lambda: "starting it again" in second.read_text(), LONG, "its turn")
+    finally:
+        for process in processes:
+            process.terminate()
+            end_process(process)
+
+
 def test_a_forwarded_client_keeps_its_address(site, name):
     """Rule 168. A client of another family than the instance's port gets an address that stands for none."""
     holder = site.nodes[0]

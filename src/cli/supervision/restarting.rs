@@ -1,5 +1,6 @@
 //! `litefs-py node --restart`: restarts a node as systemd would, on machines without systemd.
 
+use std::fs::{File, TryLockError};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -35,11 +36,23 @@ pub fn run(config: &Path) -> Result<(), Failure> {
     let directory = load_config(config)?.data_dir;
     std::fs::create_dir_all(&directory)
         .map_err(|error| file_failure("make", &directory, &error))?;
+    let _alone = lock(&directory)?;
     let fd_store = FdStore::start(&directory).map_err(|error| {
         Failure::new(Exit::OsError, format!("cannot listen in {}: {error}", directory.display()))
     })?;
     let program = NodeProgram::node(config, None);
     block_on(supervise(&program, &fd_store))
+}
+
+/// Locks the data directory, because a second supervisor would take the socket to which the daemon sends its mount. On a
+/// file system that cannot lock a directory, only the daemons keep each other out.
+fn lock(directory: &Path) -> Result<File, Failure> {
+    let file = File::open(directory).map_err(|error| file_failure("open", directory, &error))?;
+    if matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
+        tell(&format!("litefs-py: waiting for the other node in {} to stop", directory.display()));
+        file.lock().map_err(|error| file_failure("lock", directory, &error))?;
+    }
+    Ok(file)
 }
 
 async fn supervise(program: &NodeProgram, fd_store: &FdStore) -> Result<(), Failure> {

@@ -59,6 +59,13 @@ def test_the_models_match_the_daemons_schema():
     assert made == scope["TARGET"].read_text(), "litefs-py config schema | uv run tools/settings.py"
 
 
+def test_a_receiver_needs_only_its_own_key(config):
+    config.write_text(config.read_text() + "notify: [{ntfy: /run/topic}]\n")
+    loaded = settings.load(config)
+    assert loaded.notify[0].ntfy == "/run/topic"
+    settings.check(loaded)
+
+
 def test_the_daemon_checks_more_than_types(config):
     wrong = settings.load(config)
     wrong.raft.election_timeout_min = "1ms"

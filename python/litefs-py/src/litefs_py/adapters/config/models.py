@@ -288,10 +288,12 @@ class Notify(Section):
         description="A program and its arguments, such as `[/usr/sbin/sendmail, me@example.org]`. It gets each message as a mail on its standard input. Only the configuration file can name a command.",
     )
     discord: str | None = Field(
-        description="The URL of a webhook of Discord, or the path of a file that holds it."
+        default=None,
+        description="The URL of a webhook of Discord, or the path of a file that holds it.",
     )
     gotify: str | None = Field(
-        description="The URL of Gotify's `/message`, with `token`, or the path of a file that holds it."
+        default=None,
+        description="The URL of Gotify's `/message`, with `token`, or the path of a file that holds it.",
     )
     json_: str | None = Field(
         default=None,
@@ -299,7 +301,8 @@ class Notify(Section):
         description="A URL to which messages are posted as JSON, or the path of a file that holds it.",
     )
     mattermost: str | None = Field(
-        description="The URL of an incoming webhook of Mattermost, or the path of a file that holds it."
+        default=None,
+        description="The URL of an incoming webhook of Mattermost, or the path of a file that holds it.",
     )
     ntfy: str | None = Field(
         default=None, description="The URL of a topic of ntfy, or the path of a file that holds it."
@@ -309,7 +312,8 @@ class Notify(Section):
         description="The URL of an incoming webhook in Slack's format, or the path of a file that holds it.",
     )
     telegram: str | None = Field(
-        description="The URL of `sendMessage` of a Telegram bot, with `chat_id`, or the path of a file that holds it."
+        default=None,
+        description="The URL of `sendMessage` of a Telegram bot, with `chat_id`, or the path of a file that holds it.",
     )
 
 
