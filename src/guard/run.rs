@@ -317,7 +317,8 @@ impl Guard {
     async fn serve_grants(&self, payload: &Arc<Payload>, mut last_epoch: u64) -> u64 {
         let mut failure = None;
         loop {
-            let can_close_ports = holding::obstacle(&self.settings, payload).is_none();
+            let can_close_ports =
+                holding::obstacle(&self.settings, payload, payload.mode.observation()).is_none();
             self.heartbeat.note(|findings| findings.can_close_ports = can_close_ports);
             self.heartbeat
                 .set_instance(InstanceReport::Idle { last_epoch, failure: failure.take() });

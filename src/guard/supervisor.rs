@@ -19,7 +19,7 @@ use super::error::GuardError;
 use super::forwarder::Forwarder;
 use super::health::{Checks, Stage, first_in_use};
 use super::heartbeat::{Heartbeat, Renewal, one_line};
-use super::holding::{ClosedPorts, remove_firewall};
+use super::holding::{ClosedPorts, Hold, remove_firewall};
 use super::inspector::check_start;
 use super::instance::{self, Instance};
 use super::monitor::{Monitor, Readiness};
@@ -41,9 +41,6 @@ const DRAIN_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Without a quorum, the node does not say whether it has open requests. A stop waits this long for its answer.
 const DRAIN_ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// How often the closed ports follow an instance that is on trial.
-const HOLD_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The grant is no longer renewed if killed processes take longer than this to end.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -74,6 +71,10 @@ enum Outcome {
     Restart,
 }
 
+fn can_close_ports(report: &GuardReport) -> bool {
+    report.findings.as_ref().is_some_and(|it| it.can_close_ports)
+}
+
 /// Runs the application on this machine for one grant, which `epoch` names.
 ///
 /// # Life cycle
@@ -91,7 +92,8 @@ enum Outcome {
 ///   The address lives no longer than that renewal in either case.
 /// - New clients are forwarded to the instance only while it is ready.
 /// - Rule 157: until the log says that a release on trial has passed, no client is forwarded, and its ports are closed. If they
-///   cannot be, the log says so before the instance starts, or before its failure is reported.
+///   cannot be, the log says so before the instance starts, or before its failure is reported. It also says so before the
+///   instance gets an answer from outside.
 pub struct Supervisor<'a> {
     pub settings: Arc<Settings>,
     pub payload: Arc<Payload>,
@@ -145,7 +147,9 @@ impl Supervisor<'_> {
             return end;
         }
         if self.is_on_trial() {
-            if let Err(error) = self.close_ports().await {
+            let is_held = can_close_ports(&self.heartbeat.until(|_| true).await.report);
+            let hold = if is_held { Hold::ClientsAndAnswers } else { Hold::Clients };
+            if let Err(error) = self.close_ports(hold).await {
                 self.report_exposure(&error).await;
             }
         } else {
@@ -243,6 +247,7 @@ impl Supervisor<'_> {
             return Err(failed("its directory cannot be created", error));
         }
         tracing::info!(epoch = self.epoch, "starting the application");
+        let started_ms = unix_ms();
         let instance = Instance::start(
             &self.settings,
             &self.payload,
@@ -251,7 +256,6 @@ impl Supervisor<'_> {
             self.open_files,
         );
         let instance = instance.map_err(|error| failed("it cannot be started", error))?;
-        let started_ms = unix_ms();
         let mut ready_since = None;
         let watched = async {
             let mut signals = self.signals.subscribe();
@@ -395,12 +399,12 @@ impl Supervisor<'_> {
         self.checks.borrow().clone()
     }
 
-    async fn close_ports(&self) -> std::io::Result<()> {
+    async fn close_ports(&self, hold: Hold) -> std::io::Result<()> {
         self.heartbeat.note(|findings| findings.has_closed_ports = true);
         self.pass_on_closed_ports();
         let mut ports = self.closed_ports.lock().await;
         if ports.is_none() {
-            *ports = Some(ClosedPorts::close(&self.settings, &self.payload).await?);
+            *ports = Some(ClosedPorts::close(&self.settings, &self.payload, hold).await?);
         }
         Ok(())
     }
@@ -422,8 +426,6 @@ impl Supervisor<'_> {
 
     /// Rule 158: returns when the log says that clients could reach the release, or when the grant is lost.
     async fn report_exposure(&self, why: &std::io::Error) {
-        let can_close_ports =
-            |report: &GuardReport| report.findings.as_ref().is_some_and(|it| it.can_close_ports);
         if can_close_ports(&self.heartbeat.report.borrow()) {
             tracing::warn!("clients can reach the new release before it has passed: {why}");
             self.heartbeat.note(|findings| findings.can_close_ports = false);
@@ -436,14 +438,18 @@ impl Supervisor<'_> {
     async fn hold_until_passed(&self) -> Infallible {
         let mut passed = pin!(self.heartbeat.until(|renewal| !renewal.answer.is_on_trial));
         let renew = async {
-            loop {
-                if let Some(ports) = self.closed_ports.lock().await.as_mut()
-                    && let Err(error) = ports.renew(&self.checks()).await
-                {
+            let mut ports = self.closed_ports.lock().await;
+            while let Some(ports) = ports.as_mut() {
+                ports.until_due().await;
+                if let Err(error) = ports.renew(&self.checks()).await {
                     self.report_exposure(&error).await;
+                    if !can_close_ports(&self.heartbeat.until(|_| true).await.report) {
+                        ports.admit_answers().await;
+                    }
                 }
-                sleep(HOLD_INTERVAL).await;
             }
+            drop(ports);
+            std::future::pending().await
         };
         tokio::select! {
             biased;
@@ -483,7 +489,7 @@ impl Supervisor<'_> {
 
     /// Returns when no request is open, apart from those that have been silent for longer than `silence_max`.
     async fn until_answered(&self, silence_max: Duration) {
-        if let Err(error) = self.close_ports().await {
+        if let Err(error) = self.close_ports(Hold::Clients).await {
             tracing::debug!(%error, "direct clients can connect until the stop");
         }
         let (settings, payload) = (Arc::clone(&self.settings), Arc::clone(&self.payload));

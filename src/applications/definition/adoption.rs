@@ -522,10 +522,7 @@ impl Adoption {
     /// Why this machine could not make all clients wait until a new release has passed its first check.
     pub fn obstacle_to_holding(&self) -> Option<&'static str> {
         let of_socket = |_| "other users can reach its Unix socket";
-        // The payload has the observation from before the ports were added to it.
-        let has_ports = !self.seen.observed.port_numbers().is_empty();
-        let obstacle = if has_ports { holding::obstacle_to_closing } else { holding::obstacle };
-        obstacle(&self.settings, &self.payload)
+        holding::obstacle(&self.settings, &self.payload, Some(&self.seen.observed))
             .or_else(|| holding::shared_socket(&self.payload).map(of_socket))
     }
 

@@ -39,6 +39,8 @@ pub struct State {
     pub status: String,
     pub pid: u32,
     pub exit_code: i32,
+    /// In the format of RFC 3339.
+    started_at: String,
     health: Option<Health>,
 }
 
@@ -187,6 +189,12 @@ impl Container {
 
     pub fn is_running(&self) -> bool {
         matches!(self.state.status.as_str(), "running" | "paused")
+    }
+
+    /// Whether its last start was at this Unix time or later.
+    pub fn has_started_since(&self, since_ms: u64) -> bool {
+        let started = self.state.started_at.parse::<jiff::Timestamp>();
+        started.is_ok_and(|at| at.as_millisecond() >= since_ms.cast_signed())
     }
 
     pub fn has_succeeded(&self) -> bool {
