@@ -87,7 +87,7 @@ pub fn of_adoption(cluster: &Cluster<'_>, adoption: &Adoption, ties: &Ties) -> S
         );
     }
     notes.extend(adoption.is_confined().then(|| {
-        "it can write only to the mount, to what is listed here, and to the directories for temporary files, logs and caches".to_owned()
+        "it can write only to the mount, to what is listed here, and to the directories for temporary files, logs, caches and outgoing mail".to_owned()
     }));
     notes.extend(
         (!cluster.is_served_here()).then(|| format!("{SERVICE} will be enabled on this machine")),

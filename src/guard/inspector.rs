@@ -27,6 +27,7 @@ use super::settings::Settings;
 use super::systemd::software;
 use super::{app_version, needs, owners};
 use litefs_py_base::applications::{GAPS_MAX, InstanceReport};
+use litefs_py_mesh::client_source::DroppedClients;
 
 const INTERVAL: Duration = Duration::from_secs(10);
 
@@ -94,6 +95,7 @@ pub struct Inspector<'a> {
     payload: &'a Arc<Payload>,
     heartbeat: &'a Heartbeat,
     address: Option<&'a FloatingAddress>,
+    dropped_clients: &'a DroppedClients,
     vacancy: Vacancy,
     /// The epoch of the instance that is ready, and since when.
     ready: Option<(u64, Instant)>,
@@ -115,12 +117,14 @@ impl<'a> Inspector<'a> {
         payload: &'a Arc<Payload>,
         heartbeat: &'a Heartbeat,
         address: Option<&'a FloatingAddress>,
+        dropped_clients: &'a DroppedClients,
     ) -> Self {
         Self {
             settings,
             payload,
             heartbeat,
             address,
+            dropped_clients,
             vacancy: Vacancy::default(),
             ready: None,
             databases: BTreeSet::new(),
@@ -211,8 +215,9 @@ impl<'a> Inspector<'a> {
             own.check_settings(&last, observed)
         };
         let note = blocking::check("compare the settings", compare).await?;
-        self.heartbeat
-            .note(|findings| findings.notes = note.iter().map(|it| one_line(it)).collect());
+        let notes = note.into_iter().chain(self.dropped_clients.note());
+        let notes: Vec<_> = notes.map(|it| one_line(&it)).collect();
+        self.heartbeat.note(|findings| findings.notes.clone_from(&notes));
         let is_unused = self.last_instance.is_none_or(|at| at.elapsed() > PORT_LINGER_TIME);
         let mut ports = all_needs(self.settings, self.payload);
         ports.retain(|need| need.is_used_by_instance() && is_unused && !is_active);

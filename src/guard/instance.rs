@@ -161,6 +161,7 @@ async fn listen(watchdog: UnixStream, refusal: LastRefusal, end: watch::Sender<O
     while let Ok(Some(line)) = lines.next_line().await {
         match serde_json::from_str(&line) {
             Ok(News::Refused(what)) => refusal.set(what),
+            Ok(News::Unwatched(note)) => tracing::warn!("{note}"),
             Ok(News::Ended(how)) => {
                 end.send_replace(Some(how));
                 return;

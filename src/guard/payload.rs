@@ -17,6 +17,7 @@ use super::compose::{Docker, Layout, Model, Project, needs_of};
 use super::confinement::Confinement;
 use super::error::GuardError;
 use super::health::{Condition, Inquiry};
+use super::isolation::{self, SealedTree};
 use super::mode::Mode;
 use super::needs::Need;
 use super::observation::Observed;
@@ -61,6 +62,9 @@ pub struct Payload {
     /// It is a clone, so the places appear only in its own view. The machine's paths are the original's.
     #[serde(default)]
     is_isolated: bool,
+    /// It is mounted while the instance of a clone runs.
+    #[serde(default)]
+    sealed_tree: Option<SealedTree>,
     /// The application's directory.
     #[serde(default)]
     data: PathBuf,
@@ -126,6 +130,7 @@ impl Payload {
             confinement: Confinement::Unwanted,
             installation: None,
             is_isolated: false,
+            sealed_tree: None,
             data: PathBuf::new(),
             plan: None,
         }
@@ -150,6 +155,7 @@ impl Payload {
             mode: settings.mode.clone(),
             installation: installed.map(|it| it.directory.clone()),
             is_isolated: settings.mode.origin().is_some(),
+            sealed_tree: isolation::sealed_tree(settings),
             data: settings.data(),
             plan: None,
         }
@@ -216,6 +222,12 @@ impl Payload {
 
     pub fn units(&self) -> Option<&Units> {
         if let Kind::Units(units) = &self.kind { Some(units) } else { None }
+    }
+
+    /// The `--local` paths of a confined command. A service gets later mounts by propagation (`mount_namespaces(7)`).
+    pub(crate) fn local_paths_of_landlock(&self) -> &[PathBuf] {
+        let writable = self.confinement.writable().filter(|_| self.units().is_none());
+        writable.map_or(&[], |writable| &writable.local)
     }
 
     pub fn docker(&self) -> Option<&Docker> {
@@ -388,6 +400,7 @@ impl Payload {
             Kind::Compose(project) => project.kill(),
         }
         self.unbind();
+        self.sealed_tree.iter().for_each(SealedTree::unmount);
     }
 
     /// No process of the instance may be left. Blocks.

@@ -271,8 +271,13 @@ impl Guard {
         // It becomes a standby when the inspector has found no obstacle.
         self.heartbeat.report.send_modify(|report| report.port = payload.port(&self.settings));
         on_start();
-        let inspector =
-            Inspector::new(&self.settings, &payload, &self.heartbeat, self.address.as_ref());
+        let inspector = Inspector::new(
+            &self.settings,
+            &payload,
+            &self.heartbeat,
+            self.address.as_ref(),
+            &self.forwarder.dropped_clients,
+        );
         let last_epoch = tokio::select! {
             biased;
             // No client may reach an instance before this has run once.

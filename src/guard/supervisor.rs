@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::address::FloatingAddress;
 use super::clock::{CHECK_INTERVAL, since_boot};
 use super::compose::{habits, images};
-use super::confinement::LastRefusal;
+use super::confinement::RuleTargets;
 use super::drain::DirectClients;
 use super::error::GuardError;
 use super::forwarder::Forwarder;
@@ -48,13 +48,6 @@ const HOLD_INTERVAL: Duration = Duration::from_millis(200);
 /// The grant is no longer renewed if killed processes take longer than this to end.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The journal of services is searched for refused writes at an interval that grows between these two.
-const JOURNAL_INTERVAL: Duration = Duration::from_secs(1);
-const JOURNAL_INTERVAL_MAX: Duration = Duration::from_secs(10);
-
-/// journald needs a moment for the last lines of a service that has exited.
-const JOURNAL_DELAY: Duration = Duration::from_millis(100);
-
 /// Why a grant ends on this machine.
 enum End {
     /// The cluster or a signal to the guard has requested it, so the instance is stopped gracefully.
@@ -70,7 +63,7 @@ enum Outcome {
     Unhealthy(String),
     /// Somebody has replaced its containers, so it is started again.
     Replaced(String),
-    /// An operator has asked for a restart.
+    /// An operator has asked for a restart, or the confinement has to be made anew.
     Restart,
 }
 
@@ -235,13 +228,14 @@ impl Supervisor<'_> {
         let making = spawn_blocking(move || {
             instance::make_directory(&settings, &payload)?;
             let data = settings.data_with_images().filter(|_| !images.is_empty());
-            data.iter().try_for_each(|data| images::record(&images, data))
+            data.iter().try_for_each(|data| images::record(&images, data))?;
+            Ok(RuleTargets::of(payload.local_paths_of_landlock()))
         });
         let made = self.while_granted(None, making).await?;
         let failed = |what: &str, error: std::io::Error| End::Failed(format!("{what}: {error}"));
-        if let Err(error) = made.unwrap_or_else(|error| Err(error.into())) {
-            return Err(failed("its directory cannot be created", error));
-        }
+        let rule_targets = made
+            .unwrap_or_else(|error| Err(error.into()))
+            .map_err(|error| failed("its directory cannot be created", error))?;
         tracing::info!(epoch = self.epoch, "starting the application");
         let instance = Instance::start(
             &self.settings,
@@ -271,20 +265,17 @@ impl Supervisor<'_> {
                 let is_ready = readiness == Readiness::Ready;
                 ready_since = ready_since.or(is_ready.then(Instant::now));
             }));
-            let mut journal = pin!(self.watch_journal(&instance.refusal, started_ms));
+            let mut remounted = pin!(rule_targets.until_replaced());
             let mut held = pin!(self.hold_until_passed());
             let mut replaced = pin!(self.watch_project());
             let is_new = |it: &Renewal| it.answer.restart.is_some_and(|new| Some(new) != restart);
             loop {
                 tokio::select! {
-                    how = instance.exited() => {
-                        if self.payload.units().is_some() {
-                            sleep(JOURNAL_DELAY).await;
-                            self.search_journal(&instance.refusal, started_ms).await;
-                        }
-                        return Outcome::Exited(instance.refusal.explain(how));
+                    how = instance.exited() => return Outcome::Exited(instance.refusal.explain(how)),
+                    path = &mut remounted => {
+                        tracing::info!("starting the application again, so that it can write the new {}", path.display());
+                        return Outcome::Restart;
                     }
-                    never = &mut journal => match never {},
                     never = &mut held => match never {},
                     why = &mut unhealthy => return Outcome::Unhealthy(instance.refusal.explain(why)),
                     _ = self.heartbeat.until(is_new) => return Outcome::Restart,
@@ -321,27 +312,6 @@ impl Supervisor<'_> {
             self.stop(&instance, ready_for.is_some()).await;
         }
         Err(end)
-    }
-
-    /// Notes the last write that the services have logged as refused since a Unix time.
-    async fn search_journal(&self, refusal: &LastRefusal, since_ms: u64) {
-        let payload = Arc::clone(&self.payload);
-        let search =
-            move || payload.units()?.refused_write(payload.confinement.writable()?, since_ms);
-        if let Ok(Ok(Some(refused))) = timeout(JOURNAL_INTERVAL_MAX, spawn_blocking(search)).await {
-            refusal.set(one_line(&refused.to_string()));
-        }
-    }
-
-    async fn watch_journal(&self, refusal: &LastRefusal, mut since_ms: u64) -> Infallible {
-        let began = Instant::now();
-        while self.payload.units().is_some() {
-            sleep((began.elapsed() / 4).clamp(JOURNAL_INTERVAL, JOURNAL_INTERVAL_MAX)).await;
-            // A line may arrive a little after its time.
-            let next_ms = unix_ms().saturating_sub(JOURNAL_DELAY.as_millis() as u64);
-            self.search_journal(refusal, std::mem::replace(&mut since_ms, next_ms)).await;
-        }
-        std::future::pending().await
     }
 
     /// Returns only if somebody has replaced the containers by ones that must not stay, with the reason.

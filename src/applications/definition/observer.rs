@@ -140,6 +140,7 @@ impl Observation {
                     *invocation = Started::invocation(&docker, invocation).await?;
                 }
                 let model = Model::read(invocation).await?;
+                model.config.check_keys()?;
                 choose_written_files(&model, &mut settings.choices);
                 seen.started = Started::find(&docker, &model.config.name).await?;
                 seen.pids = seen.started.processes().concat();
@@ -163,6 +164,7 @@ impl Observation {
             self.check_writes(settings, writable)?;
         }
         self.notes.extend(payload.confinement.gap());
+        self.notes.extend(payload.confinement.note().filter(|_| !settings.shares_machine));
         if let Some((project, (model, layout))) = payload.planned_project() {
             self.observed.needs = observe_needs(&project.docker, model, layout).await?;
             self.observe_services(model, &settings.name);

@@ -13,6 +13,7 @@ mod docker;
 pub mod frozen;
 pub(crate) mod habits;
 pub mod images;
+mod known_keys;
 pub(crate) mod layer;
 mod layout;
 mod model;

@@ -2,10 +2,12 @@
 //!
 //! Its definition names its [`Origin`]. A project's own file isolates it. A command or a service gets a network that has
 //! only itself, and a [`view`] of the files in which the original's paths lead to the clone's data. The watchdog sets that
-//! up for a command, and generated [`units`] for a service. Clients get in over a [`bridge`].
+//! up for a command, and generated [`units`] for a service. All three see the machine's other files only in a [`sealed`]
+//! copy, so they reach no Unix socket. Clients get in over a [`bridge`].
 
 mod bridge;
 mod origin;
+mod sealed;
 pub mod units;
 mod view;
 
@@ -24,6 +26,7 @@ use crate::running::Running;
 use crate::settings::{Settings, Workload};
 use bridge::Bridge;
 pub use origin::{InnerPort, Origin, Outbound};
+pub(crate) use sealed::SealedTree;
 use view::View;
 
 /// What a guard tells its watchdog to do for a clone. The default does nothing.
@@ -38,8 +41,16 @@ pub struct Isolation {
 /// The bridges of a watchdog that has entered the isolation.
 pub struct Bridges(Vec<Bridge>);
 
+/// The sealed copy that the guard of a cloned service or project mounts. The watchdog of a command makes its own.
+pub(crate) fn sealed_tree(settings: &Settings) -> Option<SealedTree> {
+    let is_blocked = settings.mode.origin()?.outbound == Outbound::Blocked;
+    let is_command = matches!(settings.workload, Workload::Command(_));
+    (is_blocked && !is_command).then(|| SealedTree::of_application(&settings.name))
+}
+
 /// Creates what the view of a clone needs on this machine. Blocks.
 pub fn prepare(settings: &Settings) -> io::Result<()> {
+    sealed_tree(settings).iter().try_for_each(|tree| tree.mount(&settings.mount, &[]))?;
     let Some((origin, view)) = settings.mode.origin().zip(View::of(settings)) else {
         return Ok(());
     };
@@ -82,7 +93,7 @@ impl Isolation {
         let bridges = self.bridges.iter().map(bind).collect::<io::Result<_>>()?;
         if let Some((view, outbound)) = &self.namespaces {
             unshare(*outbound)?;
-            view.enter()?;
+            view.enter(*outbound)?;
         }
         Ok(Bridges(bridges))
     }
