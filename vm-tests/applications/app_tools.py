@@ -57,7 +57,7 @@ def reaches_socket(where, path=STORE_SOCKET):
     """The socket is made anew, so a clone cannot have known it at its start."""
     for node in machines:
         node.succeed(
-            f"systemctl stop store 2>/dev/null; rm -f {STORE_SOCKET}",
+            f"systemctl stop store 2>/dev/null || true; rm -f {STORE_SOCKET}",
             f"systemd-run --collect --unit=store -p UMask=0 nc -lkU {STORE_SOCKET} 2>&1",
         )
         node.wait_until_succeeds(f"chmod 666 {STORE_SOCKET}; nc -zU {STORE_SOCKET}", timeout=60)
