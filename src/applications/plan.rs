@@ -96,9 +96,10 @@ pub fn of_adoption(cluster: &Cluster<'_>, adoption: &Adoption, ties: &Ties) -> S
         section("What runs", workload(adoption)),
         section(&format!("Replicated, in {}", data.display()), places),
         section("Frozen, so a change arrives only with app update", frozen),
+        section("Not replicated, so each machine has its own", adoption.local_names()),
         section(
-            "Not replicated, so each machine has its own",
-            adoption.local().iter().map(|it| it.display().to_string()),
+            "Not replicated and without its files, so any that it keeps there later are reported",
+            adoption.watched().map(|it| it.display().to_string()),
         ),
         section("Images", images),
         section("Each machine needs", needs),

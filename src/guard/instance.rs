@@ -20,6 +20,7 @@ use super::isolation::{self, Isolation};
 use super::paths::is_mounted;
 use super::payload::{Kind, Payload};
 use super::processes::{MARKER_VARIABLE, kill_marked};
+use super::programs;
 use super::settings::Settings;
 use super::tool::{NOT_INHERITED, OWN_PROGRAM};
 use super::watchdog::{News, SIGNAL_MAX, TERMINATE};
@@ -77,7 +78,9 @@ pub fn make_directory(settings: &Settings, payload: &Payload) -> io::Result<()> 
     }
     payload.prepare(&settings.data())?;
     isolation::prepare(settings)?;
-    app_version::record(settings).map_err(io::Error::other)
+    app_version::record(settings)
+        .and_then(|()| programs::record(settings))
+        .map_err(io::Error::other)
 }
 
 impl Instance {

@@ -302,6 +302,12 @@ impl Payload {
                 project.create_volume(place).await?;
             }
         }
+        if let Some(observed) = self.mode.adopted().cloned() {
+            blocking::check("create the directories above the data", move || {
+                observed.create_parents()
+            })
+            .await?;
+        }
         let has_packages = self.units().is_some();
         let take = move || {
             if has_packages {
@@ -310,6 +316,18 @@ impl Payload {
             UsualPaths::of(&installation)?.take(&places)
         };
         blocking::run(take).await.map_err(GuardError::system("set this machine's own files aside"))
+    }
+
+    /// The usual paths whose parents are the user's own, and not Docker's.
+    pub fn own_paths(&self) -> impl Iterator<Item = &Path> {
+        let places = self.places.iter().filter(|it| it.has_usual_path() && it.volume.is_none());
+        places.filter_map(|place| place.original.as_deref())
+    }
+
+    /// Fails if this machine would open private data to all its users. Blocks.
+    pub fn check_parents(&self) -> Result<(), GuardError> {
+        let Some(observed) = self.mode.adopted() else { return Ok(()) };
+        self.own_paths().try_for_each(|path| observed.parents.check_private(path))
     }
 
     /// Creates the application's directory if it is missing. Blocks.

@@ -216,6 +216,7 @@ def parts(seed: int, scale: int = 1) -> dict[str, Part]:
         "added-servers": machines(20, "debian_servers", "postgresql"),
         "added-commands": machines(10, "app_commands", "node_in_compose", "writes"),
         "added-deploys": machines(20, "deploy_faults").after(LITEFS_PY_SEED=str(seed)),
+        "added-places": machines(15, "places"),
         "added-tools": machines(10, "app_tools"),
         "added-services": machines(10, "service_shapes"),
         "flake-embedded": machines(35, "--flake"),

@@ -97,6 +97,7 @@ impl From<GuardError> for Failure {
             | GuardError::Unit { .. }
             | GuardError::NotRoot
             | GuardError::Input(_)
+            | GuardError::Undecided { .. }
             | GuardError::Refused(_) => Exit::Config,
             GuardError::Obstacle(_) | GuardError::MissingImage(_) => Exit::Unavailable,
             GuardError::File { .. } => Exit::Io,

@@ -13,7 +13,7 @@ mod docker;
 pub mod frozen;
 pub(crate) mod habits;
 pub mod images;
-pub(crate) mod layer;
+pub mod layer;
 mod layout;
 mod model;
 mod project;

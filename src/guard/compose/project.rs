@@ -15,7 +15,7 @@ use super::config::{Config, Text, Volume};
 use super::containers::{self, Container, GUARDED_LABEL, Mount};
 use super::docker::Docker;
 use super::images::{self, Images};
-use super::layout::{Layout, Origin};
+use super::layout::{Layout, Origin, add_chosen_volumes};
 use super::model::{Invocation, Model, OVERRIDES, override_link};
 use super::started::Started;
 use crate::cgroup::{self, Cgroup};
@@ -75,7 +75,8 @@ impl Project {
         // An engine that is refused may not even be able to read the files.
         let docker = Docker::find().await?;
         let cgroup = Cgroup::new(&settings.name, docker.has_systemd_driver().await?);
-        let model = Model::read(invocation).await?;
+        let mut model = Model::read(invocation).await?;
+        add_chosen_volumes(&mut model, &settings.choices);
         let services = &model.config.services;
         let running = services.iter().filter(|(_, service)| service.replicas() > 0);
         let names = running.map(|(name, _)| (name.clone(), model.config.image(name))).collect();

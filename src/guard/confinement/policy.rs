@@ -31,6 +31,7 @@ impl Confinement {
             common: of_machine
                 .chain([settings.mount.clone()])
                 .chain(user.and_then(User::cache))
+                .chain(settings.mode.adopted().into_iter().flat_map(|it| it.watched.clone()))
                 .collect(),
         })
     }

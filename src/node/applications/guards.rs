@@ -335,6 +335,7 @@ impl Guards {
             fenced: None,
             with: report.findings.iter().flat_map(|findings| findings.with.clone()).collect(),
             revision: report.findings.as_ref().and_then(|findings| findings.revision),
+            left_behind: report.findings.as_ref().and_then(|it| it.left_behind.first().cloned()),
             holds_clients: report
                 .findings
                 .as_ref()

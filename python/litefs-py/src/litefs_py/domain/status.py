@@ -206,6 +206,7 @@ class GuardFindings:
     trouble: str | None = None
     is_fetching: bool = False
     notes: list[str] = field(default_factory=list)
+    left_behind: list[str] = field(default_factory=list)
 
 
 @dataclass(frozen=True)
