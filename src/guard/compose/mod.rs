@@ -14,7 +14,7 @@ pub mod frozen;
 pub(crate) mod habits;
 pub mod images;
 mod known_keys;
-pub(crate) mod layer;
+pub mod layer;
 mod layout;
 mod model;
 mod project;

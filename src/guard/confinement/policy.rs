@@ -36,6 +36,7 @@ impl Confinement {
                 .chain([settings.mount.clone()])
                 .chain(user.and_then(User::cache))
                 .chain(mail::directories_for(program))
+                .chain(settings.mode.adopted().into_iter().flat_map(|it| it.watched.clone()))
                 .collect(),
         })
     }
