@@ -26,7 +26,7 @@ use litefs_py_guard::holding;
 use litefs_py_guard::incomplete_copy::{begun_on, check_complete};
 use litefs_py_guard::mode::Mode;
 use litefs_py_guard::needs::{self, Need};
-use litefs_py_guard::observation::FileId;
+use litefs_py_guard::observation::{FileId, unjournaled_databases};
 use litefs_py_guard::owners;
 use litefs_py_guard::parents::Parents;
 use litefs_py_guard::payload::Payload;
@@ -188,6 +188,10 @@ impl Adoption {
             let content = match place.original.as_ref().filter(|path| !is_there && path.exists()) {
                 Some(original) => {
                     let entries = walk(original).map_err(failed("read", original))?;
+                    let own: HashSet<_> =
+                        entries.iter().map(|(_, found)| FileId::of(found)).collect();
+                    let unjournaled =
+                        unjournaled_databases(&self.seen.pids, |file| own.contains(&file));
                     for (within, found) in &entries {
                         let path = join(original, within);
                         if found.file_type().is_char_device() || found.file_type().is_block_device()
@@ -197,11 +201,18 @@ impl Adoption {
                                 path.display()
                             )));
                         }
+                        if unjournaled.contains(&FileId::of(found)) {
+                            return Err(GuardError::Input(format!(
+                                "{} is written with journal_mode OFF or MEMORY, which the mount refuses; set another mode, or give --local {} if the application can rebuild all that is there",
+                                path.display(),
+                                original.display()
+                            )));
+                        }
                         if is_large_database(&path, found) {
                             self.database_bytes += found.len();
                         }
-                        files.insert(FileId::of(found));
                     }
+                    files.extend(own);
                     self.seen.notes.extend(notes_on(place, &entries));
                     Content::Copy(Extent::of(&entries))
                 }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use super::Code;
 use super::containers_data::ContainersData;
 use litefs_py_base::hex;
+use litefs_py_base::procfs::Stat;
 use litefs_py_guard::accounts::{Accounts, User};
 use litefs_py_guard::compose::{
     Docker, Layout, Model, Project, Started, choose_written_files, observe_needs, shows,
@@ -60,7 +61,13 @@ fn evidence<'a>(units: &Units, processes: &'a [Process]) -> Evidence<'a> {
 /// The numbers that a service's command lines, variables and settings name, and its known ports. Blocks.
 fn named_numbers(pids: &[u32], settings: &Settings, observed: &Observed) -> BTreeSet<u16> {
     let of_process = |pid| ["cmdline", "environ"].map(|name| format!("/proc/{pid}/{name}").into());
-    let files = pids.iter().flat_map(of_process).chain(observed.settings_files.iter().cloned());
+    // A process may choose a free port for its child, and tell it so, as `JupyterHub` does.
+    let is_top = |pid: &&u32| Stat::of(pid).is_some_and(|it| !pids.contains(&it.parent()));
+    let files = pids
+        .iter()
+        .filter(is_top)
+        .flat_map(of_process)
+        .chain(observed.settings_files.iter().cloned());
     let mut numbers = observed.port_numbers();
     numbers.extend(settings.to.iter().map(std::net::SocketAddr::port));
     for content in files.filter_map(|file: PathBuf| std::fs::read(file).ok()) {

@@ -3,6 +3,7 @@
 //! `app add` stores what it has seen as [`Observed`], and the guards hold every instance to that. All calls block.
 
 pub(crate) mod connections;
+mod journals;
 mod ports;
 mod process;
 
@@ -15,6 +16,7 @@ use super::error::GuardError;
 use super::needs::Need;
 use super::parents::Parents;
 use super::places::ContainerPath;
+pub use journals::unjournaled_databases;
 pub use ports::{Port, Protocol, listening_ports, numbers_in, ports_of_machine, sockets_of};
 pub use process::{
     FileId, Process, find_user_of, is_interpreter, mapped_code, path_in, written_files,

@@ -21,7 +21,7 @@ pub fn is_interpreter(program: &Path) -> bool {
     INTERPRETERS.iter().any(|interpreter| name.starts_with(interpreter))
 }
 
-fn start_time(pid: u32) -> Option<SystemTime> {
+pub(super) fn start_time(pid: u32) -> Option<SystemTime> {
     let after_boot =
         Duration::from_millis(Stat::of(pid)?.start_ticks() * 1000 / procfs::ticks_per_second());
     SystemTime::now().checked_sub(since_boot().saturating_sub(after_boot))
