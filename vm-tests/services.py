@@ -41,24 +41,25 @@ def up_to(number: int, pattern: str) -> list[str]:
 
 
 def advised_options(refusal: str) -> list[str]:
-    """The first option that a refusal offers for each path."""
-    options = {}
-    for option, path in re.findall(r"(--replicate|--local) (/[^\s,;]*[^\s,;.:])", refusal):
-        options.setdefault(path, f"{option} {path}")
-    return list(options.values())
+    """Where a refusal leaves the choice, the files are to be kept."""
+    if asked := re.search(
+        r"(?:can write to|keeps data in) (/.*?)(?:; for each|, which would)", refusal
+    ):
+        return [f"--replicate {path}" for path in asked[1].split(", ")]
+    return re.findall(r"give (--local /\S+)", refusal)
 
 
-def is_refused(command: str, unit: str) -> str:
-    """Runs a command. If it fails, the service has to be untouched, and the command's words are returned."""
+def advice_of(command: str, unit: str) -> list[str]:
+    """Runs a command. If it fails, the service has to be untouched, and the options that it advises are returned."""
     invocation = f"systemctl show --property InvocationID,ActiveState {unit}"
     before = n1.succeed(invocation)
     code, told = n1.execute(f"{command} 2>&1", timeout=300)
     n1.log(f"$ {command}\n{told}")
     if not code:
-        return ""
+        return []
     t.assertEqual(n1.succeed(invocation), before, told)
     t.assertTrue(advised_options(told), told)
-    return told
+    return advised_options(told)
 
 
 def live(unit: str, job: Callable) -> None:
@@ -66,18 +67,18 @@ def live(unit: str, job: Callable) -> None:
     with subtest("it does a job"):
         job(n1, 1)
 
-    with subtest("it is added, at once or with the advice of its refusal"):
-        add = f"litefs-py app add {unit} --unit {unit} --lease 10s --yes"
-        if refusal := is_refused(add, unit):
-            said(n1, " ".join([add, *advised_options(refusal)]), timeout=300)
+    with subtest("it is added, at once or with the advice of its refusals"):
+        add = [f"litefs-py app add {unit} --unit {unit} --lease 10s --yes"]
+        while options := advice_of(" ".join(add), unit):
+            t.assertFalse(set(options) & set(add), "the advice has not helped")
+            add += options
         t.assertEqual(until_running(n1, unit, standbys=1), n1)
         job(n1, 2)
 
     with subtest("it moves, at once or with the advice of its refusal"):
         move = f"litefs-py app move {unit} --to n2"
-        if refusal := is_refused(move, unit):
-            update = f"litefs-py app update {unit} --yes"
-            said(n1, " ".join([update, *advised_options(refusal)]), timeout=300)
+        if options := advice_of(move, unit):
+            said(n1, " ".join([f"litefs-py app update {unit} --yes", *options]), timeout=300)
             until_running(n1, unit, standbys=1)
             said(n1, move, timeout=300)
         t.assertEqual(until_running(n1, unit, standbys=1), n2)
