@@ -17,7 +17,7 @@ use super::compose::{Docker, Layout, Model, Project, needs_of};
 use super::confinement::Confinement;
 use super::error::GuardError;
 use super::health::{Condition, Inquiry};
-use super::isolation::{self, SealedTree};
+use super::isolation::SealedTree;
 use super::mode::Mode;
 use super::needs::Need;
 use super::observation::Observed;
@@ -155,7 +155,7 @@ impl Payload {
             mode: settings.mode.clone(),
             installation: installed.map(|it| it.directory.clone()),
             is_isolated: settings.mode.origin().is_some(),
-            sealed_tree: isolation::sealed_tree(settings),
+            sealed_tree: SealedTree::of(settings),
             data: settings.data(),
             plan: None,
         }
@@ -222,12 +222,6 @@ impl Payload {
 
     pub fn units(&self) -> Option<&Units> {
         if let Kind::Units(units) = &self.kind { Some(units) } else { None }
-    }
-
-    /// The `--local` paths of a confined command. A service gets later mounts by propagation (`mount_namespaces(7)`).
-    pub(crate) fn local_paths_of_landlock(&self) -> &[PathBuf] {
-        let writable = self.confinement.writable().filter(|_| self.units().is_none());
-        writable.map_or(&[], |writable| &writable.local)
     }
 
     pub fn docker(&self) -> Option<&Docker> {

@@ -229,7 +229,9 @@ impl Supervisor<'_> {
             instance::make_directory(&settings, &payload)?;
             let data = settings.data_with_images().filter(|_| !images.is_empty());
             data.iter().try_for_each(|data| images::record(&images, data))?;
-            Ok(RuleTargets::of(payload.local_paths_of_landlock()))
+            // A service gets later mounts by propagation (`mount_namespaces(7)`).
+            let of_command = payload.confinement.writable().filter(|_| payload.units().is_none());
+            Ok(of_command.map_or_default(RuleTargets::of))
         });
         let made = self.while_granted(None, making).await?;
         let failed = |what: &str, error: std::io::Error| End::Failed(format!("{what}: {error}"));

@@ -20,7 +20,7 @@ use super::model::{Invocation, Model, OVERRIDES, override_link};
 use super::started::Started;
 use crate::cgroup::{self, Cgroup};
 use crate::error::GuardError;
-use crate::isolation::{self, SealedTree};
+use crate::isolation::SealedTree;
 use crate::paths::guard_directory;
 use crate::places::Place;
 use crate::settings::Settings;
@@ -102,7 +102,7 @@ impl Project {
             override_file: layout.override_file(|place| settings.data().join(&place.directory)),
         };
         project.confine(&model, settings);
-        if let Some(tree) = isolation::sealed_tree(settings) {
+        if let Some(tree) = SealedTree::of(settings) {
             project.seal(&model, &layout, &tree);
         }
         project.find_originals(&mut layout, settings).await?;
@@ -132,8 +132,9 @@ impl Project {
 
     /// Rule 165: a clone gets the machine's files from a sealed copy, so that it reaches no socket among them.
     fn seal(&mut self, model: &Model, layout: &Layout, tree: &SealedTree) {
-        let own = tree.path_of(model.directory());
-        let sealed = |path: PathBuf| Some(tree.path_of(&path)).filter(|it| !it.starts_with(&own));
+        let own = tree.source_for(model.directory());
+        let sealed =
+            |path: PathBuf| Some(tree.source_for(&path)).filter(|it| !it.starts_with(&own));
         for (name, entry) in model.config.mounts() {
             let is_moved = layout.moved.iter().any(|it| it.service == *name && it.entry == *entry);
             if let Some(source) = entry.bind_source().filter(|_| !is_moved).and_then(sealed) {

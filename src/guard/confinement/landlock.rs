@@ -14,6 +14,8 @@ use rustix::thread::{CapabilitySet, capabilities};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
+use super::Writable;
+
 /// A program may open its output again, as `/dev/stdout`.
 const OUTPUTS: [&str; 2] = ["/proc/self/fd/1", "/proc/self/fd/2"];
 
@@ -47,6 +49,7 @@ pub fn confine_thread(writable: &[PathBuf]) -> io::Result<()> {
 
 /// What some paths lead to when a command starts. A rule belongs to a file and not to its path, so it does not hold for
 /// a share that is mounted there later, or for a replacement (`is_access_to_paths_allowed` in `security/landlock/fs.c`).
+#[derive(Default)]
 pub struct RuleTargets(Vec<(PathBuf, Option<(u64, u64)>)>);
 
 /// The numbers of the mount and of the inode. It triggers an automount, but asks no server.
@@ -57,9 +60,14 @@ fn target_of(path: &Path) -> Option<(u64, u64)> {
 }
 
 impl RuleTargets {
-    /// Blocks.
-    pub fn of(paths: &[PathBuf]) -> Self {
-        Self(paths.iter().map(|path| (path.clone(), target_of(path))).collect())
+    /// Takes the `--local` paths. One that is within another writable path needs no rule of its own. Blocks.
+    pub fn of(writable: &Writable) -> Self {
+        let needs_rule = |path: &&PathBuf| {
+            let real = path.canonicalize().unwrap_or_else(|_| (*path).clone());
+            !real.parent().is_some_and(|parent| writable.includes(parent))
+        };
+        let paths = writable.local.iter().filter(needs_rule);
+        Self(paths.map(|path| (path.clone(), target_of(path))).collect())
     }
 
     /// Returns the first path that comes to lead to something else.
@@ -75,5 +83,19 @@ impl RuleTargets {
             }
         }
         std::future::pending().await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A program may remove and make such a directory itself, and must not be restarted for that.
+    #[test]
+    fn a_local_path_within_a_writable_one_is_not_watched() {
+        let local = ["/srv/share", "/srv/share/a", "/var/cache/a"].map(PathBuf::from).into();
+        let writable = Writable { local, common: vec!["/var/cache".into()], ..Writable::default() };
+        let watched: Vec<_> = RuleTargets::of(&writable).0.into_iter().map(|it| it.0).collect();
+        assert_eq!(watched, [Path::new("/srv/share")]);
     }
 }

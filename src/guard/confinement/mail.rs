@@ -11,23 +11,31 @@ const QUEUES: [(&str, &[&str]); 5] = [
     ("nullmailer", &["/var/spool/nullmailer"]),
 ];
 
+const SENDMAIL: &str = "/usr/sbin/sendmail";
+
 /// The `sendmail` of these systems also delivers to local users, in a child.
 const DELIVERING: [&str; 2] = ["exim", "dma"];
 const MAILBOXES: &str = "/var/mail";
+const MAILBOX_SERVERS: [&str; 3] = ["dovecot", "courier", "cyrus"];
 
-/// The directories for a program with this name. A mail system gets none for itself, because they are its data. Blocks.
-pub fn directories_for(program: &str) -> Vec<PathBuf> {
-    let mut all = Vec::new();
-    for (system, queues) in QUEUES {
-        if program.trim_end_matches(char::is_numeric) == system {
-            continue;
-        }
-        all.extend(queues.iter().map(PathBuf::from));
-        if DELIVERING.contains(&system) && queues.iter().any(|queue| Path::new(queue).exists()) {
-            all.push(MAILBOXES.into());
-        }
-    }
-    all
+/// Whether a name such as `exim4` or `courier-imap` is of this system.
+fn is_of(name: &str, system: &str) -> bool {
+    name.strip_prefix(system).is_some_and(|rest| !rest.starts_with(char::is_alphabetic))
+}
+
+/// The directories for a service with this name. A mail server does not get those that have its own data. Blocks.
+pub fn directories_for(service: &str) -> Vec<PathBuf> {
+    let sendmail = Path::new(SENDMAIL).canonicalize().unwrap_or_default();
+    choose(service, &sendmail.file_name().unwrap_or_default().to_string_lossy())
+}
+
+/// `sendmail` is the name of the program to which that link leads.
+fn choose(service: &str, sendmail: &str) -> Vec<PathBuf> {
+    let (own, others): (Vec<_>, Vec<_>) = QUEUES.iter().partition(|it| is_of(service, it.0));
+    let has_mailboxes = !own.is_empty() || MAILBOX_SERVERS.iter().any(|it| is_of(service, it));
+    let delivers = !has_mailboxes && DELIVERING.iter().any(|system| is_of(sendmail, system));
+    let queues = others.into_iter().flat_map(|(_, queues): &(_, &[&str])| queues.iter().copied());
+    queues.chain(delivers.then_some(MAILBOXES)).map(PathBuf::from).collect()
 }
 
 #[cfg(test)]
@@ -35,9 +43,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_queue_of_a_guarded_mail_server_is_its_data() {
-        let queue = PathBuf::from("/var/spool/exim4");
-        assert!(directories_for("apache2").contains(&queue));
-        assert!(!directories_for("exim4").contains(&queue));
+    fn a_mail_server_cannot_leave_its_own_data_on_the_machine() {
+        for (service, sendmail, wanted) in [
+            ("apache2", "exim4", [true, true]),
+            ("apache2", "sendmail", [true, false]),
+            ("dovecot", "exim4", [true, false]),
+            ("exim4", "exim4", [false, false]),
+        ] {
+            let chosen = choose(service, sendmail);
+            let has = ["/var/spool/exim4", MAILBOXES].map(|it| chosen.contains(&it.into()));
+            assert_eq!(has, wanted, "{service} {sendmail}");
+        }
     }
 }

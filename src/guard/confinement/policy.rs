@@ -25,7 +25,7 @@ impl Confinement {
         }
         let originals = places.iter().filter_map(|place| place.original.clone());
         let of_machine = DIRECTORIES_OF_THE_MACHINE.iter().map(PathBuf::from);
-        let program = match &settings.workload {
+        let service = match &settings.workload {
             Workload::Units { units, .. } => units.main.stem(),
             _ => "",
         };
@@ -35,7 +35,7 @@ impl Confinement {
             common: of_machine
                 .chain([settings.mount.clone()])
                 .chain(user.and_then(User::cache))
-                .chain(mail::directories_for(program))
+                .chain(mail::directories_for(service))
                 .collect(),
         })
     }

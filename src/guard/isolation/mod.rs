@@ -41,16 +41,11 @@ pub struct Isolation {
 /// The bridges of a watchdog that has entered the isolation.
 pub struct Bridges(Vec<Bridge>);
 
-/// The sealed copy that the guard of a cloned service or project mounts. The watchdog of a command makes its own.
-pub(crate) fn sealed_tree(settings: &Settings) -> Option<SealedTree> {
-    let is_blocked = settings.mode.origin()?.outbound == Outbound::Blocked;
-    let is_command = matches!(settings.workload, Workload::Command(_));
-    (is_blocked && !is_command).then(|| SealedTree::of_application(&settings.name))
-}
-
 /// Creates what the view of a clone needs on this machine. Blocks.
 pub fn prepare(settings: &Settings) -> io::Result<()> {
-    sealed_tree(settings).iter().try_for_each(|tree| tree.mount(&settings.mount, &[]))?;
+    // A project sees only what it binds, which may be on the mount.
+    let hidden = matches!(settings.workload, Workload::Units { .. }).then_some(&*settings.mount);
+    SealedTree::of(settings).iter().try_for_each(|tree| tree.mount(hidden, &[]))?;
     let Some((origin, view)) = settings.mode.origin().zip(View::of(settings)) else {
         return Ok(());
     };

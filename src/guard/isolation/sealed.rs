@@ -18,7 +18,9 @@ use rustix::mount::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::origin::Outbound;
 use crate::paths::guard_directory;
+use crate::settings::{Settings, Workload};
 use crate::tree::join;
 use litefs_py_base::procfs::mounts;
 
@@ -44,20 +46,33 @@ pub fn read_only_flags(point: &Path) -> MountFlags {
     flags
 }
 
-/// The mount points of the machine that the copy has, without those of any node. Each comes before those below it.
-fn points(node_mount: &Path) -> io::Result<Vec<PathBuf>> {
+fn is_of_kernel(path: &Path) -> bool {
+    OF_THE_KERNEL.iter().any(|top| path.starts_with(top))
+}
+
+/// The mount points of the machine that the copy has. With `node_mount`, it lacks those of all nodes.
+fn points(node_mount: Option<&Path>) -> io::Result<Vec<PathBuf>> {
     let kinds: BTreeMap<_, _> = mounts()?.into_iter().map(|it| (it.point, it.kind)).collect();
     let is_copied = |(point, kind): &(&PathBuf, &String)| {
         let is_container = *kind == "overlay" && point.iter().skip(1).count() > OVERLAY_DEPTH_MAX;
-        let is_of_node = kind.starts_with("fuse") && kinds.get(node_mount) == Some(kind);
-        let is_of_kernel = OF_THE_KERNEL.iter().any(|top| point.starts_with(top));
-        !is_container && !is_of_node && !is_of_kernel && !["autofs", "nsfs"].contains(&&***kind)
+        let is_of_node =
+            kind.starts_with("fuse") && node_mount.and_then(|it| kinds.get(it)) == Some(kind);
+        !is_container
+            && !is_of_node
+            && !is_of_kernel(point)
+            && !["autofs", "nsfs"].contains(&&***kind)
     };
     Ok(kinds.iter().filter(is_copied).map(|(point, _)| point.clone()).collect())
 }
 
 impl SealedTree {
-    /// The copy for a service or a project, which has to be in the machine's own mount namespace.
+    /// The copy that the guard of a cloned service or project mounts. The watchdog of a command makes its own.
+    pub fn of(settings: &Settings) -> Option<Self> {
+        let is_blocked = settings.mode.origin()?.outbound == Outbound::Blocked;
+        let is_command = matches!(settings.workload, Workload::Command(_));
+        (is_blocked && !is_command).then(|| Self::of_application(&settings.name))
+    }
+
     pub fn of_application(name: &str) -> Self {
         Self::within(&guard_directory(name))
     }
@@ -70,14 +85,18 @@ impl SealedTree {
         self.directory.join("root")
     }
 
-    /// Where the copy has a path of the machine. An absolute link would lead out of the copy, so links are resolved.
-    pub fn path_of(&self, path: &Path) -> PathBuf {
-        let real = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-        join(&self.root(), real.strip_prefix("/").unwrap_or(&real))
+    fn path_of(&self, path: &Path) -> PathBuf {
+        join(&self.root(), path.strip_prefix("/").unwrap_or(path))
     }
 
-    /// The `scratch` directories can be written, and their changes are kept in memory.
-    pub fn mount(&self, node_mount: &Path, scratch: &[PathBuf]) -> io::Result<()> {
+    /// What to bind in place of a path of the machine. An absolute link would lead out of the copy, so links are resolved.
+    pub fn source_for(&self, path: &Path) -> PathBuf {
+        let real = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+        if is_of_kernel(&real) { real } else { self.path_of(&real) }
+    }
+
+    /// The `scratch` directories can be written, and their changes are kept in memory. `node_mount` is left out.
+    pub fn mount(&self, node_mount: Option<&Path>, scratch: &[PathBuf]) -> io::Result<()> {
         self.unmount();
         let mut points = points(node_mount)?;
         points.extend(scratch.iter().filter_map(|path| path.canonicalize().ok()));

@@ -71,7 +71,7 @@ fn sealed_bind(entry: &str, tree: &SealedTree) -> String {
     let quoted = |path: &Path| word(path).replace("%%", "%");
     format!(
         "{minus}{}:{}{options}",
-        quoted(&tree.path_of(source.as_ref())),
+        quoted(&tree.source_for(source.as_ref())),
         quoted(target.as_ref())
     )
 }

@@ -171,7 +171,7 @@ impl View {
         let tree = SealedTree::within(&self.private);
         // On a `dev` cluster, the clone sees the machine's files in these.
         let shared = PRIVATE.iter().map(|(path, _)| PathBuf::from(path));
-        tree.mount(&self.node_mount, &Vec::from_iter(shared.filter(|it| !self.is_own(it))))?;
+        tree.mount(Some(&self.node_mount), &Vec::from_iter(shared.filter(|it| !self.is_own(it))))?;
         tree.mount_kernel_directories()?;
         set_current_dir(tree.root())?;
         pivot_root(".", ".")?;

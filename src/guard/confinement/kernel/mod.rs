@@ -8,7 +8,7 @@ mod bpf;
 mod layouts;
 mod program;
 
-use std::ffi::{CStr, OsStr};
+use std::ffi::OsStr;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
@@ -18,22 +18,8 @@ use std::path::PathBuf;
 use crate::cgroup;
 use bpf::Ring;
 use layouts::Layouts;
+pub use program::{Change, IGNORED_ANCESTOR};
 use program::{Header, Selection};
-
-/// The calls of the descendants of a process with this name are ignored.
-pub const IGNORED_ANCESTOR: &CStr = c"app-exec";
-
-/// What a program has tried to do to a path.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Change {
-    /// It fails anyway unless the file exists.
-    Write,
-    /// It writes or replaces the file, or creates it.
-    Create,
-    MakeDirectory,
-    /// It fails anyway unless the file exists.
-    Remove,
-}
 
 /// Whose calls are watched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

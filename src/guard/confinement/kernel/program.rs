@@ -3,12 +3,12 @@
 //! For a write that has been refused, it sends a record with the whole path. It has to find that in the kernel, because
 //! the caller may be gone before anybody could look at its directory in `/proc`.
 
+use std::ffi::CStr;
 use std::os::fd::BorrowedFd;
 
 use super::assembler::Register::{Frame, R0, R1, R2, R3, R6, R7, R8, R9};
 use super::assembler::{Assembler, Helper, Instruction, Label, Register, Test};
 use super::layouts::Layouts;
-use super::{Change, IGNORED_ANCESTOR};
 
 /// Where `struct pt_regs` has the number of a call and its first five arguments (`asm/ptrace.h`).
 const REGISTERS: (i32, [i32; 5]) = if cfg!(target_arch = "aarch64") {
@@ -38,6 +38,21 @@ const SCRATCH: i16 = -8;
 const SAVED_CHANGE: i16 = -16;
 const SAVED_DIRECTORY: i16 = -24;
 const SAVED_PATH: i16 = -32;
+
+/// The calls of the descendants of a process with this name are ignored.
+pub const IGNORED_ANCESTOR: &CStr = c"app-exec";
+
+/// What a program has tried to do to a path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Change {
+    /// It fails anyway unless the file exists.
+    Write,
+    /// It writes or replaces the file, or creates it.
+    Create,
+    MakeDirectory,
+    /// It fails anyway unless the file exists.
+    Remove,
+}
 
 const CHANGES: [Change; 4] = [Change::Write, Change::Create, Change::MakeDirectory, Change::Remove];
 
