@@ -262,11 +262,18 @@ impl Supervisor<'_> {
                 last_failure,
             };
             let stage = if self.is_on_trial() { Stage::Trial } else { Stage::Starting };
-            let mut unhealthy = pin!(monitor.run(stage, |readiness| {
+            let monitoring = monitor.run(stage, |readiness| {
                 self.set_readiness(readiness);
                 let is_ready = readiness == Readiness::Ready;
                 ready_since = ready_since.or(is_ready.then(Instant::now));
-            }));
+            });
+            let mut unhealthy = pin!(async {
+                // An instance that has not even been started must not pass for one that has not exited.
+                match timeout(self.settings.start_timeout, instance.until_starting()).await {
+                    Ok(()) => monitoring.await,
+                    Err(_) => "its watchdog has not started it within --start-timeout".to_owned(),
+                }
+            });
             let mut remounted = pin!(rule_targets.until_replaced());
             let mut held = pin!(self.hold_until_passed());
             let mut replaced = pin!(self.watch_project());

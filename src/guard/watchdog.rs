@@ -57,6 +57,8 @@ const LAST_LINES_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Serialize, Deserialize)]
 pub enum News {
+    /// The watchdog is prepared, and starts the instance now.
+    Starting,
     /// The confinement has refused a write.
     Refused(String),
     /// Refused writes cannot be watched.
@@ -95,6 +97,7 @@ pub async fn run(
     let deadline = Duration::from_millis(guard.read_u64().await?);
     let units = payload.units();
     let refusals = watch_refusals(units, launch, &answers);
+    News::Starting.tell(&answers);
     units.iter().try_for_each(|units| units.permit(deadline))?;
     let (pass_on, orders) = mpsc::unbounded_channel();
     let main_pid = Cell::new(0);
