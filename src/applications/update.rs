@@ -243,8 +243,10 @@ impl<'a> Update<'a> {
             let mut definition = changed(cluster, request, &present)?;
             let adoption = observe(cluster, request, &present, &definition)?;
             let status = cluster.application()?.filter(|_| !request.as_started);
-            if let Some(findings) = status.as_ref().and_then(|it| it.active_findings()) {
-                adoption.check_decided(&findings.left_behind)?;
+            if let Some(status) = &status
+                && let Some((active, findings)) = status.node.as_ref().zip(status.active_findings())
+            {
+                adoption.check_decided(active, &findings.left_behind)?;
             }
             adoption.describe(&mut definition);
             let ties = neighbours::fit(cluster, &adoption, &mut definition, Some(&present))?;

@@ -20,7 +20,7 @@ use super::systemd::Units;
 use litefs_py_base::applications::GAPS_MAX;
 
 /// The pause between two looks at the disk is at least this many times as long as a look, so many files cost little.
-const PAUSE_FACTOR: u32 = 100;
+const PAUSE_FACTOR: u32 = 20;
 
 /// What is reported about each path.
 type Reports = BTreeMap<PathBuf, String>;

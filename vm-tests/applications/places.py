@@ -102,7 +102,7 @@ with subtest("an old program does not start on the data of a newer one"):
 with subtest("a directory that was empty can be written, and its first file stops planned moves"):
     keeps("n2:8081", "/var/lib/web/carts/ada")
     until_listed(n1, "it keeps files in /var/lib/web/carts")
-    for command in ("move zones", "drain n2"):
+    for command in ("move zones", "drain n2", "update zones --replicate /var/lib/web/carts --yes"):
         refused(n1, f"litefs-py app {command}", "/var/lib/web/carts", "--replicate")
     said(n2, "litefs-py app update zones --replicate /var/lib/web/carts --yes", timeout=240)
     move("zones", n1)

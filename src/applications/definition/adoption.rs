@@ -254,15 +254,26 @@ impl Adoption {
         ))
     }
 
-    /// Fails if an update would remove containers with data at one of these paths, which their guard has reported.
-    pub fn check_decided(&self, left_behind: &[String]) -> Result<(), GuardError> {
-        let is_open = |path: &PathBuf| {
-            self.capture.is_some() && !self.seen.decided.iter().any(|it| path.starts_with(it))
-        };
-        undecided(
-            "outside its volumes, the project",
-            left_behind.iter().map(PathBuf::from).filter(is_open).collect(),
-        )
+    /// Rule 167: fails unless an update takes along or gives up what the guard of the `active` machine has reported. The
+    /// update replaces the containers, and its release may start on another machine.
+    pub fn check_decided(&self, active: &str, left_behind: &[String]) -> Result<(), GuardError> {
+        let choices = &self.settings.choices;
+        let in_containers = choices.in_containers.iter().map(|it| it.path.as_path());
+        let replicated: Vec<_> = self.payload.own_paths().chain(in_containers).collect();
+        let paths = left_behind.iter().map(PathBuf::from);
+        let wanted =
+            paths.filter(|path| !self.payload.accepted.iter().any(|it| path.starts_with(it)));
+        let is_here = active == self.settings.node;
+        let is_taken = |path: &PathBuf| is_here && replicated.iter().any(|it| path.starts_with(it));
+        let open: BTreeSet<_> = wanted.filter(|path| !is_taken(path)).collect();
+        match open.first() {
+            Some(path) if !is_here => Err(GuardError::Input(format!(
+                "{} keeps data in {} on {active}; run the update there with --replicate, or give --local",
+                self.settings.name,
+                path.display()
+            ))),
+            _ => undecided(&self.settings.name, open),
+        }
     }
 
     async fn plan_workload(

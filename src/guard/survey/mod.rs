@@ -141,7 +141,9 @@ impl<'a> Survey<'a> {
     ) -> Undecided {
         let mut undecided = Undecided::default();
         if !self.identity.uids.is_empty() {
-            tops.iter().for_each(|top| self.visit(top, 0, &mut undecided));
+            for top in tops {
+                self.visit(top, 0, &mut undecided);
+            }
         }
         let hints = hints.iter().filter(|_| self.identity.uids.is_empty());
         let named = self.named_by_root().chain(hints.map(PathBuf::as_path));
