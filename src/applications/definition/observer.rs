@@ -12,7 +12,7 @@ use litefs_py_guard::accounts::{Accounts, User};
 use litefs_py_guard::compose::{
     Docker, Layout, Model, Project, Started, choose_written_files, observe_needs, shows,
 };
-use litefs_py_guard::confinement::{Writable, directory_to_choose};
+use litefs_py_guard::confinement::{Writable, directory_to_choose, mailboxes_of};
 use litefs_py_guard::error::GuardError;
 use litefs_py_guard::gaps::is_database;
 use litefs_py_guard::needs::Need;
@@ -111,6 +111,9 @@ impl Observation {
             let written = self.processes.iter().flat_map(|process| &process.written);
             let refused = written.filter(|path| path.is_file() && !writable.includes(path));
             open.extend(refused.map(|path| directory_to_choose(path).to_owned()));
+            let mailboxes = payload.units().and_then(|units| mailboxes_of(units.main.stem()));
+            let is_open = |path: &&Path| self.is_new && path.exists() && !writable.includes(path);
+            open.extend(mailboxes.filter(is_open).map(Path::to_owned));
             self.note_arguments(settings, writable);
         }
         let choices = &settings.choices;

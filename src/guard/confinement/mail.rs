@@ -23,6 +23,12 @@ fn is_of(name: &str, system: &str) -> bool {
     name.strip_prefix(system).is_some_and(|rest| !rest.starts_with(char::is_alphabetic))
 }
 
+/// The mailboxes, if this service is a mail server. It writes them as their owners, so none of its processes shows that.
+pub fn mailboxes_of(service: &str) -> Option<&'static Path> {
+    let mut servers = QUEUES.iter().map(|it| it.0).chain(MAILBOX_SERVERS);
+    servers.any(|it| is_of(service, it)).then(|| Path::new(MAILBOXES))
+}
+
 /// The directories for a service with this name. A mail server does not get those that have its own data. Blocks.
 pub fn directories_for(service: &str) -> Vec<PathBuf> {
     let sendmail = Path::new(SENDMAIL).canonicalize().unwrap_or_default();
@@ -31,10 +37,10 @@ pub fn directories_for(service: &str) -> Vec<PathBuf> {
 
 /// `sendmail` is the name of the program to which that link leads.
 fn choose(service: &str, sendmail: &str) -> Vec<PathBuf> {
-    let (own, others): (Vec<_>, Vec<_>) = QUEUES.iter().partition(|it| is_of(service, it.0));
-    let has_mailboxes = !own.is_empty() || MAILBOX_SERVERS.iter().any(|it| is_of(service, it));
+    let others = QUEUES.iter().filter(|it| !is_of(service, it.0));
+    let has_mailboxes = mailboxes_of(service).is_some();
     let delivers = !has_mailboxes && DELIVERING.iter().any(|system| is_of(sendmail, system));
-    let queues = others.into_iter().flat_map(|(_, queues): &(_, &[&str])| queues.iter().copied());
+    let queues = others.flat_map(|(_, queues): &(_, &[&str])| queues.iter().copied());
     queues.chain(delivers.then_some(MAILBOXES)).map(PathBuf::from).collect()
 }
 

@@ -25,6 +25,7 @@ use super::places::is_of_the_system;
 
 pub(crate) use self::landlock::{RuleTargets, confine_thread};
 pub(crate) use kernel::IGNORED_ANCESTOR;
+pub use mail::mailboxes_of;
 pub use policy::Confinement;
 pub(crate) use refusals::Refusals;
 
