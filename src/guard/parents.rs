@@ -96,7 +96,7 @@ mod tests {
         let private = top.path().join("private");
         let [inner, diary] = ["inner", "inner/diary"].map(|name| private.join(name));
         let set_mode = |path: &Path, mode| {
-            fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap()
+            fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
         };
         fs::create_dir_all(&inner).unwrap();
         chown(&private, Some(4321), Some(4322)).unwrap();

@@ -122,9 +122,8 @@ impl Observation {
             open.extend(found.with_data);
             let is_unused_cache =
                 |it: &PathBuf| !it.exists() || it.is_symlink() || choices.is_replicated(it);
-            self.local.extend(
-                caches.into_iter().filter(|it| !is_unused_cache(it)).chain(found.installations),
-            );
+            self.local
+                .extend(caches.into_iter().filter(|it| !is_unused_cache(it)).chain(found.unneeded));
             // Anybody may have named such a directory, and a line break would begin another setting in a drop-in.
             let is_plain =
                 |path: &PathBuf| path.to_str().is_some_and(|it| !it.contains(char::is_control));

@@ -29,6 +29,9 @@ use litefs_py_base::procfs::mounts;
 /// Each instance can write to these, and their files outlast a boot (`file-hierarchy(7)`). So programs keep data there.
 const LASTING: [&str; 2] = ["/var/cache", "/var/tmp"];
 
+/// Other units of a package keep copies of the data here, under the same user, as PostgreSQL's `pg_dump@.service` does.
+const BACKUPS: &str = "/var/backups";
+
 /// How far below its top the search goes for directories that the users can write. It reads all that is in those.
 const DEPTH_MAX: usize = 8;
 
@@ -41,8 +44,8 @@ pub struct Undecided {
     pub with_data: BTreeSet<PathBuf>,
     /// The application has no file there yet.
     pub empty: BTreeSet<PathBuf>,
-    /// They have its program, and nothing has changed there since that was installed.
-    pub installations: BTreeSet<PathBuf>,
+    /// A failover needs nothing of them: they have backups, or its program and nothing newer.
+    pub unneeded: BTreeSet<PathBuf>,
 }
 
 pub struct Survey<'a> {
@@ -244,8 +247,8 @@ impl<'a> Survey<'a> {
             }
         } else if !self.has_data(directory, found) {
             undecided.empty.insert(directory.to_owned());
-        } else if self.is_installation(directory, found) {
-            undecided.installations.insert(directory.to_owned());
+        } else if directory.starts_with(BACKUPS) || self.is_installation(directory, found) {
+            undecided.unneeded.insert(directory.to_owned());
         } else {
             undecided.with_data.insert(directory.to_owned());
         }

@@ -95,10 +95,7 @@ fn the_working_directory_of_root_needs_a_decision_unless_it_has_only_the_program
         ..process(0)
     }];
     let look = || Survey::within(&processes, &[], Vec::new()).search(&[top], &[], &|_| true);
-    assert_eq!(
-        look(),
-        Undecided { installations: [top.join("app")].into(), ..Undecided::default() }
-    );
+    assert_eq!(look(), Undecided { unneeded: [top.join("app")].into(), ..Undecided::default() });
     let upload = fs::File::create(top.join("app/upload")).unwrap();
     upload.set_modified(started + Duration::from_secs(1)).unwrap();
     assert_eq!(look(), Undecided { with_data: [top.join("app")].into(), ..Undecided::default() });
