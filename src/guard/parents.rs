@@ -92,7 +92,8 @@ mod tests {
 
     #[test]
     fn another_machine_gets_the_owners_and_modes_or_is_refused() {
-        let top = tempfile::tempdir().unwrap();
+        // The user's own directory for temporary files may be private.
+        let top = tempfile::tempdir_in("/tmp").unwrap();
         let private = top.path().join("private");
         let [inner, diary] = ["inner", "inner/diary"].map(|name| private.join(name));
         let set_mode = |path: &Path, mode| {

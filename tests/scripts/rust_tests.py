@@ -19,10 +19,10 @@ import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
-# For each crate that has them, the module with the unit tests that need root.
+# For each crate that has them, the modules with the unit tests that need root.
 PRIVILEGED = {
-    # It mounts.
-    "litefs-py-guard": "usual_paths::tests::",
+    # They mount, or give files to other users.
+    "litefs-py-guard": ("usual_paths::tests::", "survey::tests::", "parents::tests::"),
     # They mount, and call the sqlite3 shell.
     "litefs-py-mount": "tests::",
     # They make a btrfs on a loop device.
