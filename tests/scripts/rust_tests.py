@@ -24,9 +24,9 @@ PRIVILEGED = {
     # They mount, or give files to other users.
     "litefs-py-guard": ("usual_paths::tests::", "survey::tests::", "parents::tests::"),
     # They mount, and call the sqlite3 shell.
-    "litefs-py-mount": "tests::",
+    "litefs-py-mount": ("tests::",),
     # They make a btrfs on a loop device.
-    "litefs-py-store": "tests::space::",
+    "litefs-py-store": ("tests::space::",),
 }
 KINDS = ("unprivileged", "privileged")
 
