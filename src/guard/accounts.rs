@@ -62,6 +62,10 @@ impl Accounts {
         )
     }
 
+    pub fn homes_of_persons(&self) -> impl Iterator<Item = &PathBuf> {
+        self.0.iter().filter(|it| it.number >= FIRST_PERSON).map(|it| &it.home)
+    }
+
     pub fn named(&self, name: &str) -> Option<&Account> {
         self.0.iter().find(|account| account.name == name)
     }

@@ -111,9 +111,9 @@ impl Observation {
             let written = self.processes.iter().flat_map(|process| &process.written);
             let refused = written.filter(|path| path.is_file() && !writable.includes(path));
             open.extend(refused.map(|path| directory_to_choose(path).to_owned()));
-            let mailboxes = payload.units().and_then(|units| mailboxes_of(units.main.stem()));
-            let is_open = |path: &&Path| self.is_new && path.exists() && !writable.includes(path);
-            open.extend(mailboxes.filter(is_open).map(Path::to_owned));
+            let units = payload.units().filter(|_| self.is_new);
+            let mailboxes = units.map_or_default(|units| mailboxes_of(units.main.stem()));
+            open.extend(mailboxes.into_iter().filter(|path| !writable.includes(path)));
             self.note_arguments(settings, writable);
         }
         let choices = &settings.choices;

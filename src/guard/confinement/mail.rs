@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use crate::accounts::Accounts;
+
 /// Each mail system with its queue, on Debian and on other distributions. Those that hand over by a socket need none.
 const QUEUES: [(&str, &[&str]); 5] = [
     ("postfix", &["/var/spool/postfix", "/var/lib/postfix/queue"]),
@@ -16,6 +18,7 @@ const SENDMAIL: &str = "/usr/sbin/sendmail";
 /// The `sendmail` of these systems also delivers to local users, in a child.
 const DELIVERING: [&str; 2] = ["exim", "dma"];
 const MAILBOXES: &str = "/var/mail";
+const IN_HOME: [&str; 2] = ["mail", "Maildir"];
 const MAILBOX_SERVERS: [&str; 3] = ["dovecot", "courier", "cyrus"];
 
 /// Whether a name such as `exim4` or `courier-imap` is of this system.
@@ -23,10 +26,19 @@ fn is_of(name: &str, system: &str) -> bool {
     name.strip_prefix(system).is_some_and(|rest| !rest.starts_with(char::is_alphabetic))
 }
 
-/// The mailboxes, if this service is a mail server. It writes them as their owners, so none of its processes shows that.
-pub fn mailboxes_of(service: &str) -> Option<&'static Path> {
-    let mut servers = QUEUES.iter().map(|it| it.0).chain(MAILBOX_SERVERS);
-    servers.any(|it| is_of(service, it)).then(|| Path::new(MAILBOXES))
+fn is_mail_server(service: &str) -> bool {
+    QUEUES.iter().map(|it| it.0).chain(MAILBOX_SERVERS).any(|it| is_of(service, it))
+}
+
+/// The existing mailboxes, if this service is a mail server. It writes them as their owners, so none of its lasting
+/// processes shows that. Blocks.
+pub fn mailboxes_of(service: &str) -> Vec<PathBuf> {
+    if !is_mail_server(service) {
+        return Vec::new();
+    }
+    let users = Accounts::users();
+    let in_homes = users.homes_of_persons().flat_map(|home| IN_HOME.map(|name| home.join(name)));
+    in_homes.chain([MAILBOXES.into()]).filter(|it| it.is_dir()).collect()
 }
 
 /// The directories for a service with this name. A mail server does not get those that have its own data. Blocks.
@@ -38,7 +50,7 @@ pub fn directories_for(service: &str) -> Vec<PathBuf> {
 /// `sendmail` is the name of the program to which that link leads.
 fn choose(service: &str, sendmail: &str) -> Vec<PathBuf> {
     let others = QUEUES.iter().filter(|it| !is_of(service, it.0));
-    let has_mailboxes = mailboxes_of(service).is_some();
+    let has_mailboxes = is_mail_server(service);
     let delivers = !has_mailboxes && DELIVERING.iter().any(|system| is_of(sendmail, system));
     let queues = others.flat_map(|(_, queues): &(_, &[&str])| queues.iter().copied());
     queues.chain(delivers.then_some(MAILBOXES)).map(PathBuf::from).collect()

@@ -145,7 +145,8 @@ impl<'a> Survey<'a> {
                 self.visit(top, 0, &mut undecided);
             }
         }
-        let hints = hints.iter().filter(|_| self.identity.uids.is_empty());
+        let has_root = self.identity.uids.is_empty() || self.processes.iter().any(|it| it.uid == 0);
+        let hints = hints.iter().filter(|_| has_root);
         let named = self.named_by_root().chain(hints.map(PathBuf::as_path));
         // The first test goes by the name, so that it asks no mount.
         let real = named.filter(|it| self.is_open(it)).filter_map(|it| it.canonicalize().ok());
