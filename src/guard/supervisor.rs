@@ -218,18 +218,13 @@ impl Supervisor<'_> {
         self.heartbeat.report.send_modify(|report| report.output_gate = id);
     }
 
-    /// Runs the instance until it exits. Returns how, and for how long it had been ready, or `None` for a requested restart.
-    async fn run_instance(
-        &self,
-        last_failure: Option<&str>,
-    ) -> Result<Option<(String, Option<Duration>)>, End> {
-        let restart = self.heartbeat.renewal.borrow().as_ref().and_then(|it| it.answer.restart);
-        self.heartbeat.note(|findings| findings.restart = restart);
+    /// Checks that the instance may start, and creates its directory. Returns what its rules of Landlock will refer to.
+    async fn prepare_start(&self) -> Result<RuleTargets, End> {
         let checked = self.while_granted(None, check_start(&self.settings, &self.payload)).await?;
         let images = checked.map_err(|error| End::Failed(error.to_string()))?;
         let settings = Arc::clone(&self.settings);
         let payload = Arc::clone(&self.payload);
-        let making = spawn_blocking(move || {
+        let making = spawn_blocking(move || -> std::io::Result<_> {
             instance::make_directory(&settings, &payload)?;
             let data = settings.data_with_images().filter(|_| !images.is_empty());
             data.iter().try_for_each(|data| images::record(&images, data))?;
@@ -238,10 +233,18 @@ impl Supervisor<'_> {
             Ok(of_command.map_or_default(RuleTargets::of))
         });
         let made = self.while_granted(None, making).await?;
-        let failed = |what: &str, error: std::io::Error| End::Failed(format!("{what}: {error}"));
-        let rule_targets = made
-            .unwrap_or_else(|error| Err(error.into()))
-            .map_err(|error| failed("its directory cannot be created", error))?;
+        made.unwrap_or_else(|error| Err(error.into()))
+            .map_err(|error| End::Failed(format!("its directory cannot be created: {error}")))
+    }
+
+    /// Runs the instance until it exits. Returns how, and for how long it had been ready, or `None` for a requested restart.
+    async fn run_instance(
+        &self,
+        last_failure: Option<&str>,
+    ) -> Result<Option<(String, Option<Duration>)>, End> {
+        let restart = self.heartbeat.renewal.borrow().as_ref().and_then(|it| it.answer.restart);
+        self.heartbeat.note(|findings| findings.restart = restart);
+        let rule_targets = self.prepare_start().await?;
         tracing::info!(epoch = self.epoch, "starting the application");
         let started_ms = unix_ms();
         let instance = Instance::start(
@@ -251,7 +254,8 @@ impl Supervisor<'_> {
             self.deadline(),
             self.open_files,
         );
-        let instance = instance.map_err(|error| failed("it cannot be started", error))?;
+        let instance =
+            instance.map_err(|error| End::Failed(format!("it cannot be started: {error}")))?;
         let mut ready_since = None;
         let watched = async {
             let mut signals = self.signals.subscribe();
@@ -428,7 +432,7 @@ impl Supervisor<'_> {
                 }
             }
             drop(ports);
-            std::future::pending().await
+            std::future::pending::<()>().await;
         };
         tokio::select! {
             biased;

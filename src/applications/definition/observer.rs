@@ -199,7 +199,7 @@ impl Observation {
             }
             // Only the active machine sees what the service runs.
             Some(None) => {
-                paths.extend(self.observed.programs.keys().filter(|it| it.is_file()).cloned())
+                paths.extend(self.observed.programs.keys().filter(|it| it.is_file()).cloned());
             }
             Some(Some(_)) | None => {}
         }
