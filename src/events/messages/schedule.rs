@@ -31,7 +31,7 @@ const ATTEMPT_MS: i64 = 12_000;
 /// The pause between two summaries grows by this time with each message about the same problem in a day.
 const SUMMARY_STEP_MS: i64 = 5 * MINUTE_MS;
 
-/// ntfy.sh takes 250 messages a day (docs/publish.md of ntfy, "Limitations"). These allow 232.
+/// ntfy.sh takes 250 messages a day ("Limitations" in its manual on publishing). These allow 232.
 const UNPACED_MESSAGES_MAX: usize = 40;
 const PACE_MS: i64 = DAY_MS / 192;
 
