@@ -20,10 +20,6 @@ let
   urlFiles =
     receiverFiles "ntfy"
     // receiverFiles "slack"
-    // receiverFiles "mattermost"
-    // receiverFiles "discord"
-    // receiverFiles "telegram"
-    // receiverFiles "gotify"
     // receiverFiles "json"
     // {
       "settings.heartbeat" = settings.heartbeat;

@@ -211,13 +211,7 @@ impl Withhold for Status {
 impl Withhold for SafetyProblem {
     fn withhold(&mut self, _: &mut dyn FnMut(&str) -> bool) {
         let text = format!("{} {} ({WITHHELD})", self.subject, self.kind.describe().meaning);
-        let plain = Self::new(self.kind, &self.subject, text.trim_start());
-        *self = Self {
-            level: self.level,
-            node: self.node.take(),
-            is_planned: self.is_planned,
-            ..plain
-        };
+        *self = Self::new(self.kind, &self.subject, text.trim_start()).with_level(self.level);
     }
 }
 

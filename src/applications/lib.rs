@@ -34,8 +34,6 @@ pub mod rollback;
 pub mod settings;
 pub mod start;
 pub mod stored;
-#[cfg(test)]
-mod test_history;
 pub mod update;
 
 pub use cluster::{Cluster, STOP_TIMEOUT, WAIT, warnings};

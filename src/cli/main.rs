@@ -35,6 +35,7 @@ mod login;
 mod manual;
 mod member;
 mod mount_path;
+mod named_files;
 mod native;
 mod node;
 mod notify;

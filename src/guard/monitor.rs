@@ -93,11 +93,7 @@ impl Monitor<'_> {
     }
 
     fn inquiry(&self, stage: Stage) -> Inquiry {
-        Inquiry {
-            stage,
-            is_probed: !matches!(self.settings.health.probe, Probe::Port),
-            started_ms: self.started_ms,
-        }
+        Inquiry { stage, is_probed: !matches!(self.settings.health.probe, Probe::Port) }
     }
 
     /// A container may close its ports long before it ends, which is no failure if somebody is stopping it.

@@ -40,7 +40,6 @@ mod scrub;
 mod sd_status;
 mod services;
 mod settings;
-pub mod setup;
 mod signals;
 mod standing;
 mod upgrade;

@@ -15,7 +15,6 @@ use super::parts::Parts;
 use super::runtime_config::RuntimeConfig;
 use super::scrub::Scrubber;
 use super::upgrade::{FILES_IMPORTED, Upgrade};
-use litefs_py_base::jobs::JobStatus;
 use litefs_py_raft::RaftNode;
 
 /// The pause after the disk has refused a setting or the approvals.
@@ -56,20 +55,12 @@ impl Services {
         let incidents = IncidentService::start(parts, &health, &runtime_config, &recorder);
         let events = EventSource::new(parts, recorder);
         let applications = ApplicationService::start(parts, &health, &approvals);
-        let scrubber = Scrubber::new(parts);
-        let own = OwnHealth::new(
-            parts,
-            &health,
-            &runtime_config,
-            &applications,
-            &incidents.notifier,
-            &scrubber,
-        );
+        let own = OwnHealth::new(parts, &health, &runtime_config, &applications);
         Self {
             exchange: HealthExchange::start(parts, &health, own, &settings),
             backups: Backups::new(parts, &health, &bookmarks),
             webhooks: Webhooks::new(parts, &events, &bookmarks),
-            scrubber,
+            scrubber: Scrubber::new(parts),
             applications,
             events,
             health,
@@ -93,7 +84,6 @@ async fn follow_log(
     let index = raft.catch_up().await;
     let mut changes = raft.changes();
     let mut followed = None;
-    let status = JobStatus::new("storing the cluster's settings and approvals");
     loop {
         let state = raft.state();
         let now = Some((Arc::clone(state.settings()), Arc::clone(state.approvals())));
@@ -101,9 +91,7 @@ async fn follow_log(
         if followed != now {
             let applied = settings.follow_log(index).await.map_err(|why| why.to_string());
             let copied = approvals.copy().await.map_err(|why| why.to_string());
-            let failure = applied.and(copied).err();
-            status.note(failure.as_ref());
-            if let Some(why) = failure {
+            if let Err(why) = applied.and(copied) {
                 tracing::warn!(
                     why,
                     "cannot follow the cluster's settings and approvals; trying again"

@@ -235,7 +235,7 @@ impl Options {
                 replicate: self.replicate.clone(),
                 local: self.local.clone(),
                 whole: self.data_at.clone(),
-                ..Choices::default()
+                files: [].into(),
             },
             user: self.user.clone(),
             with: self.with.clone(),

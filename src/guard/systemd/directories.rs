@@ -67,7 +67,10 @@ pub fn derive_places(
     state.retain(is_open);
     let is_covered = |path: &Path| state.iter().any(|it| path.starts_with(it));
     writable.retain(|path| is_open(path) && !is_covered(path) && !choices.is_replicated(path));
-    undecided(&units.main.0, writable.into_iter().collect())?;
+    let mut paths: Vec<_> = writable.iter().map(|path| path.display().to_string()).collect();
+    paths.sort();
+    paths.dedup();
+    undecided(&units.main.0, &paths)?;
     Ok(state.iter().map(|path| Place::of_host(path)).collect())
 }
 

@@ -358,11 +358,7 @@ impl EmbeddedEngine {
 
 impl Engine for EmbeddedEngine {
     fn status(&self) -> Status {
-        safety::complete(
-            self.own_status(),
-            &self.services.health.conditions(),
-            &self.leaders.history,
-        )
+        safety::complete(self.own_status(), &self.services.health.conditions())
     }
 
     fn databases(&self) -> Result<Vec<DatabaseStatus>, Unavailable> {

@@ -130,9 +130,7 @@ pub async fn run(
 
     tracing::info!("stopping");
     sd_status::report_stopping();
-    if signal == Signal::USR1 {
-        signal = Signal::TERM;
-    } else if matches!(outcome, Ended::Stopped(Ok(()))) {
+    if matches!(outcome, Ended::Stopped(Ok(()))) {
         services.incidents.announce_stop().await;
     }
     parts.tasks.announce_stop();
