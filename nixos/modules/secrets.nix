@@ -20,6 +20,10 @@ let
   urlFiles =
     receiverFiles "ntfy"
     // receiverFiles "slack"
+    // receiverFiles "mattermost"
+    // receiverFiles "discord"
+    // receiverFiles "telegram"
+    // receiverFiles "gotify"
     // receiverFiles "json"
     // {
       "settings.heartbeat" = settings.heartbeat;

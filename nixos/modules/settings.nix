@@ -58,6 +58,10 @@ let
   receiver = section {
     ntfy = text "File with the URL of a topic of ntfy; not in the store.";
     slack = text "File with the URL of a webhook in Slack's format; not in the store.";
+    mattermost = text "File with the URL of a webhook of Mattermost; not in the store.";
+    discord = text "File with the URL of a webhook of Discord; not in the store.";
+    telegram = text "File with the URL of a Telegram bot's `sendMessage`; not in the store.";
+    gotify = text "File with the URL of Gotify's `/message`; not in the store.";
     json = text "File with a URL that takes JSON; not in the store.";
     command = texts "A program and its arguments. It gets each message as a mail.";
     after = text "How long a problem lasts before it is told, such as `30s`.";
@@ -82,7 +86,7 @@ section {
   data_dir = string "/var/lib/litefs-py" "The directory in which the node stores its data.";
   backup = optional backup "Continuous backup (docs/operate/backup.md).";
   webhooks = optional (types.listOf webhook) "Where events go (docs/reference/events.md).";
-  notify = optional (types.listOf receiver) "Who is told of problems (docs/operate/monitoring.md).";
+  notify = optional (types.listOf receiver) "Who is told of problems (docs/operate/messages.md).";
   heartbeat = text "File with a URL that is called while all is safe; not in the store.";
   mount = part "Where applications find the databases." {
     path = string "/litefs" "The mount point.";

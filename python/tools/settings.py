@@ -57,7 +57,7 @@ def sections(name: str, schema: dict[str, Any]) -> list[str]:
             default = "default_factory=list" if "default" in value else ""
         else:
             kind = kind_of(value)
-            default = f"default={value['default']!r}" if "default" in value else ""
+            default = f"default={value.get('default')!r}"
         if key in schema.get("required", []):
             default = ""
         about = " ".join(value.get("description", "").split())

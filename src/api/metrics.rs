@@ -2,6 +2,7 @@
 //!
 //! Names end in a base unit, and counters in `_total`. No label has an unbounded number of values.
 
+use std::collections::BTreeMap;
 use std::fmt::{self, Debug};
 use std::sync::Arc;
 
@@ -21,7 +22,7 @@ use super::viewer::Viewer;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::engine::{
     BackupStatus, BlockStatus, DatabaseStatus, Engine, Latency, RaftRole, Role, Safety, SafetyArea,
-    SafetyLevel, WitnessStatus,
+    SafetyLevel, SafetyProblem, WitnessStatus,
 };
 
 const OPENMETRICS: &str = "application/openmetrics-text";
@@ -400,6 +401,20 @@ fn blocks(to: &mut DescriptorEncoder, blocks: &BlockStatus) -> fmt::Result {
 fn safety(to: &mut DescriptorEncoder, safety: &Safety) -> fmt::Result {
     let is_safe = safety.level == SafetyLevel::Safe;
     gauge(to, "safe", "1 when the cluster is known to be safe", u64::from(is_safe))?;
+    let mut counts = BTreeMap::<_, u64>::new();
+    for SafetyProblem { kind, subject, is_planned, .. } in &safety.problems {
+        *counts.entry([kind.word(), subject.clone(), is_planned.to_string()]).or_default() += 1;
+    }
+    let problems = counts.iter().map(|([kind, subject, planned], count)| {
+        ([("kind", &**kind), ("subject", &**subject), ("planned", &**planned)], *count)
+    });
+    family(
+        to,
+        "problems",
+        "The problems that litefs-py status lists",
+        MetricType::Gauge,
+        problems,
+    )?;
     let count = |area| safety.problems.iter().filter(|one| one.area == area).count() as u64;
     let areas = [
         ("quorum", SafetyArea::Quorum),
@@ -432,12 +447,12 @@ fn seconds(to: &mut DescriptorEncoder, name: &str, help: &str, ms: u64) -> fmt::
 }
 
 /// A metric with a label. Without a value, the metric is left out.
-fn family<'a>(
+fn family<'a, const LABELS: usize>(
     to: &mut DescriptorEncoder,
     name: &str,
     help: &str,
     kind: MetricType,
-    numbers: impl IntoIterator<Item = ([(&'a str, &'a str); 1], u64)>,
+    numbers: impl IntoIterator<Item = ([(&'a str, &'a str); LABELS], u64)>,
 ) -> fmt::Result {
     let mut numbers = numbers.into_iter().peekable();
     if numbers.peek().is_none() {

@@ -211,7 +211,13 @@ impl Withhold for Status {
 impl Withhold for SafetyProblem {
     fn withhold(&mut self, _: &mut dyn FnMut(&str) -> bool) {
         let text = format!("{} {} ({WITHHELD})", self.subject, self.kind.describe().meaning);
-        *self = Self::new(self.kind, &self.subject, text.trim_start()).with_level(self.level);
+        let plain = Self::new(self.kind, &self.subject, text.trim_start());
+        *self = Self {
+            level: self.level,
+            node: self.node.take(),
+            is_planned: self.is_planned,
+            ..plain
+        };
     }
 }
 

@@ -226,7 +226,7 @@ impl Addition<'_> {
         let Self { cluster, adoption, ties, .. } = self;
         let name = cluster.name;
         let after_failure = match adoption.obstacle_to_holding() {
-            None => "Clients wait for its first passed check. If it does not work as before, the original runs again.".to_owned(),
+            None => "Clients wait for its first passed check. If it does not work as before, the original runs again.\nIf it connects to anything but itself before that, clients may come that way, so it stays added in any case.".to_owned(),
             Some(why) => format!(
                 "Its clients cannot be made to wait, because {why}. So it stays added even if it does not work, and keeps all that they write."
             ),

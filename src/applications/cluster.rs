@@ -42,7 +42,11 @@ pub struct Cluster<'a> {
 
 /// What puts applications at risk, for one application or for all.
 pub fn warnings<'a>(status: &'a Status, name: Option<&'a str>) -> impl Iterator<Item = &'a String> {
-    let problems = status.safety.problems.iter().filter(|it| it.level == SafetyLevel::AtRisk);
+    let problems = status
+        .safety
+        .problems
+        .iter()
+        .filter(|it| it.level == SafetyLevel::AtRisk && !it.is_planned);
     let own = problems.filter(move |it| {
         it.application.as_deref().is_some_and(|its| name.is_none_or(|name| name == its))
     });

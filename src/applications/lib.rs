@@ -34,6 +34,8 @@ pub mod rollback;
 pub mod settings;
 pub mod start;
 pub mod stored;
+#[cfg(test)]
+mod test_history;
 pub mod update;
 
 pub use cluster::{Cluster, STOP_TIMEOUT, WAIT, warnings};

@@ -87,7 +87,7 @@ pub fn of_adoption(cluster: &Cluster<'_>, adoption: &Adoption, ties: &Ties) -> S
         );
     }
     notes.extend(adoption.is_confined().then(|| {
-        "it can write only to the mount, to what is listed here, and to the directories for temporary files, logs and caches".to_owned()
+        "it can write only to the mount, to what is listed here, and to the directories for temporary files, logs, caches and outgoing mail".to_owned()
     }));
     notes.extend(
         (!cluster.is_served_here()).then(|| format!("{SERVICE} will be enabled on this machine")),
@@ -96,9 +96,10 @@ pub fn of_adoption(cluster: &Cluster<'_>, adoption: &Adoption, ties: &Ties) -> S
         section("What runs", workload(adoption)),
         section(&format!("Replicated, in {}", data.display()), places),
         section("Frozen, so a change arrives only with app update", frozen),
+        section("Not replicated, so each machine has its own", adoption.local_names()),
         section(
-            "Not replicated, so each machine has its own",
-            adoption.local().iter().map(|it| it.display().to_string()),
+            "Not replicated and without its files, so any that it keeps there later are reported",
+            adoption.watched().map(|it| it.display().to_string()),
         ),
         section("Images", images),
         section("Each machine needs", needs),

@@ -261,28 +261,13 @@ impl<'a> Rollback<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_history::history_of;
     use ReleaseOutcome::{Failed, Passed, TakenBack};
 
     #[test]
     fn only_a_release_that_has_taken_effect_is_rolled_back_blindly() {
         let follows = |outcomes: &[ReleaseOutcome], has_failed_here: bool| {
-            let release = |(number, outcome): (u64, &ReleaseOutcome)| Release {
-                number,
-                kind: ReleaseKind::Update,
-                definition: None,
-                software: String::new(),
-                node: "n1".into(),
-                began_ms: 0,
-                ended_ms: Some(0),
-                data_before_ms: None,
-                data_from_ms: None,
-                outcome: *outcome,
-                failure: None,
-            };
-            let history = ReleaseHistory {
-                releases: (1..).zip(outcomes).map(release).collect(),
-                ..ReleaseHistory::default()
-            };
+            let history = history_of(outcomes.iter().map(|it| (ReleaseKind::Update, *it)));
             follows_failed_update(&history, |_| has_failed_here)
         };
         assert!(follows(&[Passed, Passed, TakenBack], false) && follows(&[Passed, Passed], true));

@@ -22,6 +22,8 @@ use litefs_py_base::releases::{
 use litefs_py_guard::compose::Invocation;
 use litefs_py_guard::{Workload, check_address, list};
 
+const OWN_CONNECTIONS: &str = "If it connects to anything but itself before that, clients may come that way, so it stays until you roll it back.";
+
 /// What the user has given to `app update`.
 #[derive(Debug, Clone, Default)]
 pub struct UpdateRequest {
@@ -242,6 +244,12 @@ impl<'a> Update<'a> {
         } else {
             let mut definition = changed(cluster, request, &present)?;
             let adoption = observe(cluster, request, &present, &definition)?;
+            let status = cluster.application()?.filter(|_| !request.as_started);
+            if let Some(status) = &status
+                && let Some((active, findings)) = status.node.as_ref().zip(status.active_findings())
+            {
+                adoption.check_decided(active, &findings.left_behind)?;
+            }
             adoption.describe(&mut definition);
             let ties = neighbours::fit(cluster, &adoption, &mut definition, Some(&present))?;
             Origin::Observed {
@@ -280,13 +288,22 @@ impl<'a> Update<'a> {
             self.may_mean_code(adoption),
             self.approval.revision,
         );
-        let after_failure = match (adoption.obstacle_to_holding(), present.why_code_is_replaced(&definition, &settings.data())) {
-            _ if self.request.as_started => "It has run already, so it stays even if it does not pass.".to_owned(),
+        let after_failure = match (
+            adoption.obstacle_to_holding(),
+            present.why_code_is_replaced(&definition, &settings.data()),
+        ) {
+            _ if self.request.as_started => {
+                "It has run already, so it stays even if it does not pass.".to_owned()
+            }
             (Some(why), _) => format!(
                 "Its clients cannot be made to wait for its first check, because {why}. If it does not pass, it stays until you roll it back."
             ),
-            (None, Some(_)) => "Clients wait until it has passed its first check. If it does not pass, the data from before the update come back, and it stays down until you have brought the earlier code back.".to_owned(),
-            (None, None) => "Clients wait until it has passed its first check. If it does not pass, the present definition runs again, with the data from before the update.".to_owned(),
+            (None, Some(_)) => format!(
+                "Clients wait until it has passed its first check. If it does not pass, the data from before the update come back, and it stays down until you have brought the earlier code back.\n{OWN_CONNECTIONS}"
+            ),
+            (None, None) => format!(
+                "Clients wait until it has passed its first check. If it does not pass, the present definition runs again, with the data from before the update.\n{OWN_CONNECTIONS}"
+            ),
         };
         let mut text = format!(
             "{}{} will be stopped, saved, and started with the new definition. It has {:?} to pass (--start-timeout).\n{after_failure}\n",
@@ -432,23 +449,8 @@ impl<'a> Update<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_history::history_of;
     use litefs_py_guard::Options;
-
-    fn release(number: u64, kind: ReleaseKind, outcome: ReleaseOutcome) -> Release {
-        Release {
-            number,
-            kind,
-            definition: None,
-            software: String::new(),
-            node: "n1".into(),
-            began_ms: 0,
-            ended_ms: Some(0),
-            data_before_ms: None,
-            data_from_ms: None,
-            outcome,
-            failure: None,
-        }
-    }
 
     #[test]
     fn a_release_is_rejected_if_it_was_taken_back_or_a_rollback_has_followed() {
@@ -462,11 +464,7 @@ mod tests {
             (Update, Passed),
             (Rollback, TakenBack),
         ];
-        let releases = (1..)
-            .zip(steps)
-            .map(|(number, (kind, outcome))| release(number, kind, outcome))
-            .collect();
-        let history = ReleaseHistory { releases, ..ReleaseHistory::default() };
+        let history = history_of(steps);
         assert_eq!(rejected(&history).map(|it| it.number).collect::<Vec<_>>(), [2, 4]);
     }
 

@@ -18,6 +18,7 @@ pub mod engine;
 pub mod exec_ticket;
 mod hex;
 mod ids;
+pub mod jobs;
 mod journal_mode;
 pub mod local_user;
 pub mod not_added;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::output::{json, print, tell};
 use super::target::Target;
 use super::{Exit, Failure, block_on};
-use litefs_py_base::engine::StopCheck;
+use litefs_py_base::engine::{SafetyProblem, StopCheck};
 use litefs_py_mesh::http::percent_encode;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -35,6 +35,13 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         print(&json(&check)?)?;
     } else if check.can_stop {
         print(&format!("{name} can {action} now\n"))?;
+    }
+    if !args.json {
+        let is_reason =
+            |it: &&SafetyProblem| check.reasons.iter().any(|why| why.contains(&it.text));
+        for problem in check.problems.iter().filter(|it| !is_reason(it)) {
+            tell(&format!("note: {problem}"));
+        }
     }
     if check.can_stop {
         return Ok(());

@@ -2,6 +2,7 @@
 //! running node.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
 use hyper::Method;
@@ -11,12 +12,15 @@ use super::client::{Address, CHANGE_TIMEOUT, Client};
 use super::config_file::{load_config, read_file};
 use super::output::{json, print, table, tell};
 use super::target::{ConfigFile, Target};
-use super::{CONFIG_PATH, Exit, Failure, block_on, named_files};
-use litefs_py_base::config::{self, ConfigView, SecretUrl, flat, hide_tokens, is_shared, patch_of};
-use litefs_py_base::engine::Status;
+use super::{CONFIG_PATH, Exit, Failure, block_on, doctor};
+use litefs_py_base::config::{
+    self, ConfigView, Format, SecretUrl, flat, hide_tokens, is_shared, patch_of,
+};
+use litefs_py_base::engine::{SafetyLevel, Status};
 use litefs_py_base::report::doctor::{Check, State};
 use litefs_py_base::text;
 use litefs_py_litefs::{ImportOptions, import_config};
+use litefs_py_node::setup::named_files;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -144,9 +148,8 @@ fn check(file: &Path, text_only: bool) -> Result<(), Failure> {
     // A problem that the running node reports is not the file's fault, so it does not change the exit code.
     let client = Client { address: Address::Socket(config.api.socket), token: None };
     let status = block_on(client.get::<Status>("/cluster")).ok();
-    let running =
-        status.map(|status| named_files::of_cluster(&status.backups, &status.config_differences));
-    let running = running.unwrap_or_default();
+    let mut running = status.map_or_default(|status| doctor::cluster::inspect(&status));
+    running.retain(|check| matches!(&*check.name, "backup" | "settings"));
     for check in files.iter().chain(&running).filter(|check| check.state != State::Fine) {
         tell(&format!("warning: {}", line(check)));
     }
@@ -201,9 +204,10 @@ async fn set(target: &Target, key: &str, value: &str, everywhere: bool) -> Resul
         _ => value.into(),
     });
     let value = match value {
-        Value::String(url) if key == "notify" => receiver_at(&SecretUrl(url))?,
+        Value::String(url) if key == "notify" => receiver_at(url)?,
         value => value,
     };
+    let sets_heartbeat = key == "heartbeat" && !value.is_null();
     let client = target.client().await?;
     let patch = patch_of(key, value).to_string();
     let path = if everywhere { "/config?everywhere=true" } else { "/config" };
@@ -223,20 +227,40 @@ async fn set(target: &Target, key: &str, value: &str, everywhere: bool) -> Resul
             tell(&format!("warning: {difference}; see the log there"));
         }
     }
+    if sets_heartbeat {
+        warn_of_silent_heartbeat(&client.get("/cluster").await?);
+    }
     diff(target).await
 }
 
-/// The value of `notify` for a single URL, if its host says which format it takes.
-fn receiver_at(url: &SecretUrl) -> Result<Value, Failure> {
-    let format = match url.origin().unwrap_or_default().1.as_str() {
-        host if host.starts_with("ntfy.") => "ntfy",
-        "hooks.slack.com" => "slack",
-        _ => {
-            let why = "notify: say which format the receiver takes: '[{ntfy: URL}]', '[{slack: URL}]' or '[{json: URL}]'";
-            return Err(Failure::new(Exit::Usage, why));
-        }
+/// The value of `notify` for a single URL, if that says which format it takes.
+fn receiver_at(url: String) -> Result<Value, Failure> {
+    // ntfy shows its topics without a scheme.
+    let url = SecretUrl(if url.starts_with("ntfy.") { format!("https://{url}") } else { url });
+    let usage = |why: &dyn Display| Failure::new(Exit::Usage, format!("notify: {why}"));
+    if let Some(why) = url.error() {
+        return Err(usage(&why));
+    }
+    let Some(format) = url.parse().ok().as_ref().and_then(Format::of) else {
+        let keys = Format::ALL.map(Format::key).join(", ");
+        return Err(usage(&format!(
+            "say which format the receiver takes, as in '[{{ntfy: URL}}]'; the formats are {keys}"
+        )));
     };
-    Ok(serde_json::json!([{ format: url }]))
+    Ok(serde_json::json!([{ format.key(): url }]))
+}
+
+/// Warns that a heartbeat guards nothing yet. A monitor such as Healthchecks raises no alarm before its first call.
+fn warn_of_silent_heartbeat(status: &Status) {
+    let safety = &status.safety;
+    if safety.level != SafetyLevel::Safe {
+        let cause = safety.problems.first().map_or_default(|one| format!(" ({})", one.text));
+        tell(&format!(
+            "warning: the heartbeat is not called yet, because the cluster's safety is \"{}\"{cause}. Your monitor may raise \
+             no alarm before its first call, so solve the problems that litefs-py status lists.",
+            safety.level.words()
+        ));
+    }
 }
 
 /// A value as `config set` takes it. The entries of a list, such as backup targets, show only what is set.

@@ -35,7 +35,6 @@ mod login;
 mod manual;
 mod member;
 mod mount_path;
-mod named_files;
 mod native;
 mod node;
 mod notify;

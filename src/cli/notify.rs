@@ -32,12 +32,9 @@ pub fn run(Args { what: What::Test { target, json: as_json } }: &Args) -> Result
         let client = target.client().await?;
         client.ask(Method::POST, "/notify/test", None, CHANGE_TIMEOUT).await?.read(&client.address)
     })?;
-    let row = |TestDelivery { node, receiver, failure }: &TestDelivery| {
-        [
-            node.clone(),
-            or_dash(receiver.as_ref()),
-            failure.clone().unwrap_or_else(|| "sent".to_owned()),
-        ]
+    let row = |TestDelivery { node, receiver, failure, is_command }: &TestDelivery| {
+        let success = if *is_command { "handed over; see whether it arrives" } else { "sent" };
+        [node.clone(), or_dash(receiver.as_ref()), failure.as_deref().unwrap_or(success).to_owned()]
     };
     let rows: Vec<_> = deliveries.iter().map(row).collect();
     print(&if *as_json {

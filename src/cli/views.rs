@@ -40,9 +40,6 @@ pub fn cluster(status: &Status) -> String {
         let behind = time(webhook.behind_ms / 1000);
         let _ = writeln!(text, "webhook {}: {behind} behind{failure}", webhook.url);
     }
-    for difference in &status.config_differences {
-        let _ = writeln!(text, "{difference}; {}", difference.advice());
-    }
     for member in &status.members {
         text.extend(member.waiting.iter().map(|change| change.describe(&member.name) + "\n"));
     }

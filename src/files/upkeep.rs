@@ -20,6 +20,7 @@ use super::state::Files;
 use super::sweeping::Sweeper;
 use super::tidying::Tidier;
 use super::writeback::{MAPPINGS_PERIOD, Writeback};
+use litefs_py_base::jobs::JobStatus;
 use litefs_py_base::panics;
 
 const FETCH_PERIOD: Duration = Duration::from_secs(1);
@@ -108,22 +109,23 @@ impl Files {
     ) -> io::Result<()> {
         let me = Arc::downgrade(self);
         let run = move || {
-            let mut has_failed = false;
+            let status = JobStatus::new(format!("the job {name}"));
             while let Some(files) = me.upgrade().filter(|files| !files.tree.is_stopped()) {
                 let began = Instant::now();
                 // After a panic, whose message is already in the log, the job is retried like one that has failed.
                 let ended = catch_unwind(AssertUnwindSafe(|| job(&files)));
                 let ended = ended.unwrap_or_else(|_| Err(io::Error::other("it panicked").into()));
                 let failure = ended.err().filter(FileError::is_worth_logging);
-                if let Some(error) = failure.as_ref().filter(|_| !has_failed) {
+                if status.note(failure.as_ref())
+                    && let Some(error) = &failure
+                {
                     tracing::warn!(job = name, %error, "a background job for files has failed, and will be retried");
                 }
-                has_failed = failure.is_some();
                 drop(files);
                 // A large file that finds no room must not keep a processor busy.
                 let (shortest, longest) = (*periods.start(), *periods.end());
                 let rest = began.elapsed() * 10;
-                std::thread::sleep(if has_failed {
+                std::thread::sleep(if failure.is_some() {
                     longest.max(rest.min(Duration::from_mins(1)))
                 } else {
                     rest.clamp(shortest, longest)

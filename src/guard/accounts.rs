@@ -18,6 +18,13 @@ use super::tool;
 const DYNAMIC_NUMBERS: RangeInclusive<u32> = 61_184..=65_519;
 const NOBODY: u32 = 65_534;
 
+/// The first number of a person's account (`login.defs(5)`).
+pub const FIRST_PERSON: u32 = 1000;
+
+/// A package makes an account with one of these numbers for its own service. The lower ones, such as that of `www-data`, are
+/// on every machine, and unrelated services share them (Debian Policy, 9.2.2).
+pub const OF_ONE_PACKAGE: std::ops::Range<u32> = 100..FIRST_PERSON;
+
 /// The users or the groups of this machine (passwd(5), group(5)). Those of a directory service have the same numbers
 /// everywhere, so they are not needed.
 pub struct Accounts(Vec<Account>);
@@ -55,6 +62,10 @@ impl Accounts {
         )
     }
 
+    pub fn homes_of_persons(&self) -> impl Iterator<Item = &PathBuf> {
+        self.0.iter().filter(|it| it.number >= FIRST_PERSON).map(|it| &it.home)
+    }
+
     pub fn named(&self, name: &str) -> Option<&Account> {
         self.0.iter().find(|account| account.name == name)
     }
@@ -80,7 +91,7 @@ pub struct User {
     pub name: String,
     pub uid: u32,
     pub gid: u32,
-    groups: Vec<u32>,
+    pub(crate) groups: Vec<u32>,
     pub home: Option<PathBuf>,
 }
 

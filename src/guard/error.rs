@@ -1,8 +1,11 @@
 //! Why a guard does not start, or ends.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
+
+use litefs_py_base::text::printable;
 
 #[derive(Debug, thiserror::Error)]
 pub enum GuardError {
@@ -36,6 +39,9 @@ pub enum GuardError {
     /// The user has to change the command line or the application's files.
     #[error("{0}")]
     Input(String),
+    /// Each path is absolute, or the name of a volume.
+    #[error("{}", describe_undecided(writer, paths))]
+    Undecided { writer: String, paths: BTreeSet<PathBuf> },
     /// The application cannot start on this machine now, but that may change.
     #[error("{0}")]
     Obstacle(String),
@@ -48,6 +54,15 @@ pub enum GuardError {
     File { what: &'static str, path: PathBuf, source: io::Error },
     #[error("cannot {what}: {source}")]
     System { what: &'static str, source: io::Error },
+}
+
+fn describe_undecided(writer: &str, paths: &BTreeSet<PathBuf>) -> String {
+    let paths: Vec<_> = paths.iter().map(|path| printable(&path.to_string_lossy())).collect();
+    format!(
+        "{writer} can write to {}; for each, give --replicate to move it to the mount, or --local to leave it on each machine, as in --replicate {}",
+        paths.join(", "),
+        paths.first().map_or("", String::as_str)
+    )
 }
 
 impl GuardError {

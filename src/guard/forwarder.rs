@@ -21,7 +21,7 @@ use super::node::Node;
 use super::output_gate::GuardGate;
 use super::settings::Settings;
 use litefs_py_base::applications::ClientSources;
-use litefs_py_mesh::client_source::connect_for;
+use litefs_py_mesh::client_source::{DroppedClients, connect_for};
 use litefs_py_mesh::open_port_with;
 use litefs_py_mesh::open_requests::{Exchange, OpenRequests};
 use litefs_py_mesh::relay::{Side, relay};
@@ -73,6 +73,7 @@ pub struct Forwarder {
     ports: watch::Sender<Ports>,
     pub route: watch::Sender<Route>,
     pub sources: watch::Sender<Option<ClientSources>>,
+    pub(super) dropped_clients: DroppedClients,
     /// The output gate of the last instance on this machine that had one.
     pub(super) gate: watch::Sender<Option<Arc<GuardGate>>>,
     /// The requests that this process has forwarded to the instance on its own machine.
@@ -103,6 +104,7 @@ impl Forwarder {
             ports: watch::Sender::default(),
             route,
             sources: watch::Sender::default(),
+            dropped_clients: DroppedClients::default(),
             gate: watch::Sender::default(),
             requests: Arc::default(),
             opening: Semaphore::new(OPENING_MAX),
@@ -217,7 +219,9 @@ impl Forwarder {
                 let sources = self.sources.borrow().clone();
                 let gate = self.gate.borrow().clone().filter(|gate| gate.epoch == own);
                 let exchange = self.requests.follow();
-                let instance = connect_for(Some(client), to, sources.as_ref()).await.ok()?;
+                let connecting =
+                    connect_for(Some(client), to, sources.as_ref(), &self.dropped_clients);
+                let instance = connecting.await.ok()?;
                 Some((
                     Side::instance(instance, gate.map(|gate| gate as _)),
                     Destination::Local(exchange),

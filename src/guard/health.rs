@@ -62,6 +62,8 @@ pub struct Inquiry {
     pub stage: Stage,
     /// The user's own check decides whether it is down.
     pub is_probed: bool,
+    /// The Unix time at which the instance was started.
+    pub started_ms: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

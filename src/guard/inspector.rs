@@ -1,9 +1,7 @@
 //! Keeps looking for what the cluster should know about this machine: an obstacle to a start, and gaps in the
 //! application's protection.
 
-use std::collections::BTreeSet;
 use std::convert::Infallible;
-use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,17 +14,17 @@ use super::blocking;
 use super::compose::Retire;
 use super::compose::frozen;
 use super::compose::images;
-use super::compose::layer::Layers;
 use super::error::GuardError;
-use super::gaps::databases_outside;
 use super::health::first_in_use;
 use super::heartbeat::{Heartbeat, one_line};
+use super::left_behind::LeftBehind;
 use super::payload::Payload;
 use super::places::has_files;
 use super::settings::Settings;
 use super::systemd::software;
-use super::{app_version, needs, owners};
+use super::{app_version, needs, owners, programs};
 use litefs_py_base::applications::{GAPS_MAX, InstanceReport};
+use litefs_py_mesh::client_source::DroppedClients;
 
 const INTERVAL: Duration = Duration::from_secs(10);
 
@@ -70,7 +68,10 @@ pub async fn check_start(
     all.retain(|need| !need.is_used_by_instance());
     needs::check(all, payload.docker()).await?;
     let own = settings.clone();
-    blocking::check("check the version", move || app_version::check(&own)).await?;
+    blocking::check("check the version", move || {
+        app_version::check(&own).and_then(|()| programs::check(&own))
+    })
+    .await?;
     let Some(data) = settings.data_with_images().filter(|_| !found.is_empty()) else {
         return Ok(found);
     };
@@ -94,12 +95,11 @@ pub struct Inspector<'a> {
     payload: &'a Arc<Payload>,
     heartbeat: &'a Heartbeat,
     address: Option<&'a FloatingAddress>,
+    dropped_clients: &'a DroppedClients,
     vacancy: Vacancy,
     /// The epoch of the instance that is ready, and since when.
     ready: Option<(u64, Instant)>,
-    /// They stay until the instance ends, because many programs open their database only for a request.
-    databases: BTreeSet<PathBuf>,
-    layers: Layers,
+    left_behind: LeftBehind,
     has_seen_files: bool,
     /// What the guard has last had to undo, and when.
     refusal: Option<(String, Instant)>,
@@ -115,16 +115,17 @@ impl<'a> Inspector<'a> {
         payload: &'a Arc<Payload>,
         heartbeat: &'a Heartbeat,
         address: Option<&'a FloatingAddress>,
+        dropped_clients: &'a DroppedClients,
     ) -> Self {
         Self {
             settings,
             payload,
             heartbeat,
             address,
+            dropped_clients,
             vacancy: Vacancy::default(),
             ready: None,
-            databases: BTreeSet::new(),
-            layers: Layers::default(),
+            left_behind: LeftBehind::new(),
             has_seen_files: false,
             refusal: None,
             last_instance: None,
@@ -201,6 +202,10 @@ impl<'a> Inspector<'a> {
             // Root may state a new version while it runs.
             if is_ready {
                 app_version::record(&settings)?;
+                programs::record(&settings)?;
+            }
+            if !is_active {
+                payload.check_parents()?;
             }
             let Some((own, last)) = payload.software() else { return Ok(None) };
             let Some(observed) = payload.mode.observation() else { return Ok(None) };
@@ -211,8 +216,9 @@ impl<'a> Inspector<'a> {
             own.check_settings(&last, observed)
         };
         let note = blocking::check("compare the settings", compare).await?;
-        self.heartbeat
-            .note(|findings| findings.notes = note.iter().map(|it| one_line(it)).collect());
+        let notes = note.into_iter().chain(self.dropped_clients.note());
+        let notes: Vec<_> = notes.map(|it| one_line(&it)).collect();
+        self.heartbeat.note(|findings| findings.notes.clone_from(&notes));
         let is_unused = self.last_instance.is_none_or(|at| at.elapsed() > PORT_LINGER_TIME);
         let mut ports = all_needs(self.settings, self.payload);
         ports.retain(|need| need.is_used_by_instance() && is_unused && !is_active);
@@ -248,8 +254,8 @@ impl<'a> Inspector<'a> {
         };
         if self.ready.map(|(known, _)| known) != epoch {
             self.ready = epoch.map(|epoch| (epoch, Instant::now()));
-            self.databases.clear();
-            self.layers = Layers::default();
+            self.left_behind = LeftBehind::new();
+            self.heartbeat.note(|findings| findings.left_behind.clear());
         }
         let Some((_, ready_since)) = self.ready else { return gaps };
         if let Some(address) = self.address
@@ -269,24 +275,20 @@ impl<'a> Inspector<'a> {
                 owners::RECORD_FILE,
                 software::RECORD_FILE,
                 app_version::RECORD_FILE,
+                programs::RECORD_FILE,
             ]
             .map(|it| settings.data().join(it));
             let has_no_data = payload.mode.policy().may_lack_data
                 && payload.places.is_empty()
                 && !payload.is_plain();
-            let is_empty = is_due && !has_no_data && !has_files(&settings.data(), &records);
-            (databases_outside(&payload.processes(), &settings.mount, &payload.accepted), is_empty)
+            is_due && !has_no_data && !has_files(&settings.data(), &records)
         };
-        let (databases, is_empty) = spawn_blocking(look).await.unwrap_or_default();
+        let is_empty = spawn_blocking(look).await.unwrap_or_default();
         self.has_seen_files |= is_due && !is_empty;
-        self.databases
-            .extend(databases.into_iter().take(GAPS_MAX.saturating_sub(self.databases.len())));
-        gaps.extend(self.databases.iter().map(|path| {
-            format!("it writes the database {} outside its directory; move that there, or accept it with --local", path.display())
-        }));
-        if let Some(project) = self.payload.project() {
-            gaps.extend(self.layers.gaps(project, &self.payload.accepted).await);
-        }
+        let left = self.left_behind.look(self.settings, self.payload).await;
+        let paths = left.iter().map(|(path, _)| one_line(&path.to_string_lossy())).collect();
+        self.heartbeat.note(|findings| findings.left_behind = paths);
+        gaps.extend(left.into_iter().map(|(_, report)| report));
         gaps.extend(is_empty.then(|| {
             format!(
                 "its directory {} stays empty; see where it keeps its data",

@@ -6,12 +6,13 @@ use std::net::Shutdown;
 use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
+use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::process::Signal;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::UnixStream;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use super::app_version;
 use super::confinement::{LastRefusal, Writable};
@@ -20,6 +21,7 @@ use super::isolation::{self, Isolation};
 use super::paths::is_mounted;
 use super::payload::{Kind, Payload};
 use super::processes::{MARKER_VARIABLE, kill_marked};
+use super::programs;
 use super::settings::Settings;
 use super::tool::{NOT_INHERITED, OWN_PROGRAM};
 use super::watchdog::{News, SIGNAL_MAX, TERMINATE};
@@ -29,6 +31,7 @@ pub struct Instance {
     /// Writing to it needs no runtime, and never blocks.
     orders: std::os::unix::net::UnixStream,
     end: watch::Receiver<Option<String>>,
+    starting: Arc<Notify>,
     pub refusal: LastRefusal,
 }
 
@@ -77,7 +80,9 @@ pub fn make_directory(settings: &Settings, payload: &Payload) -> io::Result<()> 
     }
     payload.prepare(&settings.data())?;
     isolation::prepare(settings)?;
-    app_version::record(settings).map_err(io::Error::other)
+    app_version::record(settings)
+        .and_then(|()| programs::record(settings))
+        .map_err(io::Error::other)
 }
 
 impl Instance {
@@ -92,8 +97,19 @@ impl Instance {
         let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
         ours.set_nonblocking(true)?;
         let (ended, end) = watch::channel(None);
-        let instance = Self { orders: ours.try_clone()?, end, refusal: LastRefusal::default() };
-        tokio::spawn(listen(UnixStream::from_std(ours)?, instance.refusal.clone(), ended));
+        let starting = Arc::new(Notify::new());
+        let instance = Self {
+            orders: ours.try_clone()?,
+            end,
+            starting: Arc::clone(&starting),
+            refusal: LastRefusal::default(),
+        };
+        tokio::spawn(listen(
+            UnixStream::from_std(ours)?,
+            starting,
+            instance.refusal.clone(),
+            ended,
+        ));
         instance.run_until(deadline);
         let mut command = Command::new(OWN_PROGRAM);
         command.arg0("litefs-py").arg("run-watchdog");
@@ -139,6 +155,11 @@ impl Instance {
         let _ = io::Write::write(&mut &self.orders, &order.to_be_bytes());
     }
 
+    /// Waits until the watchdog has made its preparations. It may be called only once.
+    pub async fn until_starting(&self) {
+        self.starting.notified().await;
+    }
+
     /// Waits until the instance has exited, and says how. It may be called again.
     pub async fn exited(&self) -> String {
         let mut end = self.end.clone();
@@ -156,11 +177,18 @@ impl Drop for Instance {
 }
 
 /// Returns when the watchdog has told the end of the instance, or is gone.
-async fn listen(watchdog: UnixStream, refusal: LastRefusal, end: watch::Sender<Option<String>>) {
+async fn listen(
+    watchdog: UnixStream,
+    starting: Arc<Notify>,
+    refusal: LastRefusal,
+    end: watch::Sender<Option<String>>,
+) {
     let mut lines = BufReader::new(watchdog).lines();
     while let Ok(Some(line)) = lines.next_line().await {
         match serde_json::from_str(&line) {
+            Ok(News::Starting) => starting.notify_one(),
             Ok(News::Refused(what)) => refusal.set(what),
+            Ok(News::Unwatched(note)) => tracing::warn!("{note}"),
             Ok(News::Ended(how)) => {
                 end.send_replace(Some(how));
                 return;

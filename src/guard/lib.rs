@@ -14,6 +14,9 @@
 //! application for all machines, with its [`options`] and an [`observation`] of how it ran. The [`mode`] says whether a guard
 //! has such a definition.
 //!
+//! A [`survey`] finds where else it keeps something, and the guard reports what would be [`left_behind`]. A standby has the
+//! same [`parents`] above the usual paths, and the same [`programs`].
+//!
 //! A clone runs beside its original, in [`isolation`].
 //!
 //! The guard decides nothing about data. The log refuses the writes of an instance that has lost its grant, whatever
@@ -41,6 +44,7 @@ pub mod incomplete_copy;
 mod inspector;
 mod instance;
 pub mod isolation;
+mod left_behind;
 pub mod mode;
 mod monitor;
 pub mod needs;
@@ -49,11 +53,13 @@ pub mod observation;
 pub mod options;
 mod output_gate;
 pub mod owners;
+pub mod parents;
 pub mod paths;
 pub mod payload;
 pub mod places;
 mod preflight;
 mod processes;
+pub mod programs;
 mod proof;
 mod restarts;
 mod run;
@@ -62,6 +68,7 @@ pub mod settings;
 mod signals;
 mod station;
 mod supervisor;
+pub mod survey;
 pub mod systemd;
 pub mod tool;
 pub mod tree;

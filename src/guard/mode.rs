@@ -78,6 +78,11 @@ impl Mode {
         }
     }
 
+    /// The observation, unless it is that of a clone's original.
+    pub fn adopted(&self) -> Option<&Observed> {
+        if let Self::Adopted(observed) = self { Some(observed) } else { None }
+    }
+
     pub fn origin(&self) -> Option<&Origin> {
         if let Self::Cloned(_, origin) = self { Some(origin) } else { None }
     }

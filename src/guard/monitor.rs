@@ -93,7 +93,11 @@ impl Monitor<'_> {
     }
 
     fn inquiry(&self, stage: Stage) -> Inquiry {
-        Inquiry { stage, is_probed: !matches!(self.settings.health.probe, Probe::Port) }
+        Inquiry {
+            stage,
+            is_probed: !matches!(self.settings.health.probe, Probe::Port),
+            started_ms: self.started_ms,
+        }
     }
 
     /// A container may close its ports long before it ends, which is no failure if somebody is stopping it.

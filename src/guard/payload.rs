@@ -17,6 +17,7 @@ use super::compose::{Docker, Layout, Model, Project, needs_of};
 use super::confinement::Confinement;
 use super::error::GuardError;
 use super::health::{Condition, Inquiry};
+use super::isolation::SealedTree;
 use super::mode::Mode;
 use super::needs::Need;
 use super::observation::Observed;
@@ -61,6 +62,9 @@ pub struct Payload {
     /// It is a clone, so the places appear only in its own view. The machine's paths are the original's.
     #[serde(default)]
     is_isolated: bool,
+    /// It is mounted while the instance of a clone runs.
+    #[serde(default)]
+    sealed_tree: Option<SealedTree>,
     /// The application's directory.
     #[serde(default)]
     data: PathBuf,
@@ -126,6 +130,7 @@ impl Payload {
             confinement: Confinement::Unwanted,
             installation: None,
             is_isolated: false,
+            sealed_tree: None,
             data: PathBuf::new(),
             plan: None,
         }
@@ -150,6 +155,7 @@ impl Payload {
             mode: settings.mode.clone(),
             installation: installed.map(|it| it.directory.clone()),
             is_isolated: settings.mode.origin().is_some(),
+            sealed_tree: SealedTree::of(settings),
             data: settings.data(),
             plan: None,
         }
@@ -302,6 +308,12 @@ impl Payload {
                 project.create_volume(place).await?;
             }
         }
+        if let Some(observed) = self.mode.adopted().cloned() {
+            blocking::check("create the directories above the data", move || {
+                observed.create_parents()
+            })
+            .await?;
+        }
         let has_packages = self.units().is_some();
         let take = move || {
             if has_packages {
@@ -310,6 +322,18 @@ impl Payload {
             UsualPaths::of(&installation)?.take(&places)
         };
         blocking::run(take).await.map_err(GuardError::system("set this machine's own files aside"))
+    }
+
+    /// The usual paths whose parents are the user's own, and not Docker's.
+    pub fn own_paths(&self) -> impl Iterator<Item = &Path> {
+        let places = self.places.iter().filter(|it| it.has_usual_path() && it.volume.is_none());
+        places.filter_map(|place| place.original.as_deref())
+    }
+
+    /// Fails if this machine would open private data to all its users. Blocks.
+    pub fn check_parents(&self) -> Result<(), GuardError> {
+        let Some(observed) = self.mode.adopted() else { return Ok(()) };
+        self.own_paths().try_for_each(|path| observed.parents.check_private(path))
     }
 
     /// Creates the application's directory if it is missing. Blocks.
@@ -388,6 +412,7 @@ impl Payload {
             Kind::Compose(project) => project.kill(),
         }
         self.unbind();
+        self.sealed_tree.iter().for_each(SealedTree::unmount);
     }
 
     /// No process of the instance may be left. Blocks.

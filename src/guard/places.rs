@@ -144,6 +144,13 @@ pub fn normalize(path: &Path) -> PathBuf {
     plain
 }
 
+/// A directory inside the containers of a service.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ContainerPath {
+    pub service: String,
+    pub path: PathBuf,
+}
+
 /// The values of `--replicate` and `--local`. Each is an absolute path, or the name of a volume.
 #[derive(Debug, Clone, Default)]
 pub struct Choices {
@@ -153,6 +160,8 @@ pub struct Choices {
     pub whole: Option<PathBuf>,
     /// The paths that are known to be single files, even on a machine that lacks them.
     pub files: BTreeSet<PathBuf>,
+    /// The values of `--replicate` that become anonymous volumes. A stored project has those volumes itself.
+    pub in_containers: BTreeSet<ContainerPath>,
 }
 
 impl Choices {
@@ -193,12 +202,12 @@ impl Choices {
 }
 
 /// The refusal of writable paths about which the user has not decided.
-pub fn undecided(writer: &str, paths: &[String]) -> Result<(), GuardError> {
-    let Some(first) = paths.first() else { return Ok(()) };
-    Err(GuardError::Input(format!(
-        "{writer} can write to {}; for each, give --replicate to move it to the mount, or --local to leave it on each machine, as in --replicate {first}",
-        paths.join(", ")
-    )))
+pub fn undecided(writer: &str, paths: BTreeSet<PathBuf>) -> Result<(), GuardError> {
+    if paths.is_empty() {
+        Ok(())
+    } else {
+        Err(GuardError::Undecided { writer: writer.to_owned(), paths })
+    }
 }
 
 #[cfg(test)]

@@ -271,8 +271,13 @@ impl Guard {
         // It becomes a standby when the inspector has found no obstacle.
         self.heartbeat.report.send_modify(|report| report.port = payload.port(&self.settings));
         on_start();
-        let inspector =
-            Inspector::new(&self.settings, &payload, &self.heartbeat, self.address.as_ref());
+        let inspector = Inspector::new(
+            &self.settings,
+            &payload,
+            &self.heartbeat,
+            self.address.as_ref(),
+            &self.forwarder.dropped_clients,
+        );
         let last_epoch = tokio::select! {
             biased;
             // No client may reach an instance before this has run once.
@@ -317,7 +322,8 @@ impl Guard {
     async fn serve_grants(&self, payload: &Arc<Payload>, mut last_epoch: u64) -> u64 {
         let mut failure = None;
         loop {
-            let can_close_ports = holding::obstacle(&self.settings, payload).is_none();
+            let can_close_ports =
+                holding::obstacle(&self.settings, payload, payload.mode.observation()).is_none();
             self.heartbeat.note(|findings| findings.can_close_ports = can_close_ports);
             self.heartbeat
                 .set_instance(InstanceReport::Idle { last_epoch, failure: failure.take() });

@@ -13,13 +13,13 @@ use tokio::time::{Instant, sleep, timeout};
 use super::address::FloatingAddress;
 use super::clock::{CHECK_INTERVAL, since_boot};
 use super::compose::{habits, images};
-use super::confinement::LastRefusal;
+use super::confinement::RuleTargets;
 use super::drain::DirectClients;
 use super::error::GuardError;
 use super::forwarder::Forwarder;
 use super::health::{Checks, Stage, first_in_use};
 use super::heartbeat::{Heartbeat, Renewal, one_line};
-use super::holding::{ClosedPorts, remove_firewall};
+use super::holding::{ClosedPorts, Hold, remove_firewall};
 use super::inspector::check_start;
 use super::instance::{self, Instance};
 use super::monitor::{Monitor, Readiness};
@@ -42,18 +42,8 @@ const DRAIN_INTERVAL: Duration = Duration::from_millis(20);
 /// Without a quorum, the node does not say whether it has open requests. A stop waits this long for its answer.
 const DRAIN_ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often the closed ports follow an instance that is on trial.
-const HOLD_INTERVAL: Duration = Duration::from_millis(200);
-
 /// The grant is no longer renewed if killed processes take longer than this to end.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The journal of services is searched for refused writes at an interval that grows between these two.
-const JOURNAL_INTERVAL: Duration = Duration::from_secs(1);
-const JOURNAL_INTERVAL_MAX: Duration = Duration::from_secs(10);
-
-/// journald needs a moment for the last lines of a service that has exited.
-const JOURNAL_DELAY: Duration = Duration::from_millis(100);
 
 /// Why a grant ends on this machine.
 enum End {
@@ -70,8 +60,12 @@ enum Outcome {
     Unhealthy(String),
     /// Somebody has replaced its containers, so it is started again.
     Replaced(String),
-    /// An operator has asked for a restart.
+    /// An operator has asked for a restart, or the confinement has to be made anew.
     Restart,
+}
+
+fn can_close_ports(report: &GuardReport) -> bool {
+    report.findings.as_ref().is_some_and(|it| it.can_close_ports)
 }
 
 /// Runs the application on this machine for one grant, which `epoch` names.
@@ -91,7 +85,8 @@ enum Outcome {
 ///   The address lives no longer than that renewal in either case.
 /// - New clients are forwarded to the instance only while it is ready.
 /// - Rule 157: until the log says that a release on trial has passed, no client is forwarded, and its ports are closed. If they
-///   cannot be, the log says so before the instance starts, or before its failure is reported.
+///   cannot be, the log says so before the instance starts, or before its failure is reported. It also says so before the
+///   instance gets an answer from outside.
 pub struct Supervisor<'a> {
     pub settings: Arc<Settings>,
     pub payload: Arc<Payload>,
@@ -145,7 +140,9 @@ impl Supervisor<'_> {
             return end;
         }
         if self.is_on_trial() {
-            if let Err(error) = self.close_ports().await {
+            let is_held = can_close_ports(&self.heartbeat.until(|_| true).await.report);
+            let hold = if is_held { Hold::ClientsAndAnswers } else { Hold::Clients };
+            if let Err(error) = self.close_ports(hold).await {
                 self.report_exposure(&error).await;
             }
         } else {
@@ -221,6 +218,25 @@ impl Supervisor<'_> {
         self.heartbeat.report.send_modify(|report| report.output_gate = id);
     }
 
+    /// Checks that the instance may start, and creates its directory. Returns what its rules of Landlock will refer to.
+    async fn prepare_start(&self) -> Result<RuleTargets, End> {
+        let checked = self.while_granted(None, check_start(&self.settings, &self.payload)).await?;
+        let images = checked.map_err(|error| End::Failed(error.to_string()))?;
+        let settings = Arc::clone(&self.settings);
+        let payload = Arc::clone(&self.payload);
+        let making = spawn_blocking(move || -> std::io::Result<_> {
+            instance::make_directory(&settings, &payload)?;
+            let data = settings.data_with_images().filter(|_| !images.is_empty());
+            data.iter().try_for_each(|data| images::record(&images, data))?;
+            // A service gets later mounts by propagation (`mount_namespaces(7)`).
+            let of_command = payload.confinement.writable().filter(|_| payload.units().is_none());
+            Ok(of_command.map_or_default(RuleTargets::of))
+        });
+        let made = self.while_granted(None, making).await?;
+        made.unwrap_or_else(|error| Err(error.into()))
+            .map_err(|error| End::Failed(format!("its directory cannot be created: {error}")))
+    }
+
     /// Runs the instance until it exits. Returns how, and for how long it had been ready, or `None` for a requested restart.
     async fn run_instance(
         &self,
@@ -228,21 +244,9 @@ impl Supervisor<'_> {
     ) -> Result<Option<(String, Option<Duration>)>, End> {
         let restart = self.heartbeat.renewal.borrow().as_ref().and_then(|it| it.answer.restart);
         self.heartbeat.note(|findings| findings.restart = restart);
-        let checked = self.while_granted(None, check_start(&self.settings, &self.payload)).await?;
-        let images = checked.map_err(|error| End::Failed(error.to_string()))?;
-        let settings = Arc::clone(&self.settings);
-        let payload = Arc::clone(&self.payload);
-        let making = spawn_blocking(move || {
-            instance::make_directory(&settings, &payload)?;
-            let data = settings.data_with_images().filter(|_| !images.is_empty());
-            data.iter().try_for_each(|data| images::record(&images, data))
-        });
-        let made = self.while_granted(None, making).await?;
-        let failed = |what: &str, error: std::io::Error| End::Failed(format!("{what}: {error}"));
-        if let Err(error) = made.unwrap_or_else(|error| Err(error.into())) {
-            return Err(failed("its directory cannot be created", error));
-        }
+        let rule_targets = self.prepare_start().await?;
         tracing::info!(epoch = self.epoch, "starting the application");
+        let started_ms = unix_ms();
         let instance = Instance::start(
             &self.settings,
             &self.payload,
@@ -250,8 +254,8 @@ impl Supervisor<'_> {
             self.deadline(),
             self.open_files,
         );
-        let instance = instance.map_err(|error| failed("it cannot be started", error))?;
-        let started_ms = unix_ms();
+        let instance =
+            instance.map_err(|error| End::Failed(format!("it cannot be started: {error}")))?;
         let mut ready_since = None;
         let watched = async {
             let mut signals = self.signals.subscribe();
@@ -266,25 +270,29 @@ impl Supervisor<'_> {
                 last_failure,
             };
             let stage = if self.is_on_trial() { Stage::Trial } else { Stage::Starting };
-            let mut unhealthy = pin!(monitor.run(stage, |readiness| {
+            let monitoring = monitor.run(stage, |readiness| {
                 self.set_readiness(readiness);
                 let is_ready = readiness == Readiness::Ready;
                 ready_since = ready_since.or(is_ready.then(Instant::now));
-            }));
-            let mut journal = pin!(self.watch_journal(&instance.refusal, started_ms));
+            });
+            let mut unhealthy = pin!(async {
+                // An instance that has not even been started must not pass for one that has not exited.
+                match timeout(self.settings.start_timeout, instance.until_starting()).await {
+                    Ok(()) => monitoring.await,
+                    Err(_) => "its watchdog has not started it within --start-timeout".to_owned(),
+                }
+            });
+            let mut remounted = pin!(rule_targets.until_replaced());
             let mut held = pin!(self.hold_until_passed());
             let mut replaced = pin!(self.watch_project());
             let is_new = |it: &Renewal| it.answer.restart.is_some_and(|new| Some(new) != restart);
             loop {
                 tokio::select! {
-                    how = instance.exited() => {
-                        if self.payload.units().is_some() {
-                            sleep(JOURNAL_DELAY).await;
-                            self.search_journal(&instance.refusal, started_ms).await;
-                        }
-                        return Outcome::Exited(instance.refusal.explain(how));
+                    how = instance.exited() => return Outcome::Exited(instance.refusal.explain(how)),
+                    path = &mut remounted => {
+                        tracing::info!("starting the application again, so that it can write the new {}", path.display());
+                        return Outcome::Restart;
                     }
-                    never = &mut journal => match never {},
                     never = &mut held => match never {},
                     why = &mut unhealthy => return Outcome::Unhealthy(instance.refusal.explain(why)),
                     _ = self.heartbeat.until(is_new) => return Outcome::Restart,
@@ -321,27 +329,6 @@ impl Supervisor<'_> {
             self.stop(&instance, ready_for.is_some()).await;
         }
         Err(end)
-    }
-
-    /// Notes the last write that the services have logged as refused since a Unix time.
-    async fn search_journal(&self, refusal: &LastRefusal, since_ms: u64) {
-        let payload = Arc::clone(&self.payload);
-        let search =
-            move || payload.units()?.refused_write(payload.confinement.writable()?, since_ms);
-        if let Ok(Ok(Some(refused))) = timeout(JOURNAL_INTERVAL_MAX, spawn_blocking(search)).await {
-            refusal.set(one_line(&refused.to_string()));
-        }
-    }
-
-    async fn watch_journal(&self, refusal: &LastRefusal, mut since_ms: u64) -> Infallible {
-        let began = Instant::now();
-        while self.payload.units().is_some() {
-            sleep((began.elapsed() / 4).clamp(JOURNAL_INTERVAL, JOURNAL_INTERVAL_MAX)).await;
-            // A line may arrive a little after its time.
-            let next_ms = unix_ms().saturating_sub(JOURNAL_DELAY.as_millis() as u64);
-            self.search_journal(refusal, std::mem::replace(&mut since_ms, next_ms)).await;
-        }
-        std::future::pending().await
     }
 
     /// Returns only if somebody has replaced the containers by ones that must not stay, with the reason.
@@ -395,12 +382,12 @@ impl Supervisor<'_> {
         self.checks.borrow().clone()
     }
 
-    async fn close_ports(&self) -> std::io::Result<()> {
+    async fn close_ports(&self, hold: Hold) -> std::io::Result<()> {
         self.heartbeat.note(|findings| findings.has_closed_ports = true);
         self.pass_on_closed_ports();
         let mut ports = self.closed_ports.lock().await;
         if ports.is_none() {
-            *ports = Some(ClosedPorts::close(&self.settings, &self.payload).await?);
+            *ports = Some(ClosedPorts::close(&self.settings, &self.payload, hold).await?);
         }
         Ok(())
     }
@@ -422,8 +409,6 @@ impl Supervisor<'_> {
 
     /// Rule 158: returns when the log says that clients could reach the release, or when the grant is lost.
     async fn report_exposure(&self, why: &std::io::Error) {
-        let can_close_ports =
-            |report: &GuardReport| report.findings.as_ref().is_some_and(|it| it.can_close_ports);
         if can_close_ports(&self.heartbeat.report.borrow()) {
             tracing::warn!("clients can reach the new release before it has passed: {why}");
             self.heartbeat.note(|findings| findings.can_close_ports = false);
@@ -436,14 +421,18 @@ impl Supervisor<'_> {
     async fn hold_until_passed(&self) -> Infallible {
         let mut passed = pin!(self.heartbeat.until(|renewal| !renewal.answer.is_on_trial));
         let renew = async {
-            loop {
-                if let Some(ports) = self.closed_ports.lock().await.as_mut()
-                    && let Err(error) = ports.renew(&self.checks()).await
-                {
+            let mut ports = self.closed_ports.lock().await;
+            while let Some(ports) = ports.as_mut() {
+                ports.until_due().await;
+                if let Err(error) = ports.renew(&self.checks()).await {
                     self.report_exposure(&error).await;
+                    if !can_close_ports(&self.heartbeat.until(|_| true).await.report) {
+                        ports.admit_answers().await;
+                    }
                 }
-                sleep(HOLD_INTERVAL).await;
             }
+            drop(ports);
+            std::future::pending::<()>().await;
         };
         tokio::select! {
             biased;
@@ -483,7 +472,7 @@ impl Supervisor<'_> {
 
     /// Returns when no request is open, apart from those that have been silent for longer than `silence_max`.
     async fn until_answered(&self, silence_max: Duration) {
-        if let Err(error) = self.close_ports().await {
+        if let Err(error) = self.close_ports(Hold::Clients).await {
             tracing::debug!(%error, "direct clients can connect until the stop");
         }
         let (settings, payload) = (Arc::clone(&self.settings), Arc::clone(&self.payload));

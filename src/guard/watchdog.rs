@@ -27,6 +27,7 @@ use super::blocking;
 use super::clock::{CHECK_INTERVAL, since_boot};
 use super::compose::Project;
 use super::confinement::launch::Launch;
+use super::confinement::{Confinement, Refusals};
 use super::exec;
 use super::health::Condition;
 use super::heartbeat::one_line;
@@ -56,8 +57,12 @@ const LAST_LINES_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Serialize, Deserialize)]
 pub enum News {
+    /// The watchdog is prepared, and starts the instance now.
+    Starting,
     /// The confinement has refused a write.
     Refused(String),
+    /// Refused writes cannot be watched.
+    Unwatched(String),
     /// The instance has exited in this way. It is the last message.
     Ended(String),
 }
@@ -70,7 +75,7 @@ impl News {
     }
 }
 
-/// `launch` is for a command. With `exec_socket`, it takes the commands of `litefs-py app exec`.
+/// With `exec_socket`, it takes the commands of `litefs-py app exec`.
 pub async fn run(
     payload: &Payload,
     launch: &Launch,
@@ -91,6 +96,8 @@ pub async fn run(
     let mut guard = UnixStream::from_std(guard)?;
     let deadline = Duration::from_millis(guard.read_u64().await?);
     let units = payload.units();
+    let refusals = watch_refusals(units, launch, &answers);
+    News::Starting.tell(&answers);
     units.iter().try_for_each(|units| units.permit(deadline))?;
     let (pass_on, orders) = mpsc::unbounded_channel();
     let main_pid = Cell::new(0);
@@ -102,13 +109,15 @@ pub async fn run(
         Kind::Compose(project) => Running::Project(project.clone()),
     };
     let instance = async {
-        match &payload.kind {
-            Kind::Command(command) => {
-                run_command(command, launch, Arc::clone(&answers), orders, &main_pid).await
-            }
+        let how = match &payload.kind {
+            Kind::Command(command) => run_command(command, launch, orders, &main_pid).await,
             Kind::Units(units) => run_units(units, orders).await,
             Kind::Compose(project) => run_project(project, orders).await,
+        };
+        if let Some(refusals) = &refusals {
+            refusals.settle().await;
         }
+        how
     };
     let how = tokio::select! {
         how = instance => how.unwrap_or_else(|error| error.to_string()),
@@ -119,6 +128,22 @@ pub async fn run(
     News::Ended(how).tell(&answers);
     payload.kill_with_descendants();
     Ok(())
+}
+
+/// An instance also runs where its refused writes cannot be watched.
+fn watch_refusals(
+    units: Option<&Units>,
+    launch: &Launch,
+    guard: &Arc<std::os::unix::net::UnixStream>,
+) -> Option<Refusals> {
+    if launch.writable.is_empty() {
+        return None;
+    }
+    let of_thread = Arc::clone(guard);
+    let tell = move |refused| News::Refused(one_line(&format!("{refused}"))).tell(&of_thread);
+    Refusals::watch(units, &launch.writable, tell)
+        .inspect_err(|why| News::Unwatched(Confinement::unnamed(why)).tell(guard))
+        .ok()
 }
 
 /// Returns when the deadline has passed, or the guard is gone.
@@ -161,7 +186,6 @@ fn send_signal(pid: u32, order: u64) {
 async fn run_command(
     command: &[OsString],
     launch: &Launch,
-    guard: Arc<std::os::unix::net::UnixStream>,
     mut orders: mpsc::UnboundedReceiver<u64>,
     main_pid: &Cell<u32>,
 ) -> io::Result<String> {
@@ -172,10 +196,9 @@ async fn run_command(
         .args(command)
         .stdin(Stdio::null())
         .process_group(0);
-    let tell = move |refused| News::Refused(one_line(&format!("{refused}"))).tell(&guard);
-    let child = launch.start(child, tell).await?;
-    let main = Pid::from_raw(child.pid.cast_signed());
-    main_pid.set(child.pid);
+    let pid = launch.start(child).await?;
+    let main = Pid::from_raw(pid.cast_signed());
+    main_pid.set(pid);
     let mut how = None;
     let mut is_terminating = false;
     loop {
@@ -185,7 +208,7 @@ async fn run_command(
                 is_terminating = true;
                 terminate_descendants();
             } else if how.is_none() {
-                send_signal(child.pid, order);
+                send_signal(pid, order);
             },
         }
         let has_children = loop {
@@ -198,7 +221,6 @@ async fn run_command(
             }
         };
         if let Some(how) = how.take_if(|_| !has_children || !is_terminating) {
-            child.settle().await;
             return Ok(how);
         }
     }

@@ -19,6 +19,7 @@ use super::roster::Known;
 use super::rotation::RotationDelay;
 use litefs_py_base::NodeId;
 use litefs_py_base::durable;
+use litefs_py_base::jobs::JobStatus;
 use litefs_py_base::members::{MemberRefusal, MemberRequest};
 use litefs_py_commit::Arbiter;
 use litefs_py_logic::cluster::Part;
@@ -142,6 +143,7 @@ pub async fn maintain_membership(membership: Arc<Membership>) {
     let mut clocks_compared: Option<Instant> = None;
     let mut rotation_delay = RotationDelay::default();
     let mut is_announced = false;
+    let renewal = JobStatus::new("renewing the certificate");
     loop {
         sleep(POLL_INTERVAL).await;
         tell_mesh(&membership);
@@ -150,7 +152,11 @@ pub async fn maintain_membership(membership: Arc<Membership>) {
         if certificate_checked.is_none_or(|at| at.elapsed() > CERTIFICATE_INTERVAL) {
             certificate_checked = Some(Instant::now());
             membership.bridge_expiry();
-            renew_certificate_if_due(&membership).await;
+            let failure = renew_certificate_if_due(&membership).await.err();
+            if let Some(error) = &failure {
+                tracing::warn!(%error, "cannot renew this node's certificate; trying again");
+            }
+            renewal.note(failure);
         }
         if !is_announced {
             is_announced = announce_address(&membership).await.unwrap_or_else(|error| {
@@ -191,18 +197,14 @@ fn update_trusted_cas(membership: &Membership) {
     }
 }
 
-async fn renew_certificate_if_due(membership: &Membership) {
+async fn renew_certificate_if_due(membership: &Membership) -> Result<(), MemberRefusal> {
     let state = membership.raft.state();
-    let Some(authority) = state.registry().authority() else { return };
-    if !membership.certificates.is_due(&authority.signs.certificate_pem) {
-        return;
+    let Some(authority) = state.registry().authority() else { return Ok(()) };
+    if membership.certificates.is_due(&authority.signs.certificate_pem) {
+        renew(membership).await?;
+        tracing::info!("this node's certificate was renewed");
     }
-    match renew(membership).await {
-        Ok(()) => tracing::info!("this node's certificate was renewed"),
-        Err(error) => {
-            tracing::warn!(%error, "cannot renew this node's certificate; trying again");
-        }
-    }
+    Ok(())
 }
 
 async fn renew(membership: &Membership) -> Result<(), MemberRefusal> {

@@ -10,11 +10,13 @@ use std::path::PathBuf;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::console::{Incident, IncidentKind};
 use litefs_py_base::durable;
-use litefs_py_base::engine::ProblemKind;
+use litefs_py_base::engine::{ProblemKind, SafetyProblem, Status};
 use litefs_py_base::history::{Cause, LeaderChange};
 use litefs_py_events::incidents::List;
+use litefs_py_events::incidents::planned::Work;
 
 /// How many changes of the leader are kept: some 100 KB.
 const CHANGES_MAX: usize = 500;
@@ -80,7 +82,7 @@ impl History {
     /// The whole history, oldest first.
     pub fn incidents(&self) -> Vec<Incident> {
         let mut all: Vec<_> = self.changes().iter().map(LeaderChange::incident).collect();
-        all.extend(self.incidents.lock().incidents().cloned());
+        all.extend(self.incidents.lock().shown().cloned());
         all.sort_by_key(|incident| incident.since_ms);
         all
     }
@@ -110,6 +112,15 @@ impl History {
         let result = change(&mut list);
         self.news.send_if_modified(|()| *list != before);
         result
+    }
+
+    /// Marks the problems of a status that follow from planned or ordinary work.
+    pub fn explain(&self, status: &Status, problems: Vec<SafetyProblem>) -> Vec<SafetyProblem> {
+        let last_change = self.last_change();
+        let list = &*self.incidents.lock();
+        let work =
+            Work { status, list, last_change: last_change.as_ref(), now_ms: signed_unix_ms() };
+        problems.into_iter().map(|problem| work.explain(problem)).collect()
     }
 
     /// Is notified whenever anything has changed.

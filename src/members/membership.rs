@@ -63,7 +63,7 @@ pub struct Membership {
     pub(super) raft: Arc<RaftNode>,
     pub(super) leaders: Arc<Leaders>,
     pub(super) roster: Arc<Roster>,
-    pub(super) certificates: Arc<Certificates>,
+    pub certificates: Arc<Certificates>,
     pub(super) databases: Arc<AllDatabases>,
     pub(super) blocks: Arc<Blocks>,
     pub(super) files: LateFiles,

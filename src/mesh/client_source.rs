@@ -1,13 +1,15 @@
 //! Rule 168: connects to an application's instance in the name of a forwarded client. Many programs trust localhost, so
 //! only a client that comes from there may look like it.
 
+use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::net::{TcpSocket, TcpStream};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use litefs_py_base::applications::ClientSources;
 
@@ -17,6 +19,60 @@ pub const DUMMY_IPV6: Ipv6Addr = Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 1);
 
 /// If a firewall drops foreign addresses on the loopback interface, the next source is tried after this time.
 const FOREIGN_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The same for a network whose addresses have been dropped before. On the loopback interface, the kernel normally
+/// completes a connection within the call of `connect`.
+const DROPPED_TIMEOUT: Duration = Duration::from_millis(1);
+
+/// A connection from the machine's own address that takes longer has waited for the instance, so no firewall is to blame.
+const PROMPT_TIME: Duration = Duration::from_millis(250);
+
+/// How long a dropped client is reported.
+const REPORT_TIME: Duration = Duration::from_hours(24);
+
+/// The networks whose clients could not reach an instance from their own addresses, each with its last such client.
+/// Tailscale, for one, drops 100.64.0.0/10 on all other interfaces (`AddBase` in its `util/linuxfw/iptables_runner.go`).
+#[derive(Default)]
+pub struct DroppedClients(Mutex<HashMap<IpAddr, (IpAddr, Instant)>>);
+
+/// The networks are wide, because a wrong guess only shortens a timeout.
+fn network_of(client: IpAddr) -> IpAddr {
+    match client {
+        IpAddr::V4(ip) => Ipv4Addr::new(ip.octets()[0], 0, 0, 0).into(),
+        IpAddr::V6(ip) => Ipv6Addr::new(ip.segments()[0], 0, 0, 0, 0, 0, 0, 0).into(),
+    }
+}
+
+impl DroppedClients {
+    fn timeout_for(&self, client: IpAddr) -> Duration {
+        let is_known = self.0.lock().contains_key(&network_of(client));
+        if is_known { DROPPED_TIMEOUT } else { FOREIGN_TIMEOUT }
+    }
+
+    fn record_drop(&self, client: IpAddr) {
+        if self.0.lock().insert(network_of(client), (client, Instant::now())).is_none() {
+            tracing::warn!(
+                "a firewall drops packets from {client} on the loopback interface, so the application sees this machine's address"
+            );
+        }
+    }
+
+    fn record_success(&self, client: IpAddr) {
+        let (mut all, network) = (self.0.lock(), network_of(client));
+        if all.get(&network).is_some_and(|(last, _)| *last == client) {
+            all.remove(&network);
+        }
+    }
+
+    /// What the user should know.
+    pub fn note(&self) -> Option<String> {
+        self.0.lock().values().any(|(_, at)| at.elapsed() < REPORT_TIME).then(|| {
+            "it sees this machine's address for some clients, because a firewall such as Tailscale's drops theirs on \
+             the loopback interface; --proxy-protocol passes them on"
+                .to_owned()
+        })
+    }
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Source {
@@ -75,7 +131,6 @@ async fn connect_from(source: Source, to: SocketAddr) -> io::Result<TcpStream> {
         Source::Foreign(ip) => {
             allow_any_source(socket.as_fd())?;
             bind(ip)?;
-            return timeout(FOREIGN_TIMEOUT, socket.connect(to)).await?;
         }
     }
     socket.connect(to).await
@@ -86,13 +141,33 @@ pub async fn connect_for(
     client: Option<IpAddr>,
     to: SocketAddr,
     sources: Option<&ClientSources>,
+    dropped: &DroppedClients,
 ) -> io::Result<TcpStream> {
     let mut failure = io::Error::other(format!(
         "this machine has no address but localhost from which to reach {to}"
     ));
+    let mut refused = None;
     for source in choose(client, to, sources) {
-        match connect_from(source, to).await {
-            Ok(instance) => return instance.set_nodelay(true).map(|()| instance),
+        let began = Instant::now();
+        let connecting = connect_from(source, to);
+        let connected = if let Source::Foreign(ip) = source {
+            let timed = timeout(dropped.timeout_for(ip), connecting).await;
+            let connected = timed.unwrap_or_else(|elapsed| Err(elapsed.into()));
+            match connected {
+                Ok(_) => dropped.record_success(ip),
+                Err(_) => refused = Some(ip),
+            }
+            connected
+        } else {
+            connecting.await
+        };
+        match connected {
+            Ok(instance) => {
+                if let Some(ip) = refused.filter(|_| began.elapsed() < PROMPT_TIME) {
+                    dropped.record_drop(ip);
+                }
+                return instance.set_nodelay(true).map(|()| instance);
+            }
             Err(error) => failure = error,
         }
     }
@@ -103,6 +178,19 @@ pub async fn connect_for(
 mod tests {
     use super::Source::{Foreign, Own, Usual};
     use super::*;
+
+    #[test]
+    fn a_drop_is_remembered_for_its_network_until_that_client_gets_through() {
+        let ip = |text: &str| text.parse::<IpAddr>().unwrap();
+        let dropped = DroppedClients::default();
+        dropped.record_drop(ip("100.100.0.2"));
+        dropped.record_success(ip("100.24.0.1"));
+        assert_eq!(dropped.timeout_for(ip("100.70.0.9")), DROPPED_TIMEOUT);
+        assert_eq!(dropped.timeout_for(ip("10.0.0.7")), FOREIGN_TIMEOUT);
+        assert!(dropped.note().is_some());
+        dropped.record_success(ip("100.100.0.2"));
+        assert_eq!(dropped.note(), None);
+    }
 
     /// Rule 168: databases and many administration pages trust localhost.
     #[test]

@@ -13,8 +13,8 @@ use serde_json::Value;
 
 use crate::parts::Parts;
 use crate::runtime_config::RuntimeConfig;
-use litefs_py_base::config::{ChangeError, LIVE, flat, is_shared, patch_of};
-use litefs_py_base::{NodeId, durable};
+use litefs_py_base::config::{ChangeError, LIVE, Receiver, flat, is_shared, patch_of};
+use litefs_py_base::{ClusterVersion, NodeId, durable};
 use litefs_py_logic::cluster::Change;
 use litefs_py_members::{ChangeFailure, Peers};
 use litefs_py_mesh::{Call, calls};
@@ -73,8 +73,13 @@ impl ClusterSettings {
     /// Changes the shared settings of a patch on all nodes, and its others here. Only the shared ones need a quorum.
     pub async fn change(self: &Arc<Self>, mut patch: Value) -> Result<(), ChangeError> {
         let checked = patch.clone();
-        self.blocking(move |this| this.config.preview(&checked).map(drop)).await?;
+        let config = self.blocking(move |this| this.config.preview(&checked)).await?;
         let values = shared_values(&patch);
+        // A node of the release before would drop the change for good.
+        if values.contains_key("notify") && config.notify.iter().any(Receiver::needs_version_6) {
+            let required = self.peers.require(ClusterVersion::V6, "this kind of receiver").await;
+            required.map_err(ChangeError::UpgradeUnfinished)?;
+        }
         if !values.is_empty() {
             let feature = "changing a setting on all nodes";
             let proposed = self.peers.propose(Change::Settings(values), feature, PROPOSE_TIMEOUT);
@@ -144,10 +149,10 @@ impl ClusterSettings {
         Ok(())
     }
 
-    async fn blocking(
+    async fn blocking<T: Send + 'static>(
         self: &Arc<Self>,
-        work: impl FnOnce(&Self) -> Result<(), ChangeError> + Send + 'static,
-    ) -> Result<(), ChangeError> {
+        work: impl FnOnce(&Self) -> Result<T, ChangeError> + Send + 'static,
+    ) -> Result<T, ChangeError> {
         let this = Arc::clone(self);
         let done = tokio::task::spawn_blocking(move || work(&this)).await;
         done.map_err(|error| ChangeError::Failed(error.to_string()))?

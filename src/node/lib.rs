@@ -40,6 +40,7 @@ mod scrub;
 mod sd_status;
 mod services;
 mod settings;
+pub mod setup;
 mod signals;
 mod standing;
 mod upgrade;

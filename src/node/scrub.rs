@@ -3,8 +3,11 @@
 //! All databases are read from time to time. An application's own reads find damaged pages, too, and so does
 //! `litefs-py check`.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use serde::{Deserialize, Serialize};
 
@@ -54,6 +57,8 @@ pub struct Scrubber {
     peers: Peers,
     databases: Arc<AllDatabases>,
     tasks: Tasks,
+    /// The damaged pages that could not be repaired, each with its database.
+    unrepaired: Arc<Mutex<BTreeSet<(DatabaseName, u32)>>>,
 }
 
 impl Scrubber {
@@ -62,7 +67,14 @@ impl Scrubber {
             peers: parts.peers.clone(),
             databases: Arc::clone(&parts.databases),
             tasks: parts.tasks.clone(),
+            unrepaired: Arc::default(),
         }
+    }
+
+    /// A database that still has a damaged page.
+    pub fn damaged_database(&self) -> Option<DatabaseName> {
+        let pages = self.unrepaired.lock().clone();
+        pages.into_iter().map(|(name, _)| name).find(|name| self.databases.find(name).is_some())
     }
 
     /// Reads all databases at every `interval`; never, if that is 0. Runs until the node stops.
@@ -103,6 +115,7 @@ impl Scrubber {
                 return tracing::error!(database = %name, %error, "reading the database failed");
             }
         };
+        self.unrepaired.lock().retain(|(of, pgno)| *of != name || scrubbed.rotten.contains(pgno));
         if scrubbed.rotten.is_empty() {
             return tracing::debug!(database = %name, pages = scrubbed.pages, "the scrub found no damaged page");
         }
@@ -139,6 +152,11 @@ impl Scrubber {
                 database = %name, pgno, why = why.to_string(),
                 "a damaged page could not be repaired; restart the node, so that it fetches the database again"
             ),
+        }
+        if repaired.is_ok() {
+            self.unrepaired.lock().remove(&(name.clone(), pgno));
+        } else {
+            self.unrepaired.lock().insert((name.clone(), pgno));
         }
         repaired.is_ok()
     }

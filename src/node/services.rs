@@ -15,6 +15,7 @@ use super::parts::Parts;
 use super::runtime_config::RuntimeConfig;
 use super::scrub::Scrubber;
 use super::upgrade::{FILES_IMPORTED, Upgrade};
+use litefs_py_base::jobs::JobStatus;
 use litefs_py_raft::RaftNode;
 
 /// The pause after the disk has refused a setting or the approvals.
@@ -55,12 +56,20 @@ impl Services {
         let incidents = IncidentService::start(parts, &health, &runtime_config, &recorder);
         let events = EventSource::new(parts, recorder);
         let applications = ApplicationService::start(parts, &health, &approvals);
-        let own = OwnHealth::new(parts, &health, &runtime_config, &applications);
+        let scrubber = Scrubber::new(parts);
+        let own = OwnHealth::new(
+            parts,
+            &health,
+            &runtime_config,
+            &applications,
+            &incidents.notifier,
+            &scrubber,
+        );
         Self {
             exchange: HealthExchange::start(parts, &health, own, &settings),
             backups: Backups::new(parts, &health, &bookmarks),
             webhooks: Webhooks::new(parts, &events, &bookmarks),
-            scrubber: Scrubber::new(parts),
+            scrubber,
             applications,
             events,
             health,
@@ -84,6 +93,7 @@ async fn follow_log(
     let index = raft.catch_up().await;
     let mut changes = raft.changes();
     let mut followed = None;
+    let status = JobStatus::new("storing the cluster's settings and approvals");
     loop {
         let state = raft.state();
         let now = Some((Arc::clone(state.settings()), Arc::clone(state.approvals())));
@@ -91,7 +101,9 @@ async fn follow_log(
         if followed != now {
             let applied = settings.follow_log(index).await.map_err(|why| why.to_string());
             let copied = approvals.copy().await.map_err(|why| why.to_string());
-            if let Err(why) = applied.and(copied) {
+            let failure = applied.and(copied).err();
+            status.note(failure.as_ref());
+            if let Some(why) = failure {
                 tracing::warn!(
                     why,
                     "cannot follow the cluster's settings and approvals; trying again"

@@ -1,4 +1,5 @@
-//! The signals that stop a daemon: SIGTERM, SIGINT, SIGUSR2 and SIGHUP. SIGUSR2 announces a restart
+//! The signals that stop a daemon: SIGTERM, SIGINT, SIGUSR1, SIGUSR2 and SIGHUP. SIGUSR1 says that something has
+//! failed, so that the stop is no planned work. SIGUSR2 announces a restart
 //! ([`super::fd_store`]). SIGHUP comes when the node's terminal is closed.
 
 use rustix::process::Signal;
@@ -10,6 +11,7 @@ pub struct StopSignals {
     term: Incoming,
     int: Incoming,
     restart: Incoming,
+    failure: Incoming,
     hangup: Hangup,
 }
 
@@ -20,16 +22,18 @@ impl StopSignals {
         let int = listen(SignalKind::interrupt())?;
         let hangup = Hangup::new().map_err(NodeError::io("listen for signals"))?;
         let restart = listen(SignalKind::user_defined2())?;
-        Ok(Self { term, int, restart, hangup })
+        let failure = listen(SignalKind::user_defined1())?;
+        Ok(Self { term, int, restart, failure, hangup })
     }
 
-    /// Waits for a signal. Returns the one that the node's application should get, too: SIGTERM for SIGHUP,
-    /// because many programs only read their configuration again at a SIGHUP.
+    /// Waits for a signal. Returns SIGTERM for SIGHUP, because the node's application gets the signal too, and many
+    /// programs only read their configuration again at a SIGHUP.
     pub async fn wait(&mut self) -> Signal {
         tokio::select! {
             _ = self.term.recv() => Signal::TERM,
             _ = self.int.recv() => Signal::INT,
             _ = self.restart.recv() => Signal::USR2,
+            _ = self.failure.recv() => Signal::USR1,
             () = self.hangup.wait() => Signal::TERM,
         }
     }

@@ -77,6 +77,7 @@ fn each_mistake_has_its_line_and_its_cause() {
         (&format!("ssh_keys:\n  - {}", &KEY[..60]), 7, "not a whole public key"),
         ("ssh_keys: [\"-----BEGIN OPENSSH PRIVATE KEY-----\"]", 6, "a private key"),
         ("notify: [{ntfy: ntfy.sh/topic}]", 6, "notify: write http://"),
+        ("heartbeat: 'https://me:a/b@host/c'", 6, "heartbeat: the URL would be misread"),
         ("backup: {url: /mnt/backup}", 6, "not a valid target"),
         ("backup: {url: \"s3://b/p\"}", 6, "needs credentials"),
         ("backup: {url: \"s3://b/p\", credentials: cluster.yml}", 6, "aws_access_key_id"),

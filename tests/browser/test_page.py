@@ -291,6 +291,49 @@ def test_the_log_has_each_line_of_a_burst_and_loads_earlier_ones(cluster, visit)
         assert lines.all_text_contents() == [f"line {number}" for number in range(2500)]
 
 
+def test_the_log_marks_where_the_lines_of_one_member_are_not_loaded(cluster, visit):
+    """The application has moved from the first node to the second, which has logged more than the page loads."""
+    first, second, _ = cluster.nodes
+    for node, numbers in ((first, range(10)), (second, range(10, 260))):
+        (directory := node.directory / "apps" / "moved").mkdir(parents=True)
+        (directory / "log").write_text("".join(f"{it + 1}000 line {it}\n" for it in numbers))
+    with running(first, "moved"):
+        page = visit(first)
+        page.get_by_role("button", name="Log in").click()
+        log_in(page)
+        expect(page.get_by_role("button", name="Log out")).to_be_focused()
+        card = page.get_by_role("article", name="moved")
+        card.get_by_text("Log", exact=True).click()
+        rows = card.get_by_role("log").locator("div")
+        expect(rows).to_have_count(211)
+        before, gap, after = rows.all_text_contents()[9:12]
+        assert before.endswith("line 9") and after.endswith("line 60")
+        assert gap == f"[the earlier lines of {second.name} are not loaded]"
+        earlier = card.get_by_role("button", name="Load earlier lines")
+        earlier.click()
+        expect(rows).to_have_text([re.compile(f"line {number}$") for number in range(260)])
+        expect(earlier).to_be_hidden()
+
+
+def test_errors_go_away_when_the_node_answers_again(cluster, visit):
+    """The test plays the outage, during which the operator tries to log out and to check the machine."""
+    page = visit(cluster.leader())
+    page.get_by_role("button", name="Log in").click()
+    log_in(page)
+    expect(page.get_by_role("button", name="Log out")).to_be_visible()
+    for button, error in (
+        ("Check the machine again", "The state of the machine is unknown"),
+        ("Log out", "You are still logged in"),
+    ):
+        page.route("**/*", lambda route: route.abort())
+        expect(page.locator("#verdict")).to_contain_text("does not answer")
+        page.get_by_role("button", name=button).click()
+        expect(page.get_by_text(error)).to_be_visible()
+        page.unroute_all(behavior="wait")
+        expect(page.get_by_text(error)).to_be_hidden()
+    expect(page.get_by_role("button", name="Log in")).to_be_visible()
+
+
 def test_a_hidden_page_and_an_old_one_do_not_say_safe(cluster, visit):
     """The test changes the node's answers, and plays the browser that hides the page and stops its timers."""
     node, safety = cluster.leader(), {"level": "safe", "problems": []}
@@ -429,6 +472,10 @@ def test_buttons_back_up_restore_undo_and_check(cluster, visit, tmp_path):
         expect(ask(page, "Restore", database=name, state="$(yesterday)")).to_contain_text(
             "$(yesterday)"
         )
+        last = page.locator("#last-restore")
+        expect(last).to_contain_text(re.compile(r"UTC: The restore of .* failed"))
+        cluster.command("restore", "--in-place", "--config", node.config, "--", name)
+        expect(last).not_to_contain_text("failed")
         expect(ask(page, "Restore", database=name, state=before, name="-copy.db")).to_contain_text(
             "was restored"
         )
@@ -467,7 +514,7 @@ def test_on_a_new_cluster_a_login_restores_a_directory_from_a_phone(make_cluster
         expect(ask(page, "Back up now")).to_contain_text("has everything")
         assert "token" not in page.url
         expect(page.locator("#backups [data-column='Restorable from']")).to_contain_text("UTC")
-        cluster.command("backup", "keep", "first", "--config", node.config)
+        cluster.command("backup", "keep", "first-with-a-rather-long-name", "--config", node.config)
         before = moment()
         run("rm", node.mount / "shop/a.txt", node.mount / "shop/<b> é/b.txt")
         back_up(node)
@@ -480,6 +527,7 @@ def test_on_a_new_cluster_a_login_restores_a_directory_from_a_phone(make_cluster
         browser.get_by_label("Kept states").select_option(index=1)
         expect(names).to_have_text(["<b> é/", "a.txt"])
         expect(browser.get_by_label("Kept states")).to_contain_text("first")
+        assert browser.evaluate("dialog => dialog.scrollWidth - dialog.clientWidth") == 0
         browser.get_by_role("button", name="1 day ago").click()
         expect(browser.get_by_role("status")).to_have_class("bad")
         browser.get_by_label("Time", exact=True).fill(before)

@@ -2,6 +2,7 @@
 
 import socket
 import sys
+import tempfile
 import time
 import urllib.request
 
@@ -29,6 +30,7 @@ socketserver.TCPServer.allow_reuse_address = True
 socketserver.TCPServer(("127.0.0.1", int(port)), Handler).serve_forever()
 """
 CONNECT = "import socket, sys; socket.create_connection(('127.0.0.1', int(sys.argv[1])))"
+CONNECT_BY_PATH = "import socket, sys; socket.socket(socket.AF_UNIX).connect(sys.argv[1])"
 
 
 def order(port):
@@ -56,8 +58,8 @@ class Shop:
         self.app("clone", "shop", name, "--yes", "--listen", f"127.0.0.1:{port}", *words)
         return port
 
-    def can_connect(self, name, port):
-        done = self.app("exec", name, "--", sys.executable, "-c", CONNECT, port, check=False)
+    def can_connect(self, name, to, script=CONNECT):
+        done = self.app("exec", name, "--", sys.executable, "-c", script, to, check=False)
         assert done.returncode == 0 or "ConnectionRefusedError" in done.stderr, done
         return done.returncode == 0
 
@@ -85,6 +87,22 @@ def test_a_clone_reaches_nothing_and_stays_a_clone(shop):
     with socket.create_server(("127.0.0.1", 0)) as mail:
         port = mail.getsockname()[1]
         assert shop.can_connect("shop", port) and not shop.can_connect("copy", port)
+    # These sockets are younger than the clone.
+    for parent in ("/var/lib", "/tmp", "/run", "/dev"):
+        with (
+            tempfile.TemporaryDirectory(dir=parent) as folder,
+            socket.socket(socket.AF_UNIX) as store,
+        ):
+            store.bind(f"{folder}/socket")
+            store.listen()
+            reaching = [
+                name
+                for name in ("shop", "copy")
+                if shop.can_connect(name, f"{folder}/socket", CONNECT_BY_PATH)
+            ]
+            assert reaching == ["shop"], parent
+    own = "import socket as s; a = s.socket(1); a.bind('/tmp/own'); a.listen(); s.socket(1).connect('/tmp/own')"
+    shop.app("exec", "copy", "--", sys.executable, "-c", own)
     (shop.mount / "secret").write_text("")
     assert shop.app("exec", "copy", "--", "ls", shop.mount).stdout.split() == ["copy", "shop"]
     for words, code in [

@@ -11,7 +11,7 @@ import pytest
 from harness import wait_for
 from harness.deploys import history, outcomes, phase, running, safety, set_backup, until_served
 from harness.exit_codes import DATA, NO_INPUT, RELEASE_FAILED, UNAVAILABLE, USAGE
-from harness.shop import Customer
+from harness.shop import Customer, Queue
 
 
 def test_rule_157_a_client_loses_nothing_in_good_broken_and_unhealthy_updates(shop, measured):
@@ -140,6 +140,27 @@ def test_rule_158_a_client_at_the_own_port_does_not_reach_a_release_that_fails(s
         until_served(customer, "v1")
     assert done.returncode == UNAVAILABLE and "Clients wait" in done.stdout, done
     assert customer.versions() == shop.column("starts") == {"v1"} and shop.lost(customer) == set()
+
+
+@pytest.mark.parametrize(("protocol", "dies"), [("tcp", False), ("udp", False), ("tcp", True)])
+def test_rule_158_an_order_that_a_failing_release_has_fetched_stays(shop, cluster, protocol, dies):
+    """The log has to know of the connection before the release gets the order, because its machine may die next."""
+    queue = Queue(protocol)
+    with running(cluster, shop.add().words("update", *shop.version("bad", protocol, queue.port))):
+        active = next(node for node in cluster.nodes if node.name == shop.status()["node"])
+        queue.hand_out(timeout_seconds=120)
+        if dies:
+            cluster.kill(active)
+        wait_for(lambda: phase(shop) is None, 120, "the end of the update")
+    assert outcomes(shop)[1] == "update failed" and Queue.ORDER in shop.column("orders")
+
+
+def test_a_release_that_has_talked_only_to_itself_is_taken_back(shop):
+    with Customer(shop.add().port) as customer:
+        until_served(customer, "v1")
+        done = shop.ask("update", *shop.version("bad", "alone", 1), check=False)
+        assert done.returncode == UNAVAILABLE and "was taken back" in done.stderr, done
+    assert shop.lost(customer) == set()
 
 
 def test_a_release_that_exits_fails_at_once_and_a_blind_rollback_discards_nothing(shop):

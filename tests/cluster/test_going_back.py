@@ -73,8 +73,13 @@ def test_a_copy_that_is_one_transaction_short_leaves_the_application_down(shop, 
     assert "differ from the saved state in shop.db" in why
     assert phase(shop) == "reverting" and 1 in shop.column("orders")
     assert shop.status()["state"] != "running"
-    shop.ask("start", check=False)
-    wait_for(lambda: phase(shop) is None, 60, "the end of the update")
+
+    def is_ended_by_a_start():
+        """A start is refused while a node is trying the way back again."""
+        shop.ask("start", check=False)
+        return phase(shop) is None
+
+    wait_for(is_ended_by_a_start, 60, "the end of the update")
 
 
 def test_a_turned_link_is_deployed_and_its_failed_code_does_not_run_again(shop, tmp_path):

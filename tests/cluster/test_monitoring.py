@@ -38,6 +38,9 @@ NOT_BASE = (
 # The labels and their allowed values. At most a thousand databases get a label.
 LABELS = {
     "area",
+    "kind",
+    "subject",
+    "planned",
     "outcome",
     "role",
     "member",
@@ -165,8 +168,13 @@ def test_openmetrics_is_served_on_request(cluster):
 
 def test_manual_dashboard_and_alerts_use_existing_metrics(metrics):
     """Each name that they use exists; each metric is in the manual, and in the dashboard."""
-    # test_witness.py has a cluster with a witness.
-    there = {*metrics.kinds, "litefs_py_witness_usable", "litefs_py_witness_one_copy"}
+    # test_witness.py has a cluster with a witness, and test_problems.py one with problems.
+    there = {
+        *metrics.kinds,
+        "litefs_py_witness_usable",
+        "litefs_py_witness_one_copy",
+        "litefs_py_problems",
+    }
     tables = "".join(
         x for x in (DOCS / "reference/metrics.md").read_text().splitlines(True) if x[0] == "|"
     )
@@ -186,6 +194,9 @@ def test_manual_dashboard_and_alerts_use_existing_metrics(metrics):
         assert rule["labels"]["severity"] in ("critical", "warning")
         assert rule["annotations"].keys() == {"summary", "description"}
     assert len({rule["alert"] for rule in rules}) == len(rules)
+    schemas = json.loads((DOCS / "reference/openapi.json").read_text())["components"]["schemas"]
+    selected = "|".join(re.findall(r'kind=~?"([^"]*)"', " ".join(rule["expr"] for rule in rules)))
+    assert set(selected.split("|")) <= set(schemas["ProblemKind"]["enum"])
 
 
 # The log

@@ -120,9 +120,14 @@ def test_the_heartbeat_and_the_checks_follow_the_backup(cluster, db, tmp_path):
             assert "backup.targets" in message()["text"]
             assert (node.ask("/safe")[0], inbox.bodies("/beat")) == (503, [])
             assert cli(cluster, "status", "--check").returncode == TRY_AGAIN
+            assert doctor(cluster, "heartbeat")[-1][0] == "warning"
             set_everywhere(node, "backup.targets", [target.settings])
         wait_for(lambda: inbox.bodies("/beat") and node.ask("/safe")[0] == 200, LONG, "a heartbeat")
+        called = time.monotonic()
         wait_for(lambda: cli(cluster, "status", "--check").returncode == 0, LONG, "the check")
+        assert cli(cluster, "config", "set", "heartbeat", url_file).stderr == ""
+        wait_for(lambda: inbox.bodies("/beat")[1:], 60, "the next heartbeat")
+        assert time.monotonic() - called < 55, "a monitor expects a call every minute"
 
         back_up(node)
         cluster.command("restore", db, "--in-place", "--config", node.config)
@@ -183,7 +188,7 @@ def test_a_reboot_is_quiet_and_the_history_survives_it(cluster, tmp_path):
     node = cluster.followers()[0]
     with Inbox(node) as inbox:
         cluster.kill(stopped, signal.SIGTERM)
-        wait_for(lambda: incidents(node, "member_lost", stopped.name)[-1:], LONG, "the incident")
+        wait_for(lambda: "member_lost" in str(node.ask("/cluster")[1]), LONG, "the absence")
         # A later problem is told, so the loss has lasted long enough for a message.
         target = Target.in_directory(tmp_path / "backup")
         with inbox.incident("backup_failing") as message, backing_up(cluster.running(), target):

@@ -1,15 +1,18 @@
 """Each kind of problem is caused and ended, and a receiver hears of both. The kinds that are missing here are in
-test_notify.py, test_health.py and test_clocks.py. Those of locks are in tests/files."""
+test_notify.py, test_problems.py, test_health.py and test_clocks.py. Those of locks are in tests/files."""
 
 import json
 import os
+import resource
 import signal
 import sys
-from contextlib import ExitStack, closing, contextmanager
+import time
+from contextlib import ExitStack, closing, contextmanager, suppress
 
 import pytest
+from test_corruption import FILL, checkpointed, flip
 
-from harness import LONG, PROGRAM, Machine, run, taken_down, wait_for
+from harness import LONG, PROGRAM, Machine, SqlError, run, taken_down, wait_for
 from harness.applications import Program
 from harness.backups import ROWS, TABLE, Target, back_up, backing_up, configure
 from harness.guards import LONG_LEASE, Guard, wait_for_state
@@ -81,6 +84,116 @@ def test_a_damaged_backup(cluster, inbox, db, tmp_path):
         configure(cluster.nodes, drill_interval="1h")
         assert db in message()["text"]
         configure(cluster.nodes, drill_interval="1s")
+
+
+def test_a_disk_that_runs_low(tmp_path):
+    """The node still has its reserve, which is 80 MB here."""
+    node = Machine(tmp_path, "n1")
+    node.data.mkdir(parents=True)
+    run("mount", "-t", "tmpfs", "-o", "size=256m,mode=700", "tmpfs", node.data)
+    # Taking the node down removes that mount too.
+    with (
+        taken_down([node]),
+        Inbox(node.init().start()) as inbox,
+        inbox.incident("disk_low", "n1") as message,
+    ):
+        disk = os.statvfs(node.data)
+        run("fallocate", "-l", disk.f_bavail * disk.f_frsize - (95 << 20), node.data / "filler")
+        message()
+        assert inbox.told("member_unfit") == []
+        (node.data / "filler").unlink()
+
+
+def test_few_file_descriptors(cluster, inbox):
+    node = cluster.followers()[0]
+    limits = resource.prlimit(node.pid, resource.RLIMIT_NOFILE)
+    with inbox.incident("descriptors_low", node.name) as message, ExitStack() as stack:
+        for _ in range(200):
+            connection = stack.enter_context(closing(node.connection(LONG)))
+            connection.request("GET", "/liveness")
+            connection.getresponse().read()
+        in_use = len(os.listdir(f"/proc/{node.pid}/fd"))
+        resource.prlimit(node.pid, resource.RLIMIT_NOFILE, (in_use + 40, limits[1]))
+        stack.callback(resource.prlimit, node.pid, resource.RLIMIT_NOFILE, limits)
+        message()
+
+
+def test_a_job_that_keeps_failing(cluster, inbox):
+    """The node cannot store a setting of the cluster."""
+    leader, node = cluster.leader(), cluster.followers()[0]
+    with inbox.incident("job_failing", node.name) as message:
+        run("chattr", "+i", node.data)
+        try:
+            setting = ("config", "set", "backup.keep_daily", "9", "--config", leader.config)
+            cluster.command(*setting, check=False)
+            assert "settings" in message()["text"]
+        finally:
+            run("chattr", "-i", node.data)
+
+
+# Databases
+
+
+def test_damaged_pages(make_cluster, db):
+    cluster = make_cluster(settings={"scrub_interval: 24h": "scrub_interval: 1s"})
+    cluster.create(db, *FILL)
+    node = cluster.followers()[0]
+    wait_for(lambda: checkpointed(node, db), LONG, "a checkpoint")
+    with Inbox(node) as inbox, inbox.incident("pages_damaged", node.name) as message:
+        flip(node, db, 20)
+        message()
+
+
+def test_a_wal_that_a_reader_keeps(tmp_path):
+    with taken_down([Machine(tmp_path, "n1")]) as (node,), Inbox(node.init().start()) as inbox:
+        node.sql("a.db", "CREATE TABLE t(x)", "INSERT INTO t VALUES (1)")
+        with inbox.incident("wal_growing", "n1") as message:
+            with node.client("a.db") as reader, node.client("a.db") as writer:
+                reader.run("BEGIN")
+                reader.run("SELECT count(*) FROM t")
+                for letter in "ab" * 26:
+                    writer.run(f"UPDATE t SET x = printf('%.*c', 20000000, '{letter}')")
+                assert "a.db" in message()["text"]
+            node.sql("a.db", "PRAGMA wal_checkpoint(TRUNCATE)")
+
+
+def test_a_commit_in_doubt(cluster, inbox, db):
+    cluster.create(db, "CREATE TABLE t(x)")
+    leader = cluster.leader()
+    with inbox.incident("commits_in_doubt", leader.name) as message, leader.client(db) as client:
+        client.run("BEGIN IMMEDIATE")
+        client.run("INSERT INTO t VALUES (1)")
+        cluster.kill_all_but(leader)
+        with leader.impatient(), pytest.raises(SqlError):
+            client.run("COMMIT")
+        cluster.heal()
+        message()
+
+
+def test_slow_commits_and_a_leader_that_keeps_changing(make_cluster, db):
+    """Each commit waits for a quorum, which is frozen for a while."""
+    cluster = make_cluster()
+    cluster.create(db, "CREATE TABLE t(x)")
+    node = cluster.nodes[0]
+    with Inbox(node) as inbox, node.client(db) as client:
+        with inbox.incident("commits_slow", node.name):
+            deadline = time.monotonic() + 4 * LONG
+            while not inbox.told("commits_slow") and time.monotonic() < deadline:
+                client.run("BEGIN IMMEDIATE")
+                client.run("INSERT INTO t VALUES (1)")
+                for other in cluster.followers_of(node):
+                    cluster.pause(other)
+                client.start(sql="COMMIT", args=[])
+                time.sleep(1.2)
+                cluster.heal()
+                with suppress(SqlError):
+                    client.finish()
+        with inbox.incident("leader_unstable") as message:
+            for _ in range(6):
+                cluster.kill(cluster.leader())
+                cluster.leader()
+                cluster.heal()
+            message()
 
 
 # Applications
@@ -269,6 +382,9 @@ def test_a_reboot_of_all_machines_is_quiet(make_cluster, tmp_path):
         started = [start(node) for node in others]
         wait_for(lambda: first.ask("/safe")[0] == 200, LONG, "safety")
 
+        def safety():
+            return first.by_socket("/cluster")[1]["safety"]
+
         def open_kinds():
             return {one["kind"] for one in first.by_socket("/incidents")[1] if not one["until_ms"]}
 
@@ -279,15 +395,15 @@ def test_a_reboot_of_all_machines_is_quiet(make_cluster, tmp_path):
                 cluster.kill(guard.node, signal.SIGTERM)
             starts = [cluster.restarting(first)]
             wait_for(lambda: first.ask("/incidents")[0] == 200, LONG, "the first node")
-            wait_for(lambda: {"no_quorum", "member_lost"} <= open_kinds(), LONG, "the outage")
+            wait_for(lambda: safety()["level"] == "failing", LONG, "the outage")
             for process in [*starts, *map(cluster.restarting, others)]:
                 process.wait(LONG)
             for node in cluster.nodes:
                 cluster.has_restarted(node)
-            wait_for(lambda: "application_down" in open_kinds(), LONG, "the missing guards")
+            wait_for(lambda: "application_down" in str(safety()), LONG, "the missing guards")
             for node in others:
                 start(node)
-            wait_for(lambda: not open_kinds(), LONG, "the end of all problems")
+            wait_for(lambda: not open_kinds() and not safety()["problems"], LONG, "safety")
             assert inbox.requests == []
 
 

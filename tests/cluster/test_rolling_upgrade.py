@@ -203,6 +203,17 @@ def test_the_release_before_is_refused_once_the_version_is_raised(nodes, tmp_pat
     assert not n3.is_ready()
 
 
+def test_a_new_kind_of_receiver_waits_for_the_end_of_the_upgrade(nodes):
+    upgraded = nodes[0]
+    assert upgraded.stop() == 0
+    upgraded.program = PROGRAM
+    upgraded.start()
+    refused = upgraded.ask_cli("config", "set", "notify", "[{gotify: /run/url}]", check=False)
+    assert refused.returncode and "this kind of receiver" in refused.stderr
+    upgraded.ask_cli("config", "set", "notify", "[{ntfy: /run/url}]")
+    wait_for(lambda: not status(upgraded)["config_differences"], LONG, "the same settings")
+
+
 @pytest.mark.skipif(not REFUSED, reason="needs LITEFS_PY_REFUSED (make torture PART=upgrade)")
 def test_a_release_before_the_one_before_is_refused(nodes, tmp_path):
     n1, n2, n3 = nodes

@@ -107,10 +107,16 @@ def test_a_write_outside_fails_at_once_and_is_reported(cluster, name, outside, t
             (f"os.rename('{tmp_path}/upload', '{outside}/moved/a')", "moved/a", "moved"),
             (f"os.symlink('{outside}/linked', '{link}'); open('{link}/a', 'w')", "linked/a", "linked"),
             (f"open('{outside}/kept/old', 'r+')", "kept/old", "kept"),
+            (f"os.mkdir('below', dir_fd=os.open('{outside}/data', 0))", "data/below", "data/below"),
+            (f"os.symlink('a', '{outside}/data/link')", "data/link", "data"),
+            (f"os.rmdir('{outside}/moved')", "moved", ""),
+            (f"socket.socket(socket.AF_UNIX).bind('{outside}/data/socket')", "data/socket", "data"),
+            # The child is gone before anybody can look at its directory.
+            (f"if os.system('cd {outside}/data; exec touch brief'): raise sqlite3.Error", "data/brief", "data"),
             (f"sqlite3.connect('{outside}/data/a.db').execute('create table t(x)')", "data/a.db", "data"),
         ]:  # fmt: skip
             assert do(code) in (errno.EACCES, errno.EXDEV, -1), code
-            wanted = f"it may not write {outside}/{path}; give --replicate or --local for {outside}/{directory}"
+            wanted = f"it may not write {outside}/{path}; give --replicate or --local for {outside / directory}"
             wait_for(lambda wanted=wanted: wanted in warnings(other, name), LONG, wanted)
         for change in ("unlink(%r)", "truncate(%r, 0)"):
             assert do("os." + change % f"{outside}/kept/old") == errno.EACCES
@@ -134,6 +140,33 @@ def test_replicated_local_and_temporary_paths_can_be_written(cluster, name, outs
         assert do(f"os.mkdir('{outside}/__pycache__')") == errno.EACCES
         wait_until_steady(node, name)
         assert not warnings(node, name)
+
+
+def test_signals_interrupt_no_call_on_a_local_disk(cluster, name, tmp_path):
+    code = f"""
+import signal
+signal.signal(signal.SIGALRM, lambda *_: None)
+signal.setitimer(signal.ITIMER_REAL, 0.0002, 0.0002)
+try:
+    for _ in range(2000):
+        os.mkdir("{tmp_path}/a"); os.rename("{tmp_path}/a", "{tmp_path}/b"); os.rmdir("{tmp_path}/b")
+finally:
+    signal.setitimer(signal.ITIMER_REAL, 0)
+"""
+    with obeying(cluster.nodes[0], name) as do:
+        assert do(code) == 0
+
+
+def test_a_share_that_is_mounted_later_on_a_local_path_can_be_written(cluster, name, outside):
+    share = outside / "share"
+    with obeying(cluster.nodes[0], name, "--local", share) as do, ExitStack() as mounts:
+        for _ in range(2):
+            assert do(f"open('{share}/a', 'w').close()") == 0
+            run("mount", "--types", "tmpfs", "share", share)
+            mounts.callback(run, "umount", "--lazy", share)
+            wait_for(lambda: do(f"open('{share}/b', 'w').close()") == 0, LONG, "a write")
+            assert os.listdir(share) == ["b"]
+        assert status_of(cluster.nodes[0], name)["grants"] == 1
 
 
 def test_a_kernel_without_landlock_is_reported_until_that_is_accepted(cluster, name, outside):
@@ -204,6 +237,21 @@ def test_the_plan_and_the_check_of_app_add_name_the_path(app, outside):
     )
     app("update", "--yes", "--local", outside)
     assert (outside / "started").exists()
+
+
+def test_a_refused_write_of_app_exec_says_nothing_about_the_application(
+    cluster, app, name, outside
+):
+    script = (
+        'until test -e "$LITEFS_PY_APP_DATA/go"; do sleep 0.1; done; touch "$0/own"; exec sleep 600'
+    )
+    app("add", "--yes", "--prefer", "n1", "--lease", "20s", "--", "sh", "-c", script, outside)
+    node = cluster.nodes[0]
+    assert app("exec", "--", "touch", outside / "other", check=False).returncode
+    app("exec", "--", "touch", node.mount / name / "go")
+    wait_for(lambda: f"may not write {outside}/own" in warnings(node, name), LONG)
+    wait_for(lambda: f"may not write {outside}/own" in app("logs").stdout, LONG)
+    assert f"may not write {outside}/other" not in app("logs").stdout
 
 
 def test_a_new_command_runs_as_the_owner_of_its_data(cluster, app, name):

@@ -1,11 +1,13 @@
 """one-instance: the schedules that break simpler designs, on machines in namespaces. The client only knows the floating
 address, and the application counts in memory, so that a second writer shows."""
 
+import json
 import re
 import signal
 import socket
 import socketserver
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 
@@ -517,6 +519,27 @@ def test_a_node_that_keeps_ending_is_restarted_ever_more_slowly(tmp_path):
         end_process(process)
 
 
+def test_a_second_supervisor_of_a_node_waits_for_the_first(tmp_path):
+    machine = Machine(tmp_path, "twice", PROGRAM).init()
+    command = ["env", "LITEFS_PY_DEV_NODE_PROGRAM=false", PROGRAM, "node", "--restart"]
+    processes = []
+
+    def start(log, words):
+        processes.append(spawn(*command, "--config", machine.config, log=log))
+        wait_for(lambda: words in log.read_text(), LONG, words)
+
+    try:
+        start(tmp_path / "first", "starting it again")
+        start(second := tmp_path / "second", "waiting for the other node")
+        assert "starting it again" not in second.read_text()
+        processes[0].terminate()
+        wait_for(lambda: "starting it again" in second.read_text(), LONG, "its turn")
+    finally:
+        for process in processes:
+            process.terminate()
+            end_process(process)
+
+
 def test_a_forwarded_client_keeps_its_address(site, name):
     """Rule 168. A client of another family than the instance's port gets an address that stands for none."""
     holder = site.nodes[0]
@@ -528,6 +551,32 @@ def test_a_forwarded_client_keeps_its_address(site, name):
     while site.guards:
         site.guards.pop().stop()
     assert str(TO) not in run("ip", "-n", holder.name, "rule").stdout
+
+
+@pytest.mark.parametrize("entry", [0, 1], ids=["by the guard", "by the node"])
+def test_a_firewall_that_drops_a_clients_address_is_found_once_and_reported(site, name, entry):
+    """Tailscale drops its own addresses on all other interfaces."""
+    holder, client = site.nodes[0], site.network.address("client")
+    site.run_application(name, holder)
+    nft = [*holder.inside, "nft"]
+    chain = f"chain input {{ type filter hook input priority 0; iif lo ip saddr {client} drop; }}"
+
+    def seconds_of_request():
+        began = time.monotonic()
+        assert site.answer(host=site.nodes[entry].address)["client"] == holder.address
+        return time.monotonic() - began
+
+    def is_reported():
+        return "a firewall such as Tailscale's" in json.dumps(holder.ask("/cluster")[1])
+
+    run(*nft, f"table ip tunnel {{ {chain}; }}")
+    try:
+        wait_for(lambda: seconds_of_request() < 0.5, LONG, "a request that waits for no timeout")
+        wait_for(is_reported, LONG, "the note")
+    finally:
+        run(*nft, "delete table ip tunnel")
+    wait_for(lambda: site.answer(host=site.nodes[entry].address)["client"] == client, LONG)
+    wait_for(lambda: not is_reported(), LONG, "the end of the note")
 
 
 def test_without_the_rights_for_that_a_client_does_not_look_like_localhost(site, name):

@@ -50,6 +50,19 @@ def test_a_database_outside_the_mount_is_reported_with_its_path(cluster, name, t
     wait_for(lambda: not warnings(other, name), LONG)
 
 
+def test_a_planned_move_is_refused_while_a_database_would_stay_behind(cluster, name, tmp_path):
+    node, other, _ = cluster.nodes
+    database = tmp_path / "outside.db"
+    command = [sys.executable, "-S", "-c", KEEPS_OPEN, database]
+    with started(Guard(node, name, *LONG_LEASE, ports=NO_PORTS, command=command)):
+
+        def is_refused():
+            code, answer = other.by_socket(f"/applications/{name}/move", "POST")
+            return code == 412 and f"keeps data in {database}, which would stay" in answer["error"]
+
+        wait_for(is_refused, LONG)
+
+
 def test_a_port_that_survives_the_kill_is_reported(cluster, name):
     node = cluster.nodes[0]
     with started(Guard(node, name, *LONG_LEASE, command=["sleep", "600"])) as guard:

@@ -211,6 +211,9 @@ def test_only_containers_with_the_same_secret_form_a_cluster(containers):
     assert " serves " not in n3.log()
     n3.run(application="exit 4")
     assert n3.ends(90) == 4
+    # Neither stop of its node was planned work.
+    stops = [one for one in n1.by_socket("/incidents")[1] if one["kind"] == "member_stopped"]
+    assert [one for one in stops if one["until_ms"] is None] == []
 
     # An orphan is reaped.
     n1.served()

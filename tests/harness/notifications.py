@@ -6,6 +6,7 @@ import shutil
 import threading
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.parse import quote
 from urllib.request import ProxyHandler, build_opener
 
 from harness.processes import LONG, end_process, free_port, run, spawn, wait_for
@@ -23,7 +24,7 @@ class Inbox:
 
     def __init__(self, node=None):
         # `requests` has the path and the body of each one that was answered with 200.
-        self.node, self.requests, self.code = node, [], 200
+        self.node, self.requests, self.code, self.answer = node, [], 200, ""
         self.server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         self.server.inbox = self
         self.url = f"http://127.0.0.1:{self.server.server_port}"
@@ -58,7 +59,8 @@ class Inbox:
             told = self.told(kind, subject)
             return [one for one in told if (one["about"]["until_ms"] is not None) == is_over]
 
-        return wait_for(found, LONG, f"a message about {kind}{' being over' * is_over}")[-1]
+        # Some problems last for a minute after their cause.
+        return wait_for(found, 4 * LONG, f"a message about {kind}{' being over' * is_over}")[-1]
 
     @contextmanager
     def incident(self, kind, subject=None):
@@ -80,8 +82,10 @@ class Handler(BaseHTTPRequestHandler):
         if code == 200:
             inbox.requests.append((self.path, body.decode()))
         self.send_response(code)
-        self.send_header("content-length", "0")
+        answer = inbox.answer.encode()
+        self.send_header("content-length", str(len(answer)))
         self.end_headers()
+        self.wfile.write(answer)
 
     do_GET = do_POST
 
@@ -95,7 +99,7 @@ def find_ntfy():
 
 
 @contextmanager
-def ntfy(program, directory):
+def ntfy(program, directory, password="secret-word"):
     """Runs ntfy, on whose topics anyone may read, and only one user may publish. Yields the URL of a topic with that
     user's password, and a function that returns the topic's messages."""
     address, config = f"127.0.0.1:{free_port()}", directory / "ntfy.yml"
@@ -116,8 +120,8 @@ def ntfy(program, directory):
     try:
         wait_for(lambda: "Listening on" in (directory / "ntfy.log").read_text(), LONG, "ntfy")
         add_user = [program, "user", "--config", config, "add", "--role=admin", "me"]
-        run(*add_user, env=os.environ | {"NTFY_PASSWORD": "secret-word"})
-        yield f"http://me:secret-word@{address}/secret-topic", messages
+        run(*add_user, env=os.environ | {"NTFY_PASSWORD": password})
+        yield f"http://me:{quote(password, safe='')}@{address}/secret-topic", messages
     finally:
         server.terminate()
         end_process(server)

@@ -7,11 +7,14 @@ migration would. The flaws are:
 - `unhealthy`: it takes orders, but fails its health check;
 - `slow`: like `unhealthy`, until FILE exists;
 - `fails`: like `unhealthy`, but it exits when FILE exists;
-- `late`: it works until FILE exists, and exits from then on.
+- `late`: it works until FILE exists, and exits from then on;
+- `tcp` and `udp`: it fetches one order from a `Queue` on the port FILE, acknowledges it, and exits;
+- `alone`: like `broken`, after it has talked to itself, and has found the port FILE closed.
 """
 
 import json
 import os
+import select
 import shlex
 import signal
 import socket
@@ -22,6 +25,32 @@ import time
 from contextlib import closing
 from pathlib import Path
 
+SOCKET_TYPES = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM}
+
+
+def fetch_order(database: sqlite3.Connection, kind: int, port: int) -> None:
+    with socket.socket(type=kind) as queue:
+        queue.connect(("127.0.0.1", port))
+        queue.send(b"next")
+        # A datagram can get lost.
+        while not select.select([queue], [], [], 0.2)[0]:
+            if kind == socket.SOCK_DGRAM:
+                queue.send(b"next")
+        with database:
+            database.execute("insert into orders values (?)", (int(queue.recv(100)),))
+        queue.send(b"done")
+
+
+def talk_to_itself(closed_port: int) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        socket.create_connection(server.getsockname()).close()
+    with socket.socket(type=socket.SOCK_DGRAM) as datagrams:
+        datagrams.bind(("127.0.0.1", 0))
+        datagrams.sendto(b"hello", datagrams.getsockname())
+        datagrams.recv(100)
+    with socket.socket() as client:
+        assert client.connect_ex(("127.0.0.1", closed_port))
+
 
 def serve(port, version, flaw="", file=""):
     database = sqlite3.connect(Path(os.environ["LITEFS_PY_APP_DATA"]) / "shop.db", timeout=20)
@@ -29,11 +58,15 @@ def serve(port, version, flaw="", file=""):
         database.execute("create table if not exists orders(id)")
         database.execute("create table if not exists starts(version)")
         database.execute("insert into starts values (?)", (version,))
-        if flaw == "broken":
+        if flaw in ("broken", "alone"):
             database.execute("delete from orders")
     stopping = threading.Event()
     signal.signal(signal.SIGTERM, lambda *_: stopping.set())
-    if flaw == "broken":
+    if flaw in SOCKET_TYPES:
+        fetch_order(database, SOCKET_TYPES[flaw], int(file))
+    if flaw == "alone":
+        talk_to_itself(int(file))
+    if flaw in ("broken", "alone", *SOCKET_TYPES):
         sys.exit("the migration has failed")
     with socket.create_server(("127.0.0.1", int(port))) as server:
         server.settimeout(0.02)
@@ -96,6 +129,29 @@ class Customer:
     def longest_pause(self, since):
         times = [since, *(one for one in self.times.copy() if one > since)]
         return max(later - earlier for earlier, later in zip(times, times[1:], strict=False))
+
+
+class Queue:
+    """Has one order for a shop that asks for it."""
+
+    ORDER = 7
+
+    def __init__(self, protocol: str):
+        self.socket = socket.socket(type=SOCKET_TYPES[protocol])
+        self.socket.bind(("127.0.0.1", 0))
+        self.port = self.socket.getsockname()[1]
+        if protocol == "tcp":
+            self.socket.listen()
+
+    def hand_out(self, timeout_seconds: float) -> None:
+        """Returns when the shop has acknowledged the order. The port is closed then."""
+        self.socket.settimeout(timeout_seconds)
+        is_stream = self.socket.type == socket.SOCK_STREAM
+        with self.socket, self.socket.accept()[0] if is_stream else self.socket as shop:
+            shop.settimeout(timeout_seconds)
+            while (request := shop.recvfrom(100))[0] == b"next":
+                shop.sendto(b"%d" % self.ORDER, request[1] or shop.getpeername())
+            assert request[0] == b"done"
 
 
 class Shop:

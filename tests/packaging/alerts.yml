@@ -112,10 +112,12 @@ tests:
             exp_annotations:
               summary: Prometheus asks no node of litefs-py; no other alert here can come.
               description: Has the scrape configuration a job whose name begins with litefs, and targets for it?
-  - name: One node has another backup
+  - name: All nodes report the same problem, and one alert names its subject
     interval: 1m
     input_series:
-      - series: 'litefs_py_config_differences{cluster="app", instance="a"}'
+      - series: 'litefs_py_problems{cluster="app", instance="a", kind="backup_settings_differ", subject="backup.targets", planned="false"}'
+        values: 1x20
+      - series: 'litefs_py_problems{cluster="app", instance="b", kind="backup_settings_differ", subject="backup.targets", planned="false"}'
         values: 1x20
     alert_rule_test:
       - eval_time: 9m
@@ -124,87 +126,55 @@ tests:
       - eval_time: 11m
         alertname: LitefsPyConfigDiffers
         exp_alerts:
-          - exp_labels: { cluster: app, severity: warning }
+          - exp_labels: { cluster: app, subject: backup.targets, severity: warning }
             exp_annotations:
-              summary: The nodes differ in their backup, their webhooks or mount.files.
-              description: litefs-py status names the node and the setting. The backup or the webhooks may stop when another node leads.
-  - name: Each application raises the one alert that fits its state
+              summary: The nodes differ in backup.targets.
+              description: litefs-py status names the node. The backup or the webhooks may stop when another node leads.
+  - name: Each application raises the one alert that fits its problem, and planned work raises none
     interval: 1m
     input_series:
-      - series: 'litefs_py_application_running{cluster="app", instance="a", application="healthy"}'
+      - series: 'litefs_py_problems{cluster="app", instance="a", kind="no_standby", subject="alone", planned="false"}'
         values: 1x40
-      - series: 'litefs_py_application_stopped{cluster="app", instance="a", application="healthy"}'
-        values: 0x40
-      - series: 'litefs_py_application_failed{cluster="app", instance="a", application="healthy"}'
-        values: 0x40
-      - series: 'litefs_py_application_standbys{cluster="app", instance="a", application="healthy"}'
+      - series: 'litefs_py_problems{cluster="app", instance="a", kind="application_failed", subject="broken", planned="false"}'
         values: 1x40
-      - series: 'litefs_py_application_running{cluster="app", instance="a", application="alone"}'
+      - series: 'litefs_py_problems{cluster="app", instance="a", kind="application_down", subject="waiting", planned="false"}'
         values: 1x40
-      - series: 'litefs_py_application_stopped{cluster="app", instance="a", application="alone"}'
-        values: 0x40
-      - series: 'litefs_py_application_failed{cluster="app", instance="a", application="alone"}'
-        values: 0x40
-      - series: 'litefs_py_application_standbys{cluster="app", instance="a", application="alone"}'
-        values: 0x40
-      - series: 'litefs_py_application_running{cluster="app", instance="a", application="stopped"}'
-        values: 0x40
-      - series: 'litefs_py_application_stopped{cluster="app", instance="a", application="stopped"}'
+      - series: 'litefs_py_problems{cluster="app", instance="a", kind="application_down", subject="moving", planned="true"}'
         values: 1x40
-      - series: 'litefs_py_application_failed{cluster="app", instance="a", application="stopped"}'
-        values: 0x40
-      - series: 'litefs_py_application_standbys{cluster="app", instance="a", application="stopped"}'
-        values: 0x40
-      - series: 'litefs_py_application_running{cluster="app", instance="a", application="broken"}'
-        values: 0x40
-      - series: 'litefs_py_application_stopped{cluster="app", instance="a", application="broken"}'
-        values: 0x40
-      - series: 'litefs_py_application_failed{cluster="app", instance="a", application="broken"}'
-        values: 1x40
-      - series: 'litefs_py_application_standbys{cluster="app", instance="a", application="broken"}'
-        values: 0x40
-      - series: 'litefs_py_application_running{cluster="app", instance="a", application="waiting"}'
-        values: 0x40
-      - series: 'litefs_py_application_stopped{cluster="app", instance="a", application="waiting"}'
-        values: 0x40
-      - series: 'litefs_py_application_failed{cluster="app", instance="a", application="waiting"}'
-        values: 0x40
-      - series: 'litefs_py_application_standbys{cluster="app", instance="a", application="waiting"}'
-        values: 0x40
     alert_rule_test:
       - eval_time: 1m
         alertname: LitefsPyApplicationFailed
         exp_alerts:
-          - exp_labels: { cluster: app, application: broken, severity: critical }
+          - exp_labels: { cluster: app, subject: broken, severity: critical }
             exp_annotations:
               summary: broken has failed on every machine.
               description: litefs-py app list says why. The cluster keeps trying to start it.
       - eval_time: 4m
         alertname: LitefsPyApplicationDown
         exp_alerts:
-          - exp_labels: { cluster: app, application: waiting, severity: critical }
+          - exp_labels: { cluster: app, subject: waiting, severity: critical }
             exp_annotations:
               summary: waiting should run, but has not been ready for three minutes.
               description: litefs-py app list says whether it is starting, or waiting for a machine.
       - eval_time: 31m
         alertname: LitefsPyApplicationNoStandby
         exp_alerts:
-          - exp_labels: { cluster: app, application: alone, severity: warning }
+          - exp_labels: { cluster: app, subject: alone, severity: warning }
             exp_annotations:
               summary: No other machine could take alone over.
               description: Start its guard on a second machine, or undrain or upgrade that machine.
   - name: a member lacks blocks for a moment after each write, and another one for good
     interval: 1m
     input_series:
-      - series: 'litefs_py_block_under_replicated_bytes{instance="a"}'
-        values: 100x30 0 100x40
-      - series: 'litefs_py_block_under_replicated_bytes{instance="b"}'
-        values: 100x72
+      - series: 'litefs_py_problems{instance="a", kind="files_missing", subject="n2", planned="false"}'
+        values: 1x30 stale 1x40
+      - series: 'litefs_py_problems{instance="a", kind="files_missing", subject="n3", planned="false"}'
+        values: 1x72
     alert_rule_test:
       - eval_time: 70m
         alertname: LitefsPyBlocksUnderReplicated
         exp_alerts:
-          - exp_labels: { instance: b, severity: warning }
+          - exp_labels: { subject: n3, severity: warning }
             exp_annotations:
-              summary: Large files have had fewer copies than there are members for an hour, says b.
-              description: A member is down, its disk is full, or it is still fetching them. litefs-py status names it.
+              summary: n3 has lacked data of large files for an hour.
+              description: It is down, its disk is full, or it is still fetching them.

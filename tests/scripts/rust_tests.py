@@ -19,14 +19,14 @@ import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
-# For each crate that has them, the module with the unit tests that need root.
+# For each crate that has them, the modules with the unit tests that need root.
 PRIVILEGED = {
-    # It mounts.
-    "litefs-py-guard": "usual_paths::tests::",
+    # They mount, or give files to other users.
+    "litefs-py-guard": ("usual_paths::tests::", "survey::tests::", "parents::tests::"),
     # They mount, and call the sqlite3 shell.
-    "litefs-py-mount": "tests::",
+    "litefs-py-mount": ("tests::",),
     # They make a btrfs on a loop device.
-    "litefs-py-store": "tests::space::",
+    "litefs-py-store": ("tests::space::",),
 }
 KINDS = ("unprivileged", "privileged")
 

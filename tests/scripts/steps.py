@@ -259,6 +259,8 @@ def package_steps() -> list[Step]:
             "postgresql",
             "proxy",
             "migrations",
+            "knot",
+            "prosody",
         ),
         machines_step("example", "example"),
         pytest_step("packages", "tests/packaging"),

@@ -117,7 +117,8 @@ def test_each_integration_test_of_cargo_belongs_to_one_step():
 
 
 def test_the_modules_with_privileged_tests_exist():
-    for crate, module in rust_tests.PRIVILEGED.items():
+    modules = [(crate, one) for crate, some in rust_tests.PRIVILEGED.items() for one in some]
+    for crate, module in modules:
         path = ROOT / "src" / crate.removeprefix("litefs-py-") / module.replace("::", "/")
         assert path.is_dir() or path.with_suffix(".rs").is_file(), path
 

@@ -152,6 +152,7 @@ def parts(seed: int, scale: int = 1) -> dict[str, Part]:
     programs = "tests/sqlite_programs"
     image = [sys.executable, "images/packaging/qcow2.py"]
     compose = ("compose_failover", "compose_trials", "compose_shapes", "compose_gitea")
+    services = sorted(path.stem for path in (ROOT / "vm-tests/services").glob("*.py"))
     everything = (*NODES, "tests")
     table = {
         "nemesis-3": nemesis(12, *series),
@@ -212,12 +213,15 @@ def parts(seed: int, scale: int = 1) -> dict[str, Part]:
             "LITEFS_PY_EARLIER_PACKAGE",
         ),
         "added-compose": machines(20, *compose, before=([SETUP, "applications"],)),
-        "added-cases": machines(10, "compose_cases", "proxy"),
+        "added-cases": machines(15, "compose_cases", "proxy", "own_connections"),
         "added-servers": machines(20, "debian_servers", "postgresql"),
+        "added-debian": machines(15, *services),
         "added-commands": machines(10, "app_commands", "node_in_compose", "writes"),
         "added-deploys": machines(20, "deploy_faults").after(LITEFS_PY_SEED=str(seed)),
+        "added-places": machines(15, "places"),
         "added-tools": machines(10, "app_tools"),
         "added-services": machines(10, "service_shapes"),
+        "mail": machines(10, "mail"),
         "flake-embedded": machines(35, "--flake"),
         "flake-litefs": machines(30, "--flake", "--engine=litefs"),
         "flake-modules": replace(

@@ -8,7 +8,7 @@ services:
     image: shop:latest
     container_name: shop
     ports: ["8080:8080"]
-    volumes: ["/usr:/usr:ro", "data:/data", "./shop.conf:/shop.conf"]
+    volumes: ["/usr:/usr:ro", "data:/data", "./shop.conf:/shop.conf", "/var/lib/store:/var/lib/store:ro"]
   worker: {image: "shop:latest", command: sleep 100000, init: true, volumes: ["/usr:/usr:ro"], profiles: [tools]}
   wipe: {image: "shop:latest", command: rm /data/counts.db, volumes: ["/usr:/usr:ro", "data:/data"], profiles: [tools]}
 volumes:
@@ -21,12 +21,15 @@ StateDirectory=counter
 RuntimeDirectory=counter
 WorkingDirectory=/var/lib/counter
 EnvironmentFile=/etc/default/counter
+BindReadOnlyPaths=/var/lib/store:/mnt
 ExecStart=python3 /usr/local/share/counter.py /var/lib/counter
 """
 BASE_BYTES = 8 << 20
 STORE = "/litefs/.litefs-py-apps/shop"
 # It stands for a mail server, on each machine.
 MAIL_PORT = 2525
+# It stands for a database server with its socket among its data.
+STORE_SOCKET = "/var/lib/store/socket"
 
 
 def build(version, name="shop:latest"):
@@ -50,6 +53,18 @@ def sends_mail(where):
     return n2.succeed(f"litefs-py app exec {where} -- sh -c {script} </dev/null").strip() == "yes"
 
 
+def reaches_socket(where, path=STORE_SOCKET):
+    """The socket is made anew, so a clone cannot have known it at its start."""
+    for node in machines:
+        node.succeed(
+            f"systemctl stop store 2>/dev/null || true; rm -f {STORE_SOCKET}",
+            f"systemd-run --collect --unit=store -p UMask=0 nc -lkU {STORE_SOCKET} 2>&1",
+        )
+        node.wait_until_succeeds(f"chmod 666 {STORE_SOCKET}; nc -zU {STORE_SOCKET}", timeout=60)
+    code = f"import socket; print(socket.socket(socket.AF_UNIX).connect_ex('{path}') == 0)"
+    return run_in(n2, f"{where} -- python3 -c {shlex.quote(code)}") == "True"
+
+
 def run_in(node, words):
     return node.succeed(f"litefs-py app exec {words} </dev/null").strip()
 
@@ -64,6 +79,7 @@ serve(n1, n2)
 n1.succeed("litefs-py config set backup.targets file:///share")
 for node in machines:
     node.succeed(f"systemd-run --unit=mail python3 -m http.server {MAIL_PORT} -d /usr/local/share")
+    node.succeed("mkdir /var/lib/store")
 changes = ['CMD ["python3", "/usr/local/share/counter.py", "/data"]', "ENV PATH=/usr/bin"]
 make_image(n1, "base", *changes, prepare=f"head -c {BASE_BYTES} /dev/urandom > large")
 build(1)
@@ -128,7 +144,9 @@ with subtest("the clone of a project has its own data, another image, and no way
     t.assertNotEqual(client, "127.0.0.1")
     t.assertEqual(count(n2)[::3], (4, "2"))
     t.assertEqual((sends_mail("shop --service web"), sends_mail("copy")), (True, False))
+    t.assertEqual((reaches_socket("shop --service web"), reaches_socket("copy")), (True, False))
     remove("copy")
+    n1.fail("grep sealed /proc/mounts")
     n1.succeed("test -L /srv/shop/compose.override.yaml")
     t.assertEqual(n1.succeed("docker network ls --quiet --filter name=copy_"), "")
     t.assertEqual(count(n2)[0], 5)
@@ -164,13 +182,15 @@ with subtest("the clone of a service runs beside it, and on a standby"):
     said(n1, "litefs-py app clone counter twin --listen :8082 --yes", timeout=240)
     t.assertEqual([count(n2, at)[0] for at in ("n1:8082", "n1:8082", "n1:8080")], [2, 3, 2])
     t.assertEqual((sends_mail("counter"), sends_mail("twin")), (True, False))
+    for path in (STORE_SOCKET, "/mnt/socket"):
+        t.assertEqual([reaches_socket(it, path) for it in ("counter", "twin")], [True, False])
     run_in(n1, "twin -- touch /run/counter/twin /var/lib/counter/twin")
     n1.fail("ls /run/counter/twin || ls /var/lib/counter/twin")
     until_running(n1, "twin", standbys=1)
     n1.succeed("litefs-py app move twin --to n2", timeout=90)
     t.assertEqual([count(n2, at)[:2] for at in ("n1:8082", "n1:8080")], [(4, "n2"), (3, "n1")])
     remove("twin", "counter")
-    n1.fail("systemctl cat litefs-py-clone-twin-counter")
+    n1.fail("systemctl cat litefs-py-clone-twin-counter", "grep sealed /proc/mounts")
 
 with subtest("the clone of a command has its own copy at the usual path"):
     command = "python3 /usr/local/share/counter.py /srv/wiki"
@@ -180,6 +200,7 @@ with subtest("the clone of a command has its own copy at the usual path"):
     said(n1, "litefs-py app clone wiki draft --listen :8083 --yes", timeout=240)
     t.assertEqual([count(n2, at)[0] for at in ("n2:8083", "n2:8083", "n1:8080")], [2, 3, 2])
     t.assertFalse(sends_mail("draft"))
+    t.assertEqual((reaches_socket("wiki"), reaches_socket("draft")), (True, False))
     n1.fail("litefs-py app exec draft -- touch /srv/outside 2>&1 </dev/null")
     remove("draft")
     t.assertEqual(count(n2, "n1:8080")[0], 3)

@@ -46,8 +46,19 @@ with subtest("a file that destroys the orders and fails is taken back at once"):
     t.assertEqual(query("SELECT id FROM orders"), ["1", "2", "3"])
     t.assertEqual(query("SELECT id FROM orders", "shop.failed-1"), [])
 
-with subtest("without a published port, clients may come through a tunnel, so nothing goes back"):
-    put(n1, "/srv/shop/compose.yaml", PROJECT.replace('ports: ["8080:8080"]', ""))
-    code, told = n1.execute("litefs-py app update shop --force --yes 2>&1", timeout=240)
+with subtest(
+    "a release that has had an answer from outside may have got work, so nothing goes back"
+):
+    n1.succeed("systemd-run python3 -m http.server --directory /usr/local/share 9000 2>&1")
+    n1.wait_until_succeeds("curl -sf n1:9000/machine", timeout=30)
+    fetching = "curl -sf -o /data/job 192.168.1.1:9000/machine; cat /migrations"
+    put(n1, "/srv/shop/compose.yaml", PROJECT.replace("cat /migrations", fetching))
+    code, told = n1.execute("litefs-py app update shop --yes 2>&1", timeout=240)
     t.assertEqual(code, 79, told)
     t.assertIn("nothing was taken back", told)
+    n1.succeed("test -e /litefs/shop/project/data/job")
+
+with subtest("without a known port, the plan promises nothing"):
+    put(n1, "/srv/shop/compose.yaml", PROJECT.replace('ports: ["8080:8080"]', ""))
+    plan = n1.fail("litefs-py app update shop --force 2>&1")
+    t.assertIn("cannot be made to wait for its first check, because no port of it is known", plan)

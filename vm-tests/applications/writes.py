@@ -19,7 +19,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
 http.server.HTTPServer(("", int(sys.argv[1])), Handler).serve_forever()
 """
 WRITE = "/usr/bin/python3 /usr/local/share/writer.py"
-UNIT = f"[Service]\nStateDirectory=wiki\nExecStart={WRITE} 8080 /opt/wiki/wiki.log\n"
+UNIT = f"[Service]\nStateDirectory=wiki\nStandardError=null\nExecStart={WRITE} 8080 /opt/wiki/wiki.log\n"
 PROJECT = f"""
 services:
   web:
@@ -38,19 +38,27 @@ def asks_to_write(path, port=8080):
 set_up(n1)
 put(n1, "/usr/local/share/writer.py", WRITER)
 put(n1, "/etc/systemd/system/wiki.service", UNIT)
+# These are the queue of Postfix, and the mount point of a share.
+n1.succeed("mkdir -p /var/spool/postfix/maildrop /mnt/share")
 n1.succeed("mkdir -p /opt/wiki /srv/uploads /home/ada", "systemctl start wiki")
 n1.wait_until_succeeds(asks_to_write("/srv/uploads/before"), timeout=60)
 
 with subtest("the plan refuses a service that is writing elsewhere"):
     refused(n1, ADD, "--replicate /opt/wiki", "--local")
 
-with subtest("a service writes only its own paths, and a refused one is named"):
-    said(n1, f"{ADD} --local /opt/wiki")
+with subtest("a service writes only its own paths, and a refused one is named without its log"):
+    said(n1, f"{ADD} --local /opt/wiki --local /mnt/share")
     for directory in ("/var/lib/wiki", "/opt/wiki", "/tmp", "/var/log", "/run", "/root/.cache"):
         n1.succeed(asks_to_write(f"{directory}/allowed"))
     for directory in ("/etc", "/var/lib", "/root", "/home/ada", "/srv/uploads"):
         n1.fail(asks_to_write(f"{directory}/refused"), f"test -e {directory}/refused")
     until_listed(n1, "write /srv/uploads/refused; give --replicate or --local for /srv/uploads")
+
+with subtest("it can hand over mail, and write to a share that is mounted later"):
+    n1.succeed(asks_to_write("/var/spool/postfix/maildrop/mail"))
+    for name in ("first", "second"):
+        n1.succeed("mount --types tmpfs share /mnt/share", asks_to_write(f"/mnt/share/{name}"))
+        n1.succeed(f"test -e /mnt/share/{name}", "umount /mnt/share")
 
 with subtest("the option of the report cures it"):
     said(n1, "litefs-py app update wiki --replicate /srv/uploads --yes")
@@ -66,7 +74,8 @@ with subtest("a service that is handed back can write anywhere again"):
 
 with subtest("a service that dies of a refused write is not added"):
     text = (
-        f"[Service]\nStateDirectory=once\nExecStart={WRITE} 8083\nExecStartPre=touch /srv/started\n"
+        f"[Service]\nStateDirectory=once\nExecStart={WRITE} 8083\n"
+        "ExecStartPre=sh -c 'cd /srv; exec touch started 2>/dev/null'\n"
     )
     put(n1, "/etc/systemd/system/once.service", text)
     n1.succeed("systemctl start once")

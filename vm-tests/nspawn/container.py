@@ -54,12 +54,14 @@ class Container:
         share = self.directory.parent / "share"
         share.mkdir(exist_ok=True)
         options, environment = [f"--bind={share}:/share"], {"SYSTEMD_NSPAWN_UNIFIED_HIERARCHY": "1"}
+        # A guard learns refused writes with it, and Docker needs it too.
+        options.append("--system-call-filter=bpf")
         if self.has_docker:
             # Docker's overlays cannot be on the machine's overlay, and its engine changes the network's settings.
             options += [
                 f"--bind={self.directory / it}:/var/lib/{it}" for it in ("docker", "containerd")
             ]
-            options.append("--system-call-filter=@keyring bpf")
+            options.append("--system-call-filter=@keyring")
             environment["SYSTEMD_NSPAWN_API_VFS_WRITABLE"] = "network"
         self.process = subprocess.Popen(
             [

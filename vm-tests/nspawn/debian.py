@@ -31,6 +31,9 @@ FOR_GUESTS = ["kmod", "systemd-coredump"]
 # Debian 13 in place of the public images that the example in python/examples/compose is based on.
 IMAGE = "image"
 FOR_IMAGE = ["python3", "python3-pip", "python-is-python3", "fuse3", "haproxy"]
+# Debian 13 with the packages of these mail programs in /root/mail. They exclude each other, so a scenario installs them in turn.
+MAIL = "mail"
+MAIL_PROGRAMS = ["dma", "exim4-daemon-light", "postfix"]
 # A scenario enables those that it needs.
 DISABLED = [
     "postgresql", "nginx", "mariadb", "prometheus", "mosquitto", "radicale", "pdns", "mumble-server", "ntfy",
@@ -72,13 +75,25 @@ def contents(release):
         return SUITES["13"], INCLUDED + FOR_DOCKER + FOR_SERVERS
     if release == GUESTS:
         return SUITES["13"], INCLUDED + FOR_GUESTS
+    if release == MAIL:
+        return SUITES["13"], [*INCLUDED, "debconf"]
     if release == IMAGE:
         return SUITES["13"], FOR_IMAGE
     return SUITES[release], INCLUDED + DEBIAN_ONLY
 
 
+def hooks(release):
+    """Returns the options with which mmdebstrap downloads the packages that a scenario installs."""
+    script = (
+        'kept="$1/root/mail/{0}"; mkdir -p "$kept/partial"; APT_CONFIG="$MMDEBSTRAP_APT_CONFIG" apt-get install '
+        '--yes --download-only -o Dir::Cache::archives="$kept" -o APT::Sandbox::User=root {0}'
+    )
+    programs = MAIL_PROGRAMS if release == MAIL else []
+    return [f"--customize-hook={script.format(program)}" for program in programs]
+
+
 def base_directory(release):
-    wanted = f"{contents(release)} {MASKED}"
+    wanted = f"{contents(release)} {MASKED}{''.join(hooks(release))}"
     return KEPT / f"debian-{hashlib.sha256(wanted.encode()).hexdigest()[:12]}"
 
 
@@ -95,7 +110,7 @@ def base(release):
         shutil.rmtree(new, ignore_errors=True)
         with open(KEPT / "debian.log", "w") as log:
             suite, packages = contents(release)
-            options = ["--variant=minbase", f"--include={','.join(packages)}"]
+            options = ["--variant=minbase", f"--include={','.join(packages)}", *hooks(release)]
             command = [maker(), *options, suite, new]
             done = subprocess.run(command, stdout=log, stderr=log)
         if done.returncode:

@@ -101,9 +101,12 @@ byId("login-form").addEventListener("submit", (event) => {
   tryToken(byId("token").value.trim().replace(/^http.*#token=/, ""));
 });
 byId("login-cancel").addEventListener("click", () => byId("login").close());
-byId("log-in").addEventListener("click", logIn);
+byId("log-in").addEventListener("click", async () => {
+  // This button is hidden then, and would lose the focus.
+  if (await logIn()) byId("log-out").focus();
+});
 
-byId("log-out").addEventListener("click", async () => {
+async function logOut() {
   try {
     await ask("logins/current", undefined, undefined, "DELETE");
   } catch (error) {
@@ -111,4 +114,11 @@ byId("log-out").addEventListener("click", async () => {
   }
   setToken(null);
   location.reload();
-});
+}
+byId("log-out").addEventListener("click", logOut);
+
+// Call this when the node has answered. It repeats a logout that has failed, and notices a login that a restart has ended.
+function reviewLogin(wasSilent) {
+  if (byId("log-out-error").textContent) logOut();
+  else if (wasSilent) checkLogin();
+}

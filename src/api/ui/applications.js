@@ -41,7 +41,7 @@ async function steer(name, verb, body, wanted) {
   const status = await askAsOperator(`applications/${name}/${verb}?timeout=60s`, body);
   if (!status) throw new Error(`${name} was forgotten meanwhile.`);
   const where = status.node ? ` on ${status.node}` : "";
-  const text = `${name} is ${status.state}${where}.`;
+  const text = `${name} ${status.state === "failed" ? "has" : "is"} ${status.state}${where}.`;
   if (status.state === wanted && (!body.to || body.to === status.node)) return text;
   throw new Error(status.failure ? `${text} Last failure: ${status.failure}` : text);
 }
@@ -66,7 +66,7 @@ const applicationActions = ({ name, state, standbys, version, options }) => ({
     obstacle: (state === "running" || state === "starting") && `It is ${state}.`,
     title: `Start ${name}?`,
     text: "The cluster chooses the machine.",
-    fields: () => version ? [select("Version", "version", [["", `${version} or later`], ["any", "any: I have restored older data"]])] : [],
+    fields: () => version ? [select("Revision", "version", [["", `${version} or later`], ["any", "any: I have restored older data"]])] : [],
     run: (answers) => steer(name, "start", { reset_version: answers.version === "any" }, "running"),
   },
   restore: {

@@ -9,6 +9,7 @@ let entriesShown = ENTRIES_PER_PAGE;
 // Only the answer to the newest request counts.
 let listingsAsked = 0;
 
+const plainPath = (path) => path.split("/").filter((name) => name && name !== ".").join("/");
 const parentOf = (path) => path.slice(0, Math.max(0, path.lastIndexOf("/")));
 const isWithin = (path, directory) => !directory || path === directory || path.startsWith(`${directory}/`);
 
@@ -93,7 +94,7 @@ function showBackup(note, tone = "quiet") {
 }
 
 function readTypedPath() {
-  readBackup(byId("backup-path").value.split("/").filter((name) => name && name !== ".").join("/"));
+  readBackup(plainPath(byId("backup-path").value));
 }
 
 byId("browse").addEventListener("click", () => {

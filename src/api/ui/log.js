@@ -19,11 +19,19 @@ function logLine(node, { time_ms, text }) {
 }
 
 // What the page has of one member's journal: consecutive pages, each with its lines and the cursor of its first one.
-const newJournal = () => ({ pages: [], cursor: null, hasEarlier: false });
+// `gap` is the row that stands for its earlier lines.
+function newJournal(node) {
+  const gap = element("div", { className: "warn" }, `[the earlier lines of ${node} are not loaded]`);
+  return { pages: [], cursor: null, hasEarlier: false, gap };
+}
 
 async function readPage(name, node, query) {
   const answer = await ask(`applications/${name}/log?${new URLSearchParams({ node, ...query })}`);
   return { ...answer, lines: answer.lines.map((line) => logLine(node, line)) };
+}
+
+async function hasLinesBefore(name, node, { first_cursor }) {
+  return Boolean(first_cursor) && (await readPage(name, node, { before: first_cursor, lines: 1 })).lines.length > 0;
 }
 
 // Reads what is new on one member. Returns what keeps its lines from being shown, or null.
@@ -34,9 +42,9 @@ async function readNewer(name, node, journal) {
     const hasGuard = applicationNamed(name)?.guards.includes(node);
     if (!page.is_kept && hasGuard) return `${node} keeps no log, because its guard is no systemd service.`;
     if (!page.lines.length) return null;
+    if (!after) journal.hasEarlier = await hasLinesBefore(name, node, page);
     journal.pages.push(page);
     journal.cursor = page.cursor;
-    journal.hasEarlier ||= !after && Boolean(page.first_cursor);
   }
   return `${node} has written more lines, which are being read.`;
 }
@@ -44,8 +52,8 @@ async function readNewer(name, node, journal) {
 async function readEarlier(name, node, journal) {
   if (!journal.hasEarlier) return null;
   const page = await readPage(name, node, { before: journal.pages[0].first_cursor, lines: LOG_PAGE_LINES });
+  journal.hasEarlier = await hasLinesBefore(name, node, page);
   if (page.lines.length) journal.pages.unshift(page);
-  journal.hasEarlier = page.lines.length > 0;
   return null;
 }
 
@@ -60,11 +68,17 @@ function putAwayOldest(journals, linesMax) {
   }
 }
 
+// The lines of another member may go further back, and would then seem to be all that happened at that time.
+function linesOf({ pages, hasEarlier, gap }) {
+  const lines = pages.flatMap((page) => page.lines);
+  return hasEarlier ? [{ time_ms: lines[0].time_ms, row: gap }, ...lines] : lines;
+}
+
 function showLog(journals, place, notes) {
   const box = part(place, "lines");
   const isAtEnd = box.scrollHeight - box.scrollTop - box.clientHeight < 4;
   putAwayOldest(journals, isAtEnd ? LOG_LINES_KEPT : LOG_LINES_KEPT_MAX);
-  const lines = journals.flatMap(({ pages }) => pages.flatMap((page) => page.lines)).sort((a, b) => a.time_ms - b.time_ms);
+  const lines = journals.flatMap(linesOf).sort((a, b) => a.time_ms - b.time_ms);
   box.hidden = !lines.length;
   arrange(box, lines.map(({ row }) => row));
   if (isAtEnd) box.scrollTop = box.scrollHeight;
@@ -81,7 +95,7 @@ function attachLog(name, place) {
     const notes = [];
     // One at a time, because a browser has only six connections to a node.
     for (const { name: node, reachable } of view.status.members) {
-      if (!journals.has(node)) journals.set(node, newJournal());
+      if (!journals.has(node)) journals.set(node, newJournal(node));
       try {
         notes.push(reachable ? await readOne(name, node, journals.get(node)) : `${node} is unreachable, so its lines may be missing.`);
       } catch (error) {

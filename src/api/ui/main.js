@@ -27,11 +27,13 @@ async function refresh() {
   }
   // The doctor syncs the disk and connects to the members, so it runs only when there is a reason.
   const reach = (members) => members?.map((member) => [member.name, member.reachable]).join();
-  const needsDoctor = reach(view?.status.members) !== reach(status.members);
+  const wasSilent = byId("cluster").className === "stale";
+  const needsDoctor = wasSilent || reach(view?.status.members) !== reach(status.members) || Date.now() > doctorDueMs;
   view = { status, databases, tree, nodes, incidents, restore, listed, answeredMs: Date.now() };
   takeSample(databases.reduce((sum, { rate }) => sum + rate, 0), histogram);
   byId("cluster").className = "";
   showAll();
+  reviewLogin(wasSilent);
   if (needsDoctor) showDoctor();
   return listed - began;
 }
@@ -58,6 +60,7 @@ async function follow() {
     } catch (error) {
       if (wantsToken(error)) {
         byId("cluster").hidden = true;
+        setText(byId("log-out-error"), "");
         setText(byId("verdict"), "Log in to see the cluster.", "");
         document.title = "(?) litefs-py";
         if (!hasOfferedLogin) logIn().then(() => refreshNow());

@@ -7,7 +7,7 @@ let incidentsShown = INCIDENTS_PER_PAGE;
 const isMomentary = ({ since_ms, until_ms }) => since_ms === until_ms;
 
 function toneOf({ kind, level }) {
-  if (level === "failing" || kind === "application_lost") return "bad";
+  if (level === "failing" || (kind === "application_lost" && level !== "safe")) return "bad";
   return level !== "safe" || kind === "failover" ? "warn" : "quiet";
 }
 

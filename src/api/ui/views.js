@@ -1,11 +1,13 @@
 // Shows what the node has answered. `view` has its last answers: status, nodes, databases, incidents and restore.
 
-const DAY_MS = 86400e3;
 const DATABASES_PER_PAGE = 50;
 // A backup or a webhook that is further behind is a problem.
 const BEHIND_MAX_MS = 60e3;
+// A check that has not passed is repeated after this time.
+const DOCTOR_INTERVAL_MS = 60e3;
 
 let view = null;
+let doctorDueMs = Infinity;
 let databasesShown = DATABASES_PER_PAGE;
 
 const reports = () => view.nodes.flatMap((node) => node.report ?? []);
@@ -13,35 +15,8 @@ const webhooks = () => reports().flatMap((report) => report.status.webhooks);
 const txid = (database) => parseInt(database.position, 16);
 const bytes = (database) => database.pages * database.page_size;
 
-// Nodes renew their certificates when a third of the time is left, which is 30 days by default.
-const expiresSoon = (seconds) => seconds * 1e3 - Date.now() < 14 * DAY_MS;
-const isDiskLow = (report) => report.disk_bytes && report.disk_free_bytes < Math.max(2 ** 30, report.disk_bytes / 20);
-
-// What needs attention, but puts nothing at risk yet. Each is [text, next step], as a problem is.
-function findWarnings() {
-  const warnings = new Map();
-  const add = (condition, text, nextStep) => condition && warnings.set(text, nextStep);
-  for (const { name, report } of view.nodes.filter((node) => node.report)) {
-    add(isDiskLow(report), `${name} has only ${size(report.disk_free_bytes)} of free disk`, "make room there");
-    for (const [which, seconds] of Object.entries(report.certificates_expire_seconds)) {
-      add(expiresSoon(seconds), `${name}: the certificate "${which}" is valid until ${utc(seconds * 1e3)}`, `run litefs-py doctor on ${name}`);
-    }
-    for (const path of report.status.unpublished_files) {
-      add(path, `only ${name} has the newest content of ${isolated(path)}`, `read in the log of ${name} why it was refused`);
-    }
-    for (const { node, why } of report.status.catch_up_failures) add(why, `${node} cannot catch up: ${why}`, `run litefs-py doctor on ${node}`);
-  }
-  for (const target of webhooks()) {
-    const why = target.failure ?? (target.behind_ms > BEHIND_MAX_MS && `${duration(target.behind_ms)} behind`);
-    add(why, `${target.url}: ${why}`, "repair the webhook, or remove it from the setting webhooks");
-  }
-  for (const { kind, until_ms, text, next_step } of view.incidents) add(kind === "notify_failing" && until_ms === null, text, next_step);
-  for (const { key, nodes } of view.status.config_differences) {
-    add(!key.startsWith("backup"), `${key} differs on ${nodes.join(" and ")}`, "give all nodes the same value");
-  }
-  for (const node of view.status.drained) add(node, `${node} is drained, and runs no applications`, `litefs-py app undrain ${node} ends that`);
-  return [...warnings];
-}
+// What an operator has to remember, although it is no problem. Each is [text, next step], as a problem is.
+const findWarnings = () => view.status.drained.map((node) => [`${node} is drained, and runs no applications`, `litefs-py app undrain ${node} ends that`]);
 
 // The node takes some seconds to give up a member that is frozen. One that has not answered the page is not known to be fine.
 function safetyOf({ level, problems }) {
@@ -77,9 +52,10 @@ function showVerdict() {
 }
 
 function showMembers() {
-  const certificate = (seconds) => {
+  const toneOf = (kind, name) => (view.status.safety.problems.some((one) => one.kind === kind && one.subject === name) ? "bad" : "");
+  const certificate = (seconds, name) => {
     const left = seconds * 1e3 - Date.now();
-    return seconds ? [left > 0 ? `${duration(left)} left` : "expired", expiresSoon(seconds) ? "bad" : ""] : null;
+    return seconds ? [left > 0 ? `${duration(left)} left` : "expired", toneOf("certificate_expiring", name)] : null;
   };
   const rows = view.status.members.map((member) => {
     const report = view.nodes.find((node) => node.name === member.name)?.report;
@@ -97,8 +73,8 @@ function showMembers() {
       member.name, waiting ? [`${role}; its ${waiting.change} waits: ${waiting.why}`, "warn"] : role, state, member.address,
       status?.lag_ms == null ? null : duration(status.lag_ms),
       status?.version, status && duration(status.uptime_seconds * 1e3),
-      [disk, report && isDiskLow(report) ? "bad" : ""],
-      certificate(report?.certificates_expire_seconds.node), certificate(report?.certificates_expire_seconds.ca),
+      [disk, toneOf("disk_low", member.name)],
+      certificate(report?.certificates_expire_seconds.node, member.name), certificate(report?.certificates_expire_seconds.ca, member.name),
     ];
   });
   const { witness } = view.status;
@@ -172,6 +148,21 @@ function describeRestore({ request, restored, failure }) {
   return [`${name} was restored${into} as of ${utc(restored.time_ms)}.${undo}`, ...(restored.notes ?? [])].join("\n");
 }
 
+// Only the node that was asked knows a restore that is under way or has failed. The history has the others.
+function showRestores() {
+  const restores = view.incidents.filter(({ kind }) => kind === "restore");
+  const last = restores.at(-1);
+  const lines = last ? [`${utc(last.since_ms)}: ${[last.text, last.next_step].filter(Boolean).join("; ")}.`] : [];
+  if (view.restore && !view.restore.restored) {
+    const { request, began_ms, failure } = view.restore;
+    const path = plainPath(request.new_name ?? request.database);
+    const isRedone = restores.some(({ subject, since_ms }) => since_ms > began_ms && isWithin(path, plainPath(subject)));
+    if (!failure || !isRedone) lines.push(`${utc(began_ms)}: ${describeRestore(view.restore)}`);
+  }
+  setText(byId("last-restore"), lines.join("\n"));
+  byId("last-restore").hidden = !lines.length;
+}
+
 function showTargets() {
   const state = ({ failure, behind_ms }) =>
     failure ? [failure, "bad"] : behind_ms > 2e3 ? [`${duration(behind_ms)} behind`, "warn"] : ["up to date", "good"];
@@ -181,11 +172,6 @@ function showTargets() {
   const backups = view.status.backups.map((one) => [one.url, state(one), time(one.restorable_from_ms), time(one.stored_ms), proven(one)]);
   const columns = ["Target", "State", "Restorable from", "Newest state", "Last test restore"];
   showTable("backups", columns, backups, "There is no backup: backup.targets is empty.");
-  // Only the node that was asked knows a restore that is under way or has failed. The history has the others.
-  const last = view.incidents.findLast(({ kind }) => kind === "restore");
-  const done = last && `${utc(last.since_ms)}: ${[last.text, last.next_step].filter(Boolean).join("; ")}.`;
-  setText(byId("last-restore"), view.restore && !view.restore.restored ? describeRestore(view.restore) : done ?? "");
-  byId("last-restore").hidden = !byId("last-restore").textContent;
   byId("webhooks-section").hidden = !webhooks().length;
   showTable("webhooks", ["URL", "State"], webhooks().map((one) => [one.url, state(one)]));
 }
@@ -203,12 +189,14 @@ async function showDoctor() {
   const tones = { wrong: "bad", warning: "warn", fine: "good" };
   const rank = (check) => Object.keys(tones).indexOf(check.state);
   let [checks, failure] = [[], null];
+  doctorDueMs = Infinity;
   try {
     checks = (await ask("doctor")).sort((a, b) => rank(a) - rank(b));
   } catch (error) {
     failure = `The state of the machine is unknown: ${error.message}`;
   }
   const [passed, others] = [true, false].map((isFine) => checks.filter(({ state }) => (state === "fine") === isFine));
+  if (failure || others.length) doctorDueMs = Date.now() + DOCTOR_INTERVAL_MS;
   const rows = others.map((one) => [one.name, [one.state, tones[one.state]], one.found, one.advice]);
   showTable("doctor-findings", ["Check", "State", "Found", "What to do"], rows, failure);
   showTable("doctor-passed", ["Check", "Found"], passed.map((one) => [one.name, one.found]));
@@ -219,6 +207,6 @@ async function showDoctor() {
 
 function showAll() {
   byId("cluster").hidden = false;
-  const parts = [showVerdict, showApplications, showGraphs, showMembers, showDatabases, showFiles, showTargets, showHistory, showDiverged];
+  const parts = [showVerdict, showApplications, showGraphs, showMembers, showDatabases, showFiles, showTargets, showRestores, showHistory, showDiverged];
   for (const show of parts) show();
 }

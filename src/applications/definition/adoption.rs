@@ -6,11 +6,12 @@
 use std::collections::{BTreeSet, HashSet};
 use std::fs::Metadata;
 use std::os::unix::fs::FileTypeExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::claims::Claims;
 use super::database_copy::is_large_database;
+use super::kept_container::{KeptContainer, with_scratch};
 use super::mirror::{Progress, copy_all};
 use super::observer::Observation;
 use super::original::Original;
@@ -18,19 +19,20 @@ use super::transfer::{Transfer, check_unwritten};
 use super::{Capture, Code, Definition, Installation, Store, WayBack};
 use litefs_py_base::report::size;
 use litefs_py_guard::accounts::Accounts;
-use litefs_py_guard::compose::shows;
+use litefs_py_guard::compose::{Container, shows};
 use litefs_py_guard::error::{GuardError, failed};
 use litefs_py_guard::health::first_in_use;
 use litefs_py_guard::holding;
 use litefs_py_guard::incomplete_copy::{begun_on, check_complete};
 use litefs_py_guard::mode::Mode;
 use litefs_py_guard::needs::{self, Need};
-use litefs_py_guard::observation::FileId;
+use litefs_py_guard::observation::{FileId, unjournaled_databases};
 use litefs_py_guard::owners;
+use litefs_py_guard::parents::Parents;
 use litefs_py_guard::payload::Payload;
-use litefs_py_guard::places::Place;
+use litefs_py_guard::places::{Place, undecided};
 use litefs_py_guard::settings::{Settings, Workload};
-use litefs_py_guard::tree::{Extent, join, walk};
+use litefs_py_guard::tree::{Extent, join, remove_all, walk};
 use litefs_py_guard::usual_paths::UsualPaths;
 
 /// From this size on, a directory may be a library that the user would rather keep on a share.
@@ -73,6 +75,8 @@ pub struct Adoption {
     /// The application has no definition yet.
     is_new: bool,
     database_bytes: u64,
+    /// How much is copied only after the stop.
+    downtime_bytes: u64,
     pub places: Vec<(Place, Content)>,
     /// The places of the last definition that the new one lacks.
     pub dropped: Vec<PathBuf>,
@@ -121,6 +125,9 @@ impl Adoption {
             settings.user = last.and_then(|last| last.options.user.clone());
         }
         let mut seen = Observation::begin(&mut settings, earlier, is_new).await?;
+        if wishes.is_forced {
+            seen.observed.parents = Parents::default();
+        }
         settings.mode = Mode::Adopted(Box::new(seen.observed.clone()));
         let payload = Payload::resolve(&settings).await?;
         seen.complete(&settings, &payload).await?;
@@ -133,6 +140,7 @@ impl Adoption {
             original,
             is_new,
             database_bytes: 0,
+            downtime_bytes: 0,
             places: Vec::new(),
             dropped: Vec::new(),
             capture: None,
@@ -180,6 +188,10 @@ impl Adoption {
             let content = match place.original.as_ref().filter(|path| !is_there && path.exists()) {
                 Some(original) => {
                     let entries = walk(original).map_err(failed("read", original))?;
+                    let own: HashSet<_> =
+                        entries.iter().map(|(_, found)| FileId::of(found)).collect();
+                    let unjournaled =
+                        unjournaled_databases(&self.seen.pids, |file| own.contains(&file));
                     for (within, found) in &entries {
                         let path = join(original, within);
                         if found.file_type().is_char_device() || found.file_type().is_block_device()
@@ -189,16 +201,29 @@ impl Adoption {
                                 path.display()
                             )));
                         }
+                        if unjournaled.contains(&FileId::of(found)) {
+                            return Err(GuardError::Input(format!(
+                                "{} is written with journal_mode OFF or MEMORY, which the mount refuses; set another mode, or give --local {} if the application can rebuild all that is there",
+                                path.display(),
+                                original.display()
+                            )));
+                        }
                         if is_large_database(&path, found) {
                             self.database_bytes += found.len();
                         }
-                        files.insert(FileId::of(found));
                     }
+                    files.extend(own);
                     self.seen.notes.extend(notes_on(place, &entries));
                     Content::Copy(Extent::of(&entries))
                 }
                 None if is_there => Content::OnTheMount,
-                None => Content::Empty,
+                None => match self.container_with(place) {
+                    Some((_, _, extent)) => {
+                        self.downtime_bytes += extent.bytes;
+                        Content::Copy(extent)
+                    }
+                    None => Content::Empty,
+                },
             };
             self.places.push((place.clone(), content));
         }
@@ -222,6 +247,44 @@ impl Adoption {
             }
         }
         check_unwritten(&files, &self.seen.pids)
+    }
+
+    /// The container that has the files of a place in its own layer, with their path there.
+    fn container_with(&self, place: &Place) -> Option<(&Container, PathBuf, Extent)> {
+        let (_, layout) = self.payload.plan.as_deref()?;
+        let chosen = layout
+            .moved
+            .iter()
+            .find(|it| it.place.directory == place.directory)?
+            .container_path()?;
+        let (container, extent) = self.seen.containers.holder_of(&chosen)?;
+        self.settings.choices.in_containers.contains(&chosen).then_some((
+            container,
+            chosen.path,
+            extent,
+        ))
+    }
+
+    /// Rule 167: fails unless an update takes along or gives up what the guard of the `active` machine has reported. The
+    /// update replaces the containers, and its release may start on another machine.
+    pub fn check_decided(&self, active: &str, left_behind: &[String]) -> Result<(), GuardError> {
+        let choices = &self.settings.choices;
+        let in_containers = choices.in_containers.iter().map(|it| it.path.as_path());
+        let replicated: Vec<_> = self.payload.own_paths().chain(in_containers).collect();
+        let paths = left_behind.iter().map(PathBuf::from);
+        let wanted =
+            paths.filter(|path| !self.payload.accepted.iter().any(|it| path.starts_with(it)));
+        let is_here = active == self.settings.node;
+        let is_taken = |path: &PathBuf| is_here && replicated.iter().any(|it| path.starts_with(it));
+        let open: BTreeSet<_> = wanted.filter(|path| !is_taken(path)).collect();
+        match open.first() {
+            Some(path) if !is_here => Err(GuardError::Input(format!(
+                "{} keeps data in {} on {active}; run the update there with --replicate, or give --local",
+                self.settings.name,
+                path.display()
+            ))),
+            _ => undecided(&self.settings.name, open),
+        }
     }
 
     async fn plan_workload(
@@ -271,11 +334,6 @@ impl Adoption {
                     "it has no data that can be seen; if it has some, name that with --replicate"
                         .into(),
                 );
-            } else if *is_derived && self.is_new {
-                self.seen.notes.push(
-                    "a directory that it is not using now cannot be seen; if it has such data, name that with --replicate"
-                        .into(),
-                );
             }
         } else if let Some(to) = first_in_use(&self.settings.to).await.filter(|_| self.is_new) {
             return Err(GuardError::TargetInUse(to));
@@ -309,7 +367,9 @@ impl Adoption {
     pub fn expected_downtime(&self) -> Duration {
         let speed =
             if self.is_new { COMPARED_BYTES_PER_SECOND } else { CONVERTED_BYTES_PER_SECOND };
-        let seconds = self.extent().files / CHECKED_FILES_PER_SECOND + self.database_bytes / speed;
+        let seconds = self.extent().files / CHECKED_FILES_PER_SECOND
+            + self.database_bytes / speed
+            + self.downtime_bytes / CONVERTED_BYTES_PER_SECOND;
         INSTALLATION_TIME + Duration::from_secs(seconds)
     }
 
@@ -330,12 +390,23 @@ impl Adoption {
     }
 
     /// What stays on each machine by itself.
-    pub fn local(&self) -> Vec<PathBuf> {
+    fn local(&self) -> Vec<PathBuf> {
         let Some(((_, layout), capture)) = self.payload.plan.as_deref().zip(self.capture.as_ref())
         else {
             return self.settings.choices.local.iter().chain(&self.seen.local).cloned().collect();
         };
         layout.local.iter().filter(|path| !capture.includes(path)).cloned().collect()
+    }
+
+    /// The same for people, together with what stays in the containers.
+    pub fn local_names(&self) -> impl Iterator<Item = String> {
+        let paths = self.local().into_iter().map(|path| path.display().to_string());
+        paths.chain(self.seen.local_in_containers.iter().cloned())
+    }
+
+    /// The directories in which it has no file yet, and which the guard watches.
+    pub fn watched(&self) -> impl Iterator<Item = &Path> {
+        self.seen.observed.watched.iter().map(PathBuf::as_path)
     }
 
     /// What each machine has to have.
@@ -376,7 +447,9 @@ impl Adoption {
             };
             Some(format!("{}: {kept}", place.label))
         };
-        self.places.iter().filter_map(describe).collect()
+        let kept = self.original.kept().iter();
+        let containers = kept.map(|it| format!("the container {}: {}", it.original, it.name));
+        self.places.iter().filter_map(describe).chain(containers).collect()
     }
 
     pub fn notes(&self) -> impl Iterator<Item = &String> {
@@ -489,7 +562,31 @@ impl Adoption {
                 copy_all(&place.label, original, &data.join(&place.directory), progress)?;
             }
         }
+        self.copies()
+            .into_iter()
+            .try_for_each(|place| self.copy_from_container(place, progress))?;
         transfer.complete(progress)
+    }
+
+    /// Does nothing unless the files of the place are in the layer of a container.
+    fn copy_from_container(&self, place: &Place, progress: Progress<'_>) -> Result<(), GuardError> {
+        let Some((container, directory, _)) =
+            self.container_with(place).filter(|_| place.original.is_none())
+        else {
+            return Ok(());
+        };
+        let target = self.settings.data().join(&place.directory);
+        let scratch = Installation::new(&self.settings.name).scratch_directory();
+        let copy = || {
+            // An update has no original, and the container of a guard cannot be read without its permit.
+            let kept =
+                self.original.kept().iter().find(|it| it.original == container.name()).cloned();
+            let kept = kept.map_or_else(|| KeptContainer::keep(container, Vec::new()), Ok)?;
+            remove_all(&target)?;
+            copy_all(&place.label, &kept.extract(&directory, &scratch)?, &target, progress)
+                .map_err(std::io::Error::other)
+        };
+        with_scratch(&scratch, copy).map_err(failed("copy", &directory))
     }
 
     /// Whether something would be lost if the application stayed added although it does not work.
@@ -498,7 +595,9 @@ impl Adoption {
     }
 
     pub fn stop_original(&self) -> Result<(), GuardError> {
-        self.original.stop().map_err(GuardError::system("stop the application"))
+        self.original
+            .stop(&Installation::new(&self.settings.name))
+            .map_err(GuardError::system("stop the application"))
     }
 
     /// For the addition that makes this release, on an approval of this revision. Call it before the transfer begins.
@@ -522,16 +621,13 @@ impl Adoption {
     /// Why this machine could not make all clients wait until a new release has passed its first check.
     pub fn obstacle_to_holding(&self) -> Option<&'static str> {
         let of_socket = |_| "other users can reach its Unix socket";
-        // The payload has the observation from before the ports were added to it.
-        let has_ports = !self.seen.observed.port_numbers().is_empty();
-        let obstacle = if has_ports { holding::obstacle_to_closing } else { holding::obstacle };
-        obstacle(&self.settings, &self.payload)
+        holding::obstacle(&self.settings, &self.payload, Some(&self.seen.observed))
             .or_else(|| holding::shared_socket(&self.payload).map(of_socket))
     }
 
     /// How the instance that runs on this machine now differs from the original.
     pub async fn first_change(&self) -> Result<Option<String>, GuardError> {
-        self.original.first_change(&self.seen.observed.hostnames).await
+        self.original.first_change(&self.seen.observed.hostnames, &self.seen.decided).await
     }
 
     pub fn settings(&self) -> &Settings {

@@ -5,13 +5,20 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
-use litefs_py_guard::compose::config::{Config, Resource, Service, Text};
+use litefs_py_guard::compose::config::{Config, Resource, Service, Text, Volume};
 use litefs_py_guard::error::GuardError;
 use litefs_py_guard::isolation::Outbound;
 
 /// An internal network still reaches all that listens on the machine, unless that has no address in it (Docker's manual,
 /// "Bridge network driver").
 const WITHOUT_MACHINE: &str = "com.docker.network.bridge.inhibit_ipv4";
+
+/// With one of these, a container can mount or open what it was not given (`capabilities(7)`).
+const ESCAPING_CAPABILITIES: [&str; 5] =
+    ["ALL", "SYS_ADMIN", "SYS_MODULE", "SYS_RAWIO", "DAC_READ_SEARCH"];
+
+/// The drivers for logs that send nothing away from the machine.
+const LOCAL_LOGGING: [&str; 4] = ["json-file", "local", "journald", "none"];
 
 pub(super) struct ProjectCloner<'a> {
     /// The clone's project name.
@@ -28,9 +35,15 @@ pub(super) struct ProjectCloner<'a> {
 fn escape_of(service: &Service) -> Option<&'static str> {
     let is_foreign = |mode: &str| mode == "host" || mode.starts_with("container:");
     let shares = |key| service.rest.get(key).and_then(Value::as_str).is_some_and(is_foreign);
-    let mut sources =
-        service.volumes.iter().filter_map(litefs_py_guard::compose::config::Volume::bind_source);
-    if service.privileged || service.has_docker_socket() || shares("pid") {
+    let mut sources = service.volumes.iter().filter_map(Volume::bind_source);
+    let listed = |key| service.rest.get(key).and_then(Value::as_array).into_iter().flatten();
+    let is_escaping = |name: &str| {
+        ESCAPING_CAPABILITIES.contains(&name.to_uppercase().trim_start_matches("CAP_"))
+    };
+    let is_privileged = service.privileged
+        || listed("cap_add").filter_map(Value::as_str).any(is_escaping)
+        || listed("post_start").chain(listed("pre_stop")).any(|hook| hook["privileged"] == true);
+    if is_privileged || service.has_docker_socket() || shares("pid") {
         Some("controls its machine")
     } else if sources.any(|it| {
         ["/run", "/var/run"]
@@ -59,13 +72,25 @@ impl ProjectCloner<'_> {
 
     /// Returns what the user should know.
     pub fn change(&self, config: &mut Config) -> Result<Vec<String>, GuardError> {
+        config.check_keys()?;
         let mut notes = Vec::new();
         self.name.clone_into(&mut config.name);
+        self.bind_directories(config);
         let shared = self.change_volumes(config);
         for (name, service) in &mut config.services {
             if let Some(why) = escape_of(service) {
                 return Err(GuardError::Input(format!(
                     "the service {name} {why}, so its clone could change the original; leave it out with --without {name}"
+                )));
+            }
+            let mut sources = service.volumes.iter().filter_map(|entry| entry.source.as_ref());
+            if let Some(volume) = sources.find(|it| shared.contains(it.escaped()))
+                && self.outbound == Outbound::Blocked
+            {
+                return Err(GuardError::Input(format!(
+                    "the service {name} shares the volume {} with the original, so its clone could connect to sockets in there; \
+                     leave it out with --without {name}, or give --allow-outbound",
+                    volume.plain()
                 )));
             }
             self.change_service(name, service, &shared, &mut notes);
@@ -86,6 +111,23 @@ impl ProjectCloner<'_> {
         Ok(notes)
     }
 
+    /// Turns each use of a volume that is a directory of the machine into a bind, which the guard can seal.
+    fn bind_directories(&self, config: &mut Config) {
+        for entry in config.services.values_mut().flat_map(|service| &mut service.volumes) {
+            let key = entry.source.as_ref().map_or("", Text::escaped);
+            let directory = config.volumes.get(key).and_then(Resource::bound_directory);
+            if let Some(mut directory) = directory.filter(|_| !self.is_replicated(key)) {
+                directory.extend(entry.rest.get("volume").and_then(|it| it["subpath"].as_str()));
+                let bind = Volume::strict_bind(&directory, entry.target.clone());
+                *entry = Volume { read_only: entry.read_only, ..bind };
+            }
+        }
+    }
+
+    fn is_replicated(&self, volume: &str) -> bool {
+        self.places.contains(&Path::new("volumes").join(volume))
+    }
+
     /// Returns the keys of the volumes whose files the original has too, such as those of a share.
     fn change_volumes(&self, config: &mut Config) -> BTreeSet<String> {
         let mut shared = BTreeSet::new();
@@ -94,7 +136,7 @@ impl ProjectCloner<'_> {
             let is_in_memory =
                 volume.driver_opts.get("type").is_some_and(|it| it.escaped() == "tmpfs");
             let has_driver = volume.driver.as_ref().is_some_and(|driver| driver != "local");
-            if self.places.contains(&Path::new("volumes").join(key)) {
+            if self.is_replicated(key) {
                 *volume = Resource { name, ..Resource::default() };
                 continue;
             }
@@ -119,8 +161,15 @@ impl ProjectCloner<'_> {
         service.ports.clear();
         // A proxy such as Traefik would send the original's clients here.
         service.labels.clear();
-        for key in ["external_links", "mac_address"] {
+        for key in ["device_cgroup_rules", "external_links", "mac_address"] {
             service.rest.remove(key);
+        }
+        // Docker sends the logs from the machine's network, and its default may be such a driver too.
+        let driver = service.rest.get("logging").and_then(|it| it["driver"].as_str());
+        if self.outbound == Outbound::Blocked
+            && !driver.is_some_and(|it| LOCAL_LOGGING.contains(&it))
+        {
+            service.rest.insert("logging".to_owned(), json!({"driver": "local"}));
         }
         if !std::mem::take(&mut service.devices).is_empty() {
             notes.push(format!("{name} gets no devices"));
@@ -178,7 +227,7 @@ mod tests {
     #[test]
     fn a_cloned_project_has_no_name_port_network_or_writable_path_of_its_original() {
         let volume = |key| json!({"type": "volume", "source": key, "target": "/b"});
-        let model = json!({
+        let mut model = json!({
             "name": "shop",
             "services": {
                 "web": {
@@ -192,18 +241,24 @@ mod tests {
             "networks": {"proxy": {"name": "proxy", "external": true}},
             "volumes": {"db": {"name": "orders", "external": true}, "nas": {"name": "nas", "external": true}, "cache": {"name": "shop_cache"}},
         });
-        let copy = cloned(model.clone(), Outbound::Blocked).unwrap();
+        let copy = cloned(model.clone(), Outbound::Allowed).unwrap();
         for gone in ["shop", "orders", "traefik", "published", "172.20", "host"] {
             assert!(!copy.to_string().contains(gone), "{gone}: {copy}");
         }
         let entries = copy["services"]["web"]["volumes"].as_array().unwrap();
         let is_read_only: Vec<_> = entries.iter().map(|it| it["read_only"] == true).collect();
         assert_eq!(is_read_only, [false, false, true, false, true, false]);
+        assert_eq!(copy["networks"]["proxy"], json!({"name": "copy_proxy"}));
+        assert!(cloned(model.clone(), Outbound::Blocked).unwrap_err().contains("the volume nas"));
+        model["volumes"]["nas"] = json!({"driver_opts": {"o": "bind", "device": "/mnt/nas"}});
+        model["services"]["mail"]["logging"] = json!({"driver": "gelf"});
+        let copy = cloned(model, Outbound::Blocked).unwrap();
+        let nas = &copy["services"]["web"]["volumes"][4];
+        assert_eq!((&nas["source"], &nas["read_only"]), (&json!("/mnt/nas"), &json!(true)));
+        assert_eq!(copy["services"]["mail"]["logging"]["driver"], "local");
         let closed = json!({"name": "copy_proxy", "internal": true, "driver_opts": {WITHOUT_MACHINE: "true"}});
         assert_eq!(copy["networks"]["proxy"], closed);
         assert_eq!(copy["networks"]["default"]["internal"], true);
-        let open = cloned(model, Outbound::Allowed).unwrap();
-        assert_eq!(open["networks"]["proxy"], json!({"name": "copy_proxy"}));
     }
 
     #[test]
@@ -211,6 +266,9 @@ mod tests {
         for service in [
             json!({"privileged": true}),
             json!({"pid": "host"}),
+            json!({"use_api_socket": true}),
+            json!({"cap_add": ["cap_sys_admin"]}),
+            json!({"post_start": [{"privileged": true}]}),
             json!({"network_mode": "container:vpn"}),
             json!({"volumes": [bind("/run/postgresql")]}),
             json!({"volumes": [bind("/")]}),

@@ -120,6 +120,8 @@ impl CloneWishes {
             usage("only the clone of a command takes another command".into())
         } else if self.allow_outbound && !is_project && self.command.is_empty() {
             usage("in the machine's network, the clone would take the ports of the original; --allow-outbound needs a project, or a command after -- that uses others".into())
+        } else if !self.allow_outbound && !rustix::process::geteuid().is_root() {
+            usage("only root can cut a clone off from the machine's sockets; run the cluster as root, or give --allow-outbound and a command".into())
         } else {
             Ok(())
         }

@@ -10,13 +10,13 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::observer::is_interpreter;
 use litefs_py_base::hex;
 use litefs_py_guard::belongs_to_the_machine;
 use litefs_py_guard::compose::{Layout, Model, PROJECT_DIRECTORY};
 use litefs_py_guard::gaps::is_database;
-use litefs_py_guard::observation::path_in;
+use litefs_py_guard::observation::{is_interpreter, path_in};
 use litefs_py_guard::payload::{Kind, Payload};
+use litefs_py_guard::places::is_of_a_run;
 use litefs_py_guard::settings::Settings;
 use litefs_py_guard::tree::{join, walk};
 
@@ -100,6 +100,7 @@ impl Code {
     /// Looks at the code of an application on this machine.
     pub(super) fn read(settings: &Settings, payload: &Payload) -> Self {
         let choices = &settings.choices;
+        // A local directory may have the program beside what that writes.
         let is_data = |path: &Path| {
             path.starts_with(&settings.mount)
                 || payload
@@ -107,7 +108,8 @@ impl Code {
                     .iter()
                     .filter_map(|it| it.original.as_ref())
                     .any(|it| path.starts_with(it))
-                || choices.is_local(path)
+                || (choices.is_local(path)
+                    && (is_of_a_run(path) || choices.local.iter().any(|it| it == path)))
         };
         let paths = match (&payload.kind, payload.plan.as_deref()) {
             (Kind::Command(words), _) => {

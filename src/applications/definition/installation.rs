@@ -14,6 +14,7 @@ use litefs_py_guard::app_version;
 use litefs_py_guard::compose::{PROJECT_DIRECTORY, Project};
 use litefs_py_guard::error::{GuardError, failed};
 use litefs_py_guard::isolation;
+use litefs_py_guard::observation::Observed;
 use litefs_py_guard::paths::guard_directory;
 use litefs_py_guard::systemd::{Unit, Units, quoted, systemctl, word, write_unit_file};
 use litefs_py_guard::tree::{remove_tree, walk};
@@ -28,6 +29,8 @@ const DEFINITION_FILE: &str = "definition.json";
 const APPROVAL_FILE: &str = "approval.json";
 /// The files of the user's own project that the user has changed, and the last update too.
 const CONFLICTS_FILE: &str = "conflicts.json";
+
+pub(super) const KEPT_CONTAINERS_EXTENSION: &str = "containers";
 
 pub struct Installation {
     name: String,
@@ -76,6 +79,16 @@ impl Installation {
     /// It has one such copy at most.
     pub fn undo_directory(&self) -> PathBuf {
         self.directory.with_file_name(".undo").join(&self.name)
+    }
+
+    /// A command unpacks the files of a container here.
+    pub(super) fn scratch_directory(&self) -> PathBuf {
+        self.undo_directory().with_added_extension("scratch")
+    }
+
+    /// While an addition can be taken back, this file lists the original containers that it has kept.
+    pub(super) fn kept_containers_file(&self) -> PathBuf {
+        self.undo_directory().with_added_extension(KEPT_CONTAINERS_EXTENSION)
     }
 
     /// This file exists while the last `app update` on this machine has neither succeeded nor left its release in effect.
@@ -153,6 +166,7 @@ impl Installation {
         store.unpack(project, &new)?;
         let is_replicated =
             definition.places.iter().any(|place| place == Path::new(PROJECT_DIRECTORY));
+        definition.mode().adopted().map_or(Ok(()), Observed::create_parents)?;
         if definition.mode().policy().replaces_original && !is_replicated {
             // The guard runs its own copy, so the application does not depend on this.
             let refreshed = editable::refresh(project.directory(), &copy, &new, &self.conflicts());
@@ -220,7 +234,9 @@ impl Installation {
             if new.is_none() {
                 // What a registry has provided is the user's own again.
                 let pulled = old.images().filter(|image| image.archive.is_none());
-                self.remove_images_except(pulled.map(|it| it.reference.clone()).collect())?;
+                let pulled = pulled.map(|it| it.reference.clone()).collect();
+                local_images::leave_names(&old, &self.directory)?;
+                self.remove_images_except(pulled)?;
             }
         }
         if new.as_ref().is_none_or(|new| !new.mode().policy().replaces_original) {

@@ -1,8 +1,11 @@
 //! The images of an application on one machine: those that it needs are fetched, and those of expired releases are removed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::project_copy::PinnedImage;
 use super::{Definition, Store};
@@ -13,33 +16,46 @@ use litefs_py_guard::tool::{self, docker};
 /// This file of an installation has the references of the images that it has brought to the machine.
 const RECORD_FILE: &str = "images.json";
 
+/// This one has the names that the user's files have had for each of them.
+const NAMES_FILE: &str = "image-names.json";
+
+type Names = BTreeMap<String, BTreeSet<String>>;
+
 fn id_of(name: &str) -> Option<String> {
     docker(&["image", "inspect", "--format={{.Id}}", name]).ok()
 }
 
-fn recorded(installation: &Path) -> BTreeSet<String> {
-    let bytes = fs::read(installation.join(RECORD_FILE)).unwrap_or_default();
-    serde_json::from_slice(&bytes).unwrap_or_default()
-}
-
-fn change_record(
-    installation: &Path,
-    change: impl FnOnce(&mut BTreeSet<String>),
+fn change_file<T: Clone + Default + PartialEq + Serialize + DeserializeOwned>(
+    path: &Path,
+    change: impl FnOnce(&mut T),
 ) -> Result<(), GuardError> {
-    let before = recorded(installation);
+    let before: T = serde_json::from_slice(&fs::read(path).unwrap_or_default()).unwrap_or_default();
     let mut after = before.clone();
     change(&mut after);
     if after == before {
         return Ok(());
     }
-    let write = || durable::write(&installation.join(RECORD_FILE), &serde_json::to_vec(&after)?);
-    write().map_err(failed("write to", installation))
+    let write = || durable::write(path, &serde_json::to_vec(&after)?);
+    write().map_err(failed("write", path))
 }
 
 /// Notes the images of a definition that is or was installed, so that they are removed in the end.
 pub(super) fn record(definition: &Definition, installation: &Path) -> Result<(), GuardError> {
-    change_record(installation, |all| {
+    change_file(&installation.join(RECORD_FILE), |all: &mut BTreeSet<String>| {
         all.extend(definition.images().map(|it| it.reference.clone()));
+    })?;
+    change_file(&installation.join(NAMES_FILE), |names: &mut Names| {
+        // The names in the file of a clone are those of the original, or what the user only wants to try.
+        for image in definition.images().filter(|_| definition.mode().policy().replaces_original) {
+            names.entry(image.reference.clone()).or_default().insert(image.name.clone());
+        }
+    })
+}
+
+/// Leaves the images of a definition that is removed to the user, under their names.
+pub(super) fn leave_names(definition: &Definition, installation: &Path) -> Result<(), GuardError> {
+    change_file(&installation.join(NAMES_FILE), |names: &mut Names| {
+        names.retain(|reference, _| definition.images().all(|it| it.reference != *reference));
     })
 }
 
@@ -84,17 +100,36 @@ pub(super) fn pass_on_names(old: &Definition, new: &Definition) {
     }
 }
 
-/// Removes the images of an installation, except those with the references in `kept`. Docker refuses while a container has
-/// one, so that is tried again at the next call.
+/// Removes an image with those of its `names` that still stand for it. Docker deletes it only with its last name, and takes
+/// the others away even while a container has it (`ImageDelete` in moby). Returns whether the reference is gone.
+fn remove(reference: &str, names: Option<&BTreeSet<String>>, kept: &BTreeSet<String>) -> bool {
+    // An image is missing only if Docker answers at all.
+    let Some(id) = id_of(reference) else { return docker(&["version"]).is_ok() };
+    let is_same = |name: &&String| id_of(name).as_ref() == Some(&id);
+    if names.is_some() && !kept.iter().any(|it| is_same(&it)) {
+        let users = docker(&["ps", "--all", "--quiet", &format!("--filter=ancestor={id}")]);
+        let remove_name = |name: &String| docker(&["image", "rm", name]).is_ok();
+        if !users.is_ok_and(|it| it.is_empty())
+            || !names.into_iter().flatten().filter(is_same).all(remove_name)
+        {
+            return false;
+        }
+    }
+    docker(&["image", "rm", reference]).is_ok()
+}
+
+/// Removes the images of an installation, except those with the references in `kept`. One that a container has is tried
+/// again at the next call.
 pub(super) fn remove_except(
     kept: &BTreeSet<String>,
     installation: &Path,
 ) -> Result<(), GuardError> {
-    let is_gone = |reference: &str| {
-        let inspected = || docker(&["image", "inspect", reference]);
-        // An image is missing only if Docker answers at all.
-        docker(&["image", "rm", reference]).is_ok()
-            || (inspected().is_err() && docker(&["version"]).is_ok())
-    };
-    change_record(installation, |all| all.retain(|it| kept.contains(it) || !is_gone(it)))
+    let mut outcome = Ok(());
+    change_file(&installation.join(NAMES_FILE), |names: &mut Names| {
+        outcome = change_file(&installation.join(RECORD_FILE), |all: &mut BTreeSet<String>| {
+            all.retain(|it| kept.contains(it) || !remove(it, names.get(it), kept));
+            names.retain(|reference, _| all.contains(reference));
+        });
+    })?;
+    outcome
 }

@@ -7,7 +7,8 @@
 //!
 //! The [`adoption`] of an application stops the [`original`] for the end of the [`transfer`] of its data, with a [`way_back`], and the
 //! [`handback`] copies that out again. Both use a [`mirror`], and so does the copy from which to [`undo`] an update. A large
-//! database becomes a [`database_copy`]. All calls block, except those that are async.
+//! database becomes a [`database_copy`]. A plan also covers the [`containers_data`] outside the volumes, and an original
+//! container stays as a [`kept_container`]. All calls block, except those that are async.
 
 mod adoption;
 mod capture;
@@ -15,6 +16,7 @@ mod claims;
 mod cloned_project;
 mod cloning;
 mod code;
+mod containers_data;
 mod content;
 mod database_copy;
 mod editable;
@@ -22,6 +24,7 @@ mod format;
 mod handback;
 mod image_archive;
 mod installation;
+mod kept_container;
 mod local_images;
 mod mirror;
 mod observer;

@@ -4,30 +4,29 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use super::Code;
+use super::containers_data::ContainersData;
 use litefs_py_base::hex;
+use litefs_py_base::procfs::Stat;
 use litefs_py_guard::accounts::{Accounts, User};
 use litefs_py_guard::compose::{
     Docker, Layout, Model, Project, Started, choose_written_files, observe_needs, shows,
 };
-use litefs_py_guard::confinement::{Writable, directory_to_choose};
+use litefs_py_guard::confinement::{Writable, directory_to_choose, mailboxes_of};
 use litefs_py_guard::error::GuardError;
 use litefs_py_guard::gaps::is_database;
 use litefs_py_guard::needs::Need;
-use litefs_py_guard::observation::{Observed, Process, list, listening_ports, numbers_in, path_in};
+use litefs_py_guard::observation::{
+    Observed, Process, is_interpreter, list, listening_ports, mapped_code, numbers_in, path_in,
+};
+use litefs_py_guard::parents::Parents;
 use litefs_py_guard::payload::Payload;
 use litefs_py_guard::places::{Place, belongs_to_the_machine, undecided};
+use litefs_py_guard::programs;
 use litefs_py_guard::settings::{Settings, Workload};
+use litefs_py_guard::survey::{Survey, outermost};
 use litefs_py_guard::systemd::software::{packages_of, settings_files};
 use litefs_py_guard::systemd::{DropIn, Evidence, Units};
-
-/// The package of such a program says nothing about the format of an application's data.
-const INTERPRETERS: [&str; 9] =
-    ["python", "node", "perl", "ruby", "java", "php", "bash", "dash", "sleep"];
-
-pub(super) fn is_interpreter(program: &Path) -> bool {
-    let name = program.file_name().unwrap_or_default().to_string_lossy();
-    INTERPRETERS.iter().any(|interpreter| name.starts_with(interpreter))
-}
 
 #[derive(Default)]
 pub(super) struct Observation {
@@ -37,6 +36,14 @@ pub(super) struct Observation {
     pub started: Started,
     /// What it writes and leaves on each machine, beyond what the user has named.
     pub local: BTreeSet<PathBuf>,
+    pub containers: ContainersData,
+    /// The same for the layers of its containers, each with its service.
+    pub local_in_containers: BTreeSet<String>,
+    /// The paths in the containers that are replicated or local.
+    pub decided: Vec<PathBuf>,
+    /// What the user has given to `--replicate`.
+    given: Vec<PathBuf>,
+    is_new: bool,
     pub notes: Vec<String>,
     processes: Vec<Process>,
 }
@@ -54,7 +61,13 @@ fn evidence<'a>(units: &Units, processes: &'a [Process]) -> Evidence<'a> {
 /// The numbers that a service's command lines, variables and settings name, and its known ports. Blocks.
 fn named_numbers(pids: &[u32], settings: &Settings, observed: &Observed) -> BTreeSet<u16> {
     let of_process = |pid| ["cmdline", "environ"].map(|name| format!("/proc/{pid}/{name}").into());
-    let files = pids.iter().flat_map(of_process).chain(observed.settings_files.iter().cloned());
+    // A process may choose a free port for its child, and tell it so, as `JupyterHub` does.
+    let is_top = |pid: &&u32| Stat::of(pid).is_some_and(|it| !pids.contains(&it.parent()));
+    let files = pids
+        .iter()
+        .filter(is_top)
+        .flat_map(of_process)
+        .chain(observed.settings_files.iter().cloned());
     let mut numbers = observed.port_numbers();
     numbers.extend(settings.to.iter().map(std::net::SocketAddr::port));
     for content in files.filter_map(|file: PathBuf| std::fs::read(file).ok()) {
@@ -87,13 +100,122 @@ fn owner_of_data(settings: &Settings) -> Result<Option<String>, GuardError> {
 }
 
 impl Observation {
-    /// Fails if the application is writing where it could not any more. Notes the other directories that a command names.
-    fn check_writes(&mut self, settings: &Settings, writable: &Writable) -> Result<(), GuardError> {
-        let written = self.processes.iter().flat_map(|process| &process.written);
-        let refused = written.filter(|path| path.is_file() && !writable.includes(path));
-        let directories: BTreeSet<_> =
-            refused.map(|path| directory_to_choose(path).display().to_string()).collect();
-        undecided(&settings.name, &Vec::from_iter(directories))?;
+    /// Rule 167: fails if a service or a command keeps something that is neither replicated nor local.
+    fn account_for_machine(
+        &mut self,
+        settings: &Settings,
+        payload: &Payload,
+    ) -> Result<(), GuardError> {
+        let mut open = BTreeSet::new();
+        if let Some(writable) = payload.confinement.writable() {
+            let written = self.processes.iter().flat_map(|process| &process.written);
+            let refused = written.filter(|path| path.is_file() && !writable.includes(path));
+            open.extend(refused.map(|path| directory_to_choose(path).to_owned()));
+            let units = payload.units().filter(|_| self.is_new);
+            let mailboxes = units.map_or_default(|units| mailboxes_of(units.main.stem()));
+            open.extend(mailboxes.into_iter().filter(|path| !writable.includes(path)));
+            self.note_arguments(settings, writable);
+        }
+        let choices = &settings.choices;
+        self.observed.watched.retain(|it| !choices.is_local(it) && !choices.is_replicated(it));
+        // Later, the guard keeps it from writing anywhere else.
+        if self.is_new && !settings.shares_machine {
+            let units = payload.units();
+            let users = units.map_or_else(|| Vec::from_iter(payload.user.clone()), Units::users);
+            let caches = units.map_or_default(Units::caches);
+            let hints =
+                units.map_or_default(|units| evidence(units, &self.processes).named_directories());
+            let derived =
+                payload.own_paths().filter(|path| !self.given.iter().any(|it| it == path));
+            let found = Survey::new(settings, payload, &self.processes, &users, &caches)
+                .of_machine(derived.map(Path::to_owned).collect(), &hints);
+            open.extend(found.with_data);
+            let is_unused_cache =
+                |it: &PathBuf| !it.exists() || it.is_symlink() || choices.is_replicated(it);
+            self.local
+                .extend(caches.into_iter().filter(|it| !is_unused_cache(it)).chain(found.unneeded));
+            // Anybody may have named such a directory, and a line break would begin another setting in a drop-in.
+            let is_plain =
+                |path: &PathBuf| path.to_str().is_some_and(|it| !it.contains(char::is_control));
+            self.observed.watched =
+                units.map_or_default(|_| found.empty.into_iter().filter(is_plain).collect());
+        }
+        undecided(&settings.name, outermost(open))
+    }
+
+    /// Rule 167: fails if a new project keeps something in its containers that is neither replicated nor local.
+    fn account_for_containers(
+        &mut self,
+        settings: &Settings,
+        payload: &Payload,
+    ) -> Result<(), GuardError> {
+        let chosen = &settings.choices.in_containers;
+        self.observed.in_containers.clone_from(chosen);
+        self.notes.extend(chosen.iter().map(|it| {
+            format!(
+                "{} of {} becomes a volume, so a later image changes no file there",
+                it.path.display(),
+                it.service
+            )
+        }));
+        self.decided =
+            chosen.iter().map(|it| it.path.clone()).chain(payload.accepted.clone()).collect();
+        if !self.is_new {
+            return Ok(());
+        }
+        let account = self.containers.account(&self.decided, &payload.accepted);
+        self.local_in_containers = account.local;
+        self.notes.extend(account.notes);
+        undecided("outside its volumes, the project", outermost(account.undecided))
+    }
+
+    /// Hashes the programs that no package owns: those that are named, the main one, and the libraries beside that.
+    fn observe_programs(&mut self, settings: &Settings, payload: &Payload) {
+        if payload.project().is_some() || settings.shares_machine {
+            return;
+        }
+        let is_unowned = |path: &PathBuf| {
+            let is_data = path.starts_with(&settings.mount)
+                || payload.own_paths().any(|it| path.starts_with(it))
+                || belongs_to_the_machine(path);
+            !is_data
+                && !path.starts_with("/etc")
+                && path.canonicalize().is_ok_and(|real| packages_of(&[real]).is_empty())
+        };
+        let named = Code::read(settings, payload).paths.into_keys();
+        let mut paths: BTreeSet<_> = named.filter(|it| it.is_file() && is_unowned(it)).collect();
+        // Behind a link, each release has paths of its own.
+        let has_links = paths.iter().any(|path| path.canonicalize().is_ok_and(|it| it != *path));
+        match payload.units().map(|units| Process::of(units.main_state().ok()?.pid)) {
+            Some(Some(main)) if !has_links => {
+                if is_interpreter(&main.program) {
+                    paths.extend(main.script.filter(is_unowned));
+                } else if let Some(top) =
+                    main.program.parent().filter(|_| is_unowned(&main.program))
+                {
+                    paths
+                        .extend(mapped_code(main.pid).into_iter().filter(|it| it.starts_with(top)));
+                }
+            }
+            // Only the active machine sees what the service runs.
+            Some(None) => {
+                paths.extend(self.observed.programs.keys().filter(|it| it.is_file()).cloned());
+            }
+            Some(Some(_)) | None => {}
+        }
+        self.observed.programs = programs::read(&paths);
+        if let Some(first) = paths.first() {
+            self.notes.push(format!(
+                "no package owns {}, so a machine is a standby only while it has the same file",
+                first.display()
+            ));
+        } else if payload.units().is_some() && self.observed.packages.is_empty() && self.is_new {
+            self.notes.push("no Debian package has it, so you have to keep its version the same on all machines".into());
+        }
+    }
+
+    /// Notes the directories that a command names, and cannot write.
+    fn note_arguments(&mut self, settings: &Settings, writable: &Writable) {
         if let Workload::Command(words) = &settings.workload {
             let named = words.iter().skip(1).filter_map(|word| path_in(word.as_encoded_bytes()));
             let closed = named
@@ -105,7 +227,6 @@ impl Observation {
                 )
             }));
         }
-        Ok(())
     }
 
     /// The first look, from which the places follow. `last` is what the last definition has, if this is an update.
@@ -114,7 +235,12 @@ impl Observation {
         last: Option<&Observed>,
         is_new: bool,
     ) -> Result<Self, GuardError> {
-        let mut seen = Self { observed: last.cloned().unwrap_or_default(), ..Self::default() };
+        let mut seen = Self {
+            observed: last.cloned().unwrap_or_default(),
+            given: settings.choices.replicate.clone(),
+            is_new,
+            ..Self::default()
+        };
         match &mut settings.workload {
             Workload::Command(_) if is_new && settings.user.is_none() => {
                 settings.user = owner_of_data(settings)?;
@@ -140,9 +266,15 @@ impl Observation {
                     *invocation = Started::invocation(&docker, invocation).await?;
                 }
                 let model = Model::read(invocation).await?;
+                model.config.check_keys()?;
                 choose_written_files(&model, &mut settings.choices);
                 seen.started = Started::find(&docker, &model.config.name).await?;
                 seen.pids = seen.started.processes().concat();
+                // The stopped containers of a standby have what an earlier instance has left.
+                if is_new || !(seen.pids.is_empty() || settings.choices.replicate.is_empty()) {
+                    seen.containers = ContainersData::read(&seen.started)?;
+                }
+                seen.containers.choose(&model, &mut settings.choices, &seen.observed.in_containers);
             }
         }
         Ok(seen)
@@ -159,10 +291,17 @@ impl Observation {
         if let Some(units) = payload.units() {
             self.observe_units(units, settings, &payload.places);
         }
-        if let Some(writable) = payload.confinement.writable() {
-            self.check_writes(settings, writable)?;
+        self.observe_programs(settings, payload);
+        let project = payload.project().and_then(|project| project.directories().last());
+        let directories = payload.own_paths().filter_map(Path::parent).chain(project);
+        self.observed.parents = Parents::observe(directories, &self.observed.parents);
+        if project.is_some() {
+            self.account_for_containers(settings, payload)?;
+        } else {
+            self.account_for_machine(settings, payload)?;
         }
         self.notes.extend(payload.confinement.gap());
+        self.notes.extend(payload.confinement.note().filter(|_| !settings.shares_machine));
         if let Some((project, (model, layout))) = payload.planned_project() {
             self.observed.needs = observe_needs(&project.docker, model, layout).await?;
             self.observe_services(model, &settings.name);
@@ -250,9 +389,6 @@ impl Observation {
             self.notes.push(format!(
                 "each machine needs the settings in {roots}; app list says where they differ"
             ));
-        }
-        if observed.packages.is_empty() {
-            self.notes.push("no Debian package has it, so you have to keep its version the same on all machines".into());
         }
     }
 

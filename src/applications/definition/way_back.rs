@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::Installation;
+use super::installation::KEPT_CONTAINERS_EXTENSION;
 use super::original::{Revival, Successor};
 use super::transfer::discard;
 use super::undo::keep_failed;
@@ -103,6 +104,8 @@ impl StoredWayBack {
     }
 
     pub fn remove(self) -> Result<(), GuardError> {
+        // Only a project has this list.
+        let _ = fs::remove_file(self.path.with_extension(KEPT_CONTAINERS_EXTENSION));
         fs::remove_file(&self.path).map_err(failed("remove", &self.path))
     }
 }

@@ -4,7 +4,8 @@
 //! [`Tenure::commit`]. A long job runs through many rounds, and keeps no other database waiting. There is no thread
 //! here: the simulation takes the same steps.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::mem::{Discriminant, discriminant};
 use std::time::{Duration, Instant};
 
 use super::claim::{ClaimContext, check_clock, claim};
@@ -20,6 +21,7 @@ use crate::layout::{Catalog, Drill, HOUR_MS, History, Moment, mark_damaged};
 use litefs_py_base::DatabaseName;
 use litefs_py_base::config::BackupSettings;
 use litefs_py_base::engine::Naming;
+use litefs_py_base::jobs::JobStatus;
 use litefs_py_blocks::BlockId;
 
 /// A database that changes gets a new whole copy, and so a new line, when its last one is this old.
@@ -87,6 +89,8 @@ pub struct Tenure {
     /// The expired lines that the written catalog has dropped, and when the next removal may begin. One runs at a time.
     removals: Vec<(DatabaseName, i64)>,
     removal_ms: Option<i64>,
+    /// The outcomes of the jobs that remove something, by their kind.
+    removal_statuses: HashMap<Discriminant<Job>, JobStatus>,
     /// The blocks that a drill could not read. The next line of the tree sends them again.
     damaged_blocks: BTreeSet<BlockId>,
     block_retries: BlockRetries,
@@ -105,6 +109,7 @@ impl Tenure {
         let catalog = claim(&route, context)?;
         Ok(Self {
             lines: BTreeMap::new(),
+            removal_statuses: HashMap::new(),
             wanted: Committed::default(),
             planned: Instant::now(),
             moments,
@@ -329,6 +334,12 @@ impl Tenure {
     }
 
     pub fn finish(&mut self, job: Job, outcome: Result<(), BackupError>) {
+        if matches!(job, Job::Sweep { .. } | Job::MomentRemoval { .. } | Job::Removal { .. }) {
+            let status = self.removal_statuses.entry(discriminant(&job));
+            status
+                .or_insert_with(|| JobStatus::new("removing what has expired from the backup"))
+                .note(outcome.as_ref().err());
+        }
         let now_ms = self.route.cluster.now_ms();
         match (job, outcome) {
             (Job::Upload(upload), outcome) => self.finish_upload(*upload, outcome, now_ms),

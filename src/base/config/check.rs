@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::parse::{ConfigError, Problem};
-use super::{BackupTarget, Config, EngineKind, flat};
+use super::{BackupTarget, Config, EngineKind, Format, UrlError, flat};
 use crate::report::members::MemberRefusal;
 
 /// The largest transaction that is sent in the log itself. It must fit into one message between
@@ -332,8 +332,8 @@ fn check_notify(config: &Config, problems: &mut Problems) {
     let mut ids = BTreeSet::new();
     for receiver in &config.notify {
         let Some(channel) = receiver.channel() else {
-            problems
-                .add("notify: each receiver needs exactly one of ntfy, slack, json and command");
+            let keys = Format::ALL.map(Format::key).join(", ");
+            problems.add(format!("notify: each receiver needs exactly one of {keys} and command"));
             continue;
         };
         problems.unless(ids.insert(channel.id()), format!("notify: {channel} is named twice"));
@@ -345,11 +345,9 @@ fn check_notify(config: &Config, problems: &mut Problems) {
             "notify: a command begins with the absolute path of its program",
         );
     }
-    for (key, url) in config.secret_urls() {
-        problems.unless(
-            url.file().is_some() || url.origin().is_some(),
-            format!("{key}: write http://HOST/PATH, https://HOST/PATH, or the absolute path of a file with such a URL"),
-        );
+    // A URL that would be misread is refused when it is set or used. Here it would keep the node from starting.
+    for (key, why) in config.url_errors().filter(|(_, why)| *why == UrlError::NotHttp) {
+        problems.add(format!("{key}: {why}; the absolute path of a file with the URL works too"));
     }
 }
 

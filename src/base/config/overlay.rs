@@ -140,6 +140,7 @@ impl Overlay {
             let why = "the body must be an object, such as {\"log\": {\"level\": \"debug\"}}";
             return Err(ChangeError::Invalid(vec![why.to_owned()]));
         };
+        let is_given = |key: &str| patch.get(key).is_some_and(|value| !value.is_null());
         let mut leaves = Leaves::default();
         leaves.collect("", patch, &known);
         let mut overlay = self.clone();
@@ -161,6 +162,9 @@ impl Overlay {
             return Err(ChangeError::Invalid(leaves.problems));
         }
         let config = overlay.over(file)?;
+        if let Some((key, why)) = config.url_errors().find(|(key, _)| is_given(key)) {
+            return Err(ChangeError::Invalid(vec![format!("{key}: {why}")]));
+        }
         if restart.is_empty() {
             Ok((overlay, config))
         } else {
@@ -399,6 +403,14 @@ mod tests {
             let said = invalid(&json!({ "notify": notify }));
             assert!(said.contains(why) && !said.contains("SECRET"), "{said}");
         }
+    }
+
+    #[test]
+    fn a_url_that_would_be_misread_is_refused_but_a_stored_one_spoils_no_other_change() {
+        let url = "https://me:a/b@host/topic";
+        assert!(invalid(&json!({ "heartbeat": url })).contains("percent-encode"));
+        let stored = Overlay([("heartbeat".to_owned(), json!(url))].into());
+        stored.patched(&example(), &json!({"log": {"level": "warn"}})).unwrap();
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use super::{Config, SecretUrl};
+use super::{Config, Format, SecretUrl};
 use crate::hex;
 
 /// A part of a URL's path that is at least this long is taken for a token.
@@ -74,7 +74,9 @@ pub fn hide_tokens<'a>(settings: impl IntoIterator<Item = (&'a String, &'a mut V
                 hide_tokens(entries.iter_mut().filter_map(Value::as_object_mut).flatten());
             }
             ("url", Value::String(url)) => *url = without_tokens(url),
-            ("heartbeat" | "ntfy" | "slack" | "json", Value::String(url)) => {
+            (key, Value::String(url))
+                if key == "heartbeat" || Format::ALL.map(Format::key).contains(&key) =>
+            {
                 *url = SecretUrl(url.clone()).to_string();
             }
             // Its arguments may have a password.

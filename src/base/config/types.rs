@@ -7,7 +7,8 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::notify::{Receiver, SecretUrl};
+use super::notify::Receiver;
+use super::secret_url::{SecretUrl, UrlError};
 use super::units::{self, DurationText, Mode, SizeText, TimeoutText};
 use crate::DatabaseName;
 use crate::patterns::fits;
@@ -74,10 +75,10 @@ pub struct Config {
     /// The URLs to which the leader posts [events](events.md#webhooks). Use the same list on every node.
     #[serde(default, deserialize_with = "section")]
     pub webhooks: Vec<WebhookSettings>,
-    /// Who is [told of problems](../operate/monitoring.md#messages). Use the same list on every node.
+    /// Who is [told of problems](../operate/messages.md). Use the same list on every node.
     #[serde(default, deserialize_with = "section")]
     pub notify: Vec<Receiver>,
-    /// A URL that is called once a minute while all is safe, or the path of a file that holds it.
+    /// A URL that is called twice a minute while all is safe, or the path of a file that holds it.
     #[serde(default)]
     pub heartbeat: Option<SecretUrl>,
     /// The node's log messages.
@@ -519,6 +520,11 @@ impl Config {
     pub fn secret_urls(&self) -> impl Iterator<Item = (&'static str, &SecretUrl)> {
         let receivers = self.notify.iter().flat_map(Receiver::urls).map(|url| ("notify", url));
         receivers.chain(self.heartbeat.iter().map(|url| ("heartbeat", url)))
+    }
+
+    /// Those of them that cannot be used.
+    pub fn url_errors(&self) -> impl Iterator<Item = (&'static str, UrlError)> {
+        self.secret_urls().filter_map(|(key, url)| Some((key, url.error()?)))
     }
 
     /// A configuration with every default, for the member `id` of `members`.

@@ -252,6 +252,9 @@ pub struct GuardFindings {
     pub is_fetching: bool,
     /// What the user should know, although it does not keep the application from running.
     pub notes: Vec<String>,
+    /// The paths outside the mount at which the instance keeps data. A planned move is refused while there are any.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub left_behind: Vec<String>,
     /// The applications that have to run on the same machine.
     pub with: BTreeSet<String>,
     /// The last restart that had been requested when the instance was started.
@@ -352,12 +355,14 @@ impl GuardReport {
             return Err("a failure has at most 256 bytes");
         }
         let none = GuardFindings::default();
-        let GuardFindings { trouble, notes, with, .. } = self.findings.as_ref().unwrap_or(&none);
+        let GuardFindings { trouble, notes, left_behind, with, .. } =
+            self.findings.as_ref().unwrap_or(&none);
         if with.len() > APPLICATIONS_MAX || !with.iter().all(|other| is_valid_name(other)) {
             return Err("--with takes the names of at most 256 applications");
         }
-        let mut texts = self.gaps.iter().chain(&self.obstacle).chain(trouble).chain(notes);
-        if self.gaps.len().max(notes.len()) > GAPS_MAX
+        let mut texts =
+            self.gaps.iter().chain(&self.obstacle).chain(trouble).chain(notes).chain(left_behind);
+        if self.gaps.len().max(notes.len()).max(left_behind.len()) > GAPS_MAX
             || texts.any(|text| text.len() > TEXT_BYTES_MAX || text.contains(char::is_control))
         {
             return Err("there are at most 4 gaps; a gap or an obstacle is one line of 256 bytes");

@@ -53,6 +53,13 @@ pub enum Cause {
     Unseen,
 }
 
+impl Cause {
+    /// Whether something has failed.
+    pub fn is_fault(self) -> bool {
+        matches!(self, Self::Died | Self::Silent | Self::NoQuorum)
+    }
+}
+
 impl LeaderChange {
     /// Whether the new leader itself reports the change.
     #[must_use]
@@ -62,7 +69,10 @@ impl LeaderChange {
 
     /// Who leads, and why.
     pub fn describe(&self) -> String {
-        let pause = self.without_leader_ms.map(|ms| format!("; no leader for {ms} ms"));
+        let pause = self.without_leader_ms.map(|ms| match ms {
+            ..10_000 => format!("; no leader for {ms} ms"),
+            _ => format!("; no leader for {}", crate::date::time(ms / 1000)),
+        });
         format!("{} leads: {self}{}", self.leader, pause.unwrap_or_default())
     }
 

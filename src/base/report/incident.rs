@@ -36,14 +36,12 @@ pub enum IncidentKind {
     ApplicationStarted,
     ApplicationMoved,
     ApplicationStopped,
-    /// An instance has ended without being asked to.
+    /// An instance has ended without being asked to. It lasts until the application runs again.
     ApplicationLost,
     /// An application was started again after such an end.
     Failover,
     Release,
     Restore,
-    /// A receiver of messages, or the heartbeat's URL, does not answer.
-    NotifyFailing,
     #[serde(untagged)]
     Problem(ProblemKind),
 }
@@ -104,4 +102,7 @@ pub struct TestDelivery {
     pub receiver: Option<String>,
     /// Why it has failed, or null if it has worked.
     pub failure: Option<String>,
+    /// Whether the receiver is a command. A mail program succeeds before it has delivered the mail.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_command: bool,
 }

@@ -13,9 +13,9 @@ pub enum SafetyLevel {
     /// Something could not be checked.
     #[default]
     Unknown,
-    /// Everything works, but a copy, a standby or the backup is missing.
+    /// A copy, a standby or the backup is missing, something is about to fail, or planned work is under way.
     AtRisk,
-    /// Writes wait, data cannot be read or differs between nodes, or an application is down.
+    /// Writes wait, data cannot be read or differs between nodes, an application is down, or a certificate has expired.
     Failing,
 }
 
@@ -30,7 +30,7 @@ impl SafetyLevel {
     }
 }
 
-/// What a problem concerns.
+/// What a problem concerns. `quorum` stands for the members and their machines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum SafetyArea {
@@ -58,6 +58,12 @@ pub struct SafetyProblem {
     /// What the operator can do about it.
     #[serde(default)]
     pub next_step: String,
+    /// The member that has found it on its own machine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
+    /// It follows from planned or ordinary work, such as a reboot or a move. Nobody is told, unless that takes too long.
+    #[serde(default)]
+    pub is_planned: bool,
 }
 
 impl SafetyProblem {
@@ -72,6 +78,8 @@ impl SafetyProblem {
             kind,
             subject: subject.to_owned(),
             next_step: next_step.replace("SUBJECT", subject),
+            node: None,
+            is_planned: false,
         }
     }
 
@@ -127,6 +135,20 @@ pub enum ProblemKind {
     BackupUnusable,
     BackupSettingsDiffer,
     ClocksDiffer,
+    LeaderUnstable,
+    CommitsInDoubt,
+    CommitsSlow,
+    DataSetAside,
+    PagesDamaged,
+    WalGrowing,
+    DiskLow,
+    DescriptorsLow,
+    CertificateExpiring,
+    SetupBroken,
+    SettingsDiffer,
+    JobFailing,
+    WebhookFailing,
+    NotifyFailing,
     #[default]
     #[serde(other)]
     Other,
@@ -145,20 +167,9 @@ pub struct Description {
 }
 
 impl ProblemKind {
-    /// Whether the planned stop of a member can cause it.
-    pub fn can_follow_a_stop(self) -> bool {
-        matches!(
-            self,
-            Self::NoQuorum
-                | Self::MemberNotReady
-                | Self::MembersCut
-                | Self::WitnessInUse
-                | Self::WitnessUnusable
-                | Self::FilesUnreadable
-                | Self::FilesMissing
-                | Self::ApplicationDown
-                | Self::NoStandby
-        )
+    /// Its name, as in JSON.
+    pub fn word(self) -> String {
+        serde_json::json!(self).as_str().unwrap_or_default().to_owned()
     }
 
     #[expect(clippy::too_many_lines, reason = "it is a table")]
@@ -334,6 +345,91 @@ impl ProblemKind {
                 AtRisk,
                 "The backup needs a quorum of clocks that agree.",
                 "set the clocks (NTP)",
+            ),
+            Self::LeaderUnstable => (
+                Quorum,
+                AtRisk,
+                "Writes wait during each election.",
+                "litefs-py history says why each time; check the network and the machines that it names",
+            ),
+            Self::CommitsInDoubt => (
+                Quorum,
+                AtRisk,
+                "A program got an error for a transaction that may be stored all the same.",
+                "litefs-py status --json on SUBJECT lists each one under indeterminate, with its outcome",
+            ),
+            Self::CommitsSlow => (
+                Quorum,
+                AtRisk,
+                "Programs wait for their writes.",
+                "find the slow disk or connection with litefs-py status and doctor",
+            ),
+            Self::DataSetAside => (
+                Quorum,
+                AtRisk,
+                "It may have transactions that the cluster lacks.",
+                "on SUBJECT, save what you need with litefs-py diverged list and export, and remove it with diverged drop",
+            ),
+            Self::PagesDamaged => (
+                Quorum,
+                AtRisk,
+                "The node repairs them from the others, but its disk may be failing.",
+                "read in the log of SUBJECT whether they were repaired, and replace its disk",
+            ),
+            Self::WalGrowing => (
+                Quorum,
+                AtRisk,
+                "Reads get slower, and the disk fills up.",
+                "end the long transaction of the program that the log of SUBJECT names",
+            ),
+            Self::DiskLow => (
+                Quorum,
+                AtRisk,
+                "A full disk takes its node out of the cluster.",
+                "make room on the disk that holds the data directory of SUBJECT",
+            ),
+            Self::DescriptorsLow => (
+                Quorum,
+                AtRisk,
+                "A node that cannot open a file of its log stops.",
+                "raise LimitNOFILE in the service of SUBJECT, and restart it",
+            ),
+            Self::CertificateExpiring => (
+                Quorum,
+                AtRisk,
+                "With an expired certificate, a member can make no new connection to the others.",
+                "with a CA of your own, issue a new certificate for SUBJECT, and restart it; otherwise read in its log why it \
+                 is not renewed",
+            ),
+            Self::SetupBroken => (
+                Quorum,
+                AtRisk,
+                "That node may not work after its next start.",
+                "run litefs-py doctor on SUBJECT",
+            ),
+            Self::SettingsDiffer => (
+                Quorum,
+                AtRisk,
+                "The cluster may behave differently when another member leads.",
+                "give all nodes one value with litefs-py config set SUBJECT VALUE",
+            ),
+            Self::JobFailing => (
+                Quorum,
+                AtRisk,
+                "The node goes on trying.",
+                "read the log of SUBJECT, and remove the cause",
+            ),
+            Self::WebhookFailing => (
+                Quorum,
+                AtRisk,
+                "The nodes keep the last 100,000 events for it.",
+                "repair the webhook, or remove it from the setting webhooks",
+            ),
+            Self::NotifyFailing => (
+                Quorum,
+                AtRisk,
+                "That receiver does not hear of problems.",
+                "correct the setting or the receiver, and run litefs-py notify test",
             ),
             Self::Other => (
                 Applications,

@@ -32,6 +32,8 @@ pub struct RestoreRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct RestoreStatus {
     pub request: RestoreRequest,
+    /// When it began, in milliseconds since 1970.
+    pub began_ms: i64,
     pub restored: Option<RestoredState>,
     pub failure: Option<String>,
 }

@@ -1,5 +1,6 @@
 //! Whether the cluster is safe, and whether it can do without a member.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
@@ -15,6 +16,13 @@ pub struct Safety {
     pub level: SafetyLevel,
     /// The worst problems come first.
     pub problems: Vec<SafetyProblem>,
+}
+
+impl Safety {
+    pub fn new(mut problems: Vec<SafetyProblem>) -> Self {
+        problems.sort_by_key(|problem| (Reverse(problem.level), problem.is_planned));
+        Self { level: problems.first().map_or(SafetyLevel::Safe, |worst| worst.level), problems }
+    }
 }
 
 /// Two nodes have different data, or the files of one node differ from its own log. That does not heal by itself.
@@ -89,6 +97,9 @@ pub struct StopCheck {
     /// The members that have not reported their condition.
     #[serde(default)]
     pub unknown: Vec<String>,
+    /// All problems of the cluster, also those that are no reason against the stop.
+    #[serde(default)]
+    pub problems: Vec<SafetyProblem>,
 }
 
 /// How far the upgrade of a machine is.

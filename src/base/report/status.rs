@@ -192,11 +192,13 @@ pub struct ConfigDifference {
 }
 
 impl ConfigDifference {
-    pub fn advice(&self) -> &'static str {
-        if self.key == "mount.files" {
-            "correct the configuration there, and restart the node"
-        } else {
-            "litefs-py config set gives all nodes one value"
+    pub fn problem(&self) -> SafetyProblem {
+        let problem = |kind| SafetyProblem::new(kind, &self.key, self.to_string());
+        match self.key.as_str() {
+            "mount.files" => problem(ProblemKind::SettingsDiffer)
+                .with_next_step("correct the configuration there, and restart the node"),
+            key if key.starts_with("backup") => problem(ProblemKind::BackupSettingsDiffer),
+            _ => problem(ProblemKind::SettingsDiffer),
         }
     }
 }

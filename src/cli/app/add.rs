@@ -9,6 +9,7 @@ use crate::Failure;
 use crate::output::print;
 use crate::run::application_name;
 use crate::target::Target;
+use litefs_py_applications::Cluster;
 use litefs_py_applications::add::{self, Plan};
 use litefs_py_applications::request::Request;
 use litefs_py_applications::stored::Stored;
@@ -58,18 +59,28 @@ impl Args {
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {
+    let cluster = local_node::open_as_root(&args.target, &args.name)?;
+    let mut request = args.request();
+    loop {
+        let error = match add::plan(&cluster, &request) {
+            Ok(plan) => return carry_out(args, &cluster, plan),
+            Err(error) => error,
+        };
+        plan::decide(error, &mut request.given, args.yes)?;
+    }
+}
+
+fn carry_out(args: &Args, cluster: &Cluster<'_>, plan: Plan<'_>) -> Result<(), Failure> {
     let name = &args.name;
-    let cluster = local_node::open_as_root(&args.target, name)?;
-    let request = args.request();
-    match add::plan(&cluster, &request)? {
+    match plan {
         Plan::Repeated => {
             print(&format!("{name} has been added already\n"))?;
             let stopped = || format!("it is stopped; litefs-py app start {name} starts it\n");
-            print(&add::resume(&cluster)?.map_or_else(stopped, |placement| placement.text))
+            print(&add::resume(cluster)?.map_or_else(stopped, |placement| placement.text))
         }
         Plan::Stored(stored, last) => {
             args.confirm_stored(&stored)?;
-            print(&add::launch_stored(&cluster, &stored, last.as_ref())?.text)
+            print(&add::launch_stored(cluster, &stored, last.as_ref())?.text)
         }
         Plan::Adopt(addition) => {
             plan::confirm(&addition.describe(), args.yes)?;

@@ -37,6 +37,19 @@ struct Machine {
     is_failing: bool,
 }
 
+/// The last `count` lines of one machine. Long lines take several answers.
+async fn last_lines(client: &Client, path: &str, count: usize) -> Result<ApplicationLog, Failure> {
+    let mut log: ApplicationLog = client.get(&format!("{path}&lines={count}")).await?;
+    while let Some(cursor) = log.first_cursor.take().filter(|_| log.lines.len() < count) {
+        let (before, missing) = (percent_encode(&cursor), count - log.lines.len());
+        let earlier: ApplicationLog =
+            client.get(&format!("{path}&lines={missing}&before={before}")).await?;
+        log.lines.splice(..0, earlier.lines);
+        log.first_cursor = earlier.first_cursor;
+    }
+    Ok(log)
+}
+
 /// The lines that are new on any machine, in the order of their times.
 async fn read(
     client: &Client,
@@ -45,11 +58,15 @@ async fn read(
 ) -> Result<Vec<(String, LogLine)>, Failure> {
     let mut all = Vec::new();
     for (node, machine) in machines {
-        let mut path = format!("/applications/{}/log?node={}", args.name, percent_encode(node));
-        path += &machine.cursor.as_ref().map_or(format!("&lines={}", args.lines), |cursor| {
-            format!("&lines={LINES_MAX}&after={}", percent_encode(cursor))
-        });
-        match client.get::<ApplicationLog>(&path).await {
+        let path = format!("/applications/{}/log?node={}", args.name, percent_encode(node));
+        let log = match &machine.cursor {
+            Some(cursor) => {
+                let after = percent_encode(cursor);
+                client.get(&format!("{path}&lines={LINES_MAX}&after={after}")).await
+            }
+            None => last_lines(client, &path, args.lines.into()).await,
+        };
+        match log {
             Ok(log) => {
                 *machine = Machine {
                     cursor: log.cursor.or(machine.cursor.take()),

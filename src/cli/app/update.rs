@@ -30,21 +30,35 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     let Args { common, pull, unset, force, as_started } = args;
     let cluster = local_node::open_as_root(&common.target, &common.name)?;
     let attempt = Attempt::begin(&cluster);
-    let request = UpdateRequest {
+    let mut request = UpdateRequest {
         common: common.request(),
         pull: *pull,
         unset: unset.clone(),
         force: *force,
         as_started: *as_started,
     };
-    let update = Update::plan(&cluster, &request)?;
+    loop {
+        let error = match Update::plan(&cluster, &request) {
+            Ok(update) => return carry_out(common, &cluster, &update, attempt),
+            Err(error) => error,
+        };
+        plan::decide(error, &mut request.common.given, common.yes)?;
+    }
+}
+
+fn carry_out(
+    common: &add::Args,
+    cluster: &Cluster<'_>,
+    update: &Update<'_>,
+    attempt: Attempt,
+) -> Result<(), Failure> {
     match update.stored() {
         Some(stored) => common.confirm_stored(stored)?,
         None => plan::confirm(&update.describe()?, common.yes)?,
     }
     let deployed = update.run()?;
     attempt.succeed();
-    report(&cluster, &deployed)?;
+    report(cluster, &deployed)?;
     print(&update.asides())
 }
 

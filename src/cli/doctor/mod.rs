@@ -1,8 +1,8 @@
 //! `litefs-py doctor`: finds problems that keep a node on this machine from running, or from running well.
 //!
 //! Each check prints a line: what was checked, what was found, and what to do about it. The checks ask the system,
-//! so that they also help when the node does not start or is not set up yet. A running node is asked for its
-//! members and its open files. To measure the disk's speed, a small temporary file is written to the data directory.
+//! so that they also help when the node does not start or is not set up yet. A running node is asked for the
+//! cluster's problems, its members and its open files. To measure the disk's speed, a small temporary file is written to the data directory.
 
 use std::path::{Path, PathBuf};
 
@@ -12,17 +12,16 @@ use super::client::{Address, Client, READ_TIMEOUT};
 use super::config_file::load_config;
 use super::output::{json, print, table};
 use super::target::Target;
-use super::{Exit, Failure, block_on, named_files};
+use super::{Exit, Failure, block_on};
 use litefs_py_base::config::{Config, ConfigView};
-use litefs_py_base::console::Incident;
 use litefs_py_base::engine::{MemberStatus, Status};
 use litefs_py_base::report::doctor::{Check, State};
+use litefs_py_node::setup::{self, identity, named_files, network};
 
+pub mod cluster;
 mod confinement;
 mod disk;
-mod identity;
 mod mount_point;
-mod network;
 mod notify;
 mod requests;
 mod system;
@@ -54,7 +53,6 @@ struct Running {
     /// The number of its open files, and their limit.
     files: Option<(u64, u64)>,
     status: Option<Status>,
-    incidents: Vec<Incident>,
     /// The running configuration, including changes by `config set`.
     config: Option<Config>,
 }
@@ -114,8 +112,7 @@ impl Running {
         let files = number("process_open_fds ").zip(number("process_max_fds "));
         let view = client.get::<ConfigView>("/config").await.ok();
         let config = view.and_then(|view| serde_json::from_value(view.running).ok());
-        let incidents = client.get("/incidents").await.unwrap_or_default();
-        Some(Self { members, files, status: client.get("/cluster").await.ok(), incidents, config })
+        Some(Self { members, files, status: client.get("/cluster").await.ok(), config })
     }
 }
 
@@ -124,7 +121,7 @@ fn inspect(known: &Environment) -> Vec<Check> {
     let mut checks = Vec::new();
     checks.extend(missing.as_deref().map(not_set_up));
     checks.extend([
-        system::fuse(),
+        setup::fuse(),
         system::request_timeout(),
         system::passthrough(config),
         system::open_files(node.as_ref().and_then(|node| node.files)),
@@ -141,16 +138,13 @@ fn inspect(known: &Environment) -> Vec<Check> {
     checks.extend(named_files::secrets(
         node.as_ref().and_then(|node| node.config.as_ref()).unwrap_or(config),
     ));
-    if let Some(status) = node.as_ref().and_then(|node| node.status.as_ref()) {
-        checks.extend(named_files::of_cluster(&status.backups, &status.config_differences));
-        checks.extend(system::pid_namespace(status));
-    }
+    checks.extend(network::ports(config, node.is_some()));
+    checks.extend(others.iter().map(|(name, address)| network::reach(name, address)));
     // Only a running node knows the settings that were made for the whole cluster.
-    if let Some(Running { config: Some(config), incidents, .. }) = node {
-        checks.extend(notify::inspect(config, incidents));
+    if let Some(Running { config: Some(config), status: Some(status), .. }) = node {
+        checks.extend(cluster::inspect(status));
+        checks.extend(notify::inspect(config, &status.safety));
     }
-    checks.extend(network::inspect(config, node.is_some(), others));
-    checks.extend(node.iter().flat_map(|node| &node.members).filter_map(network::measured));
     checks
 }
 

@@ -1,17 +1,11 @@
 //! Checks that somebody would hear of a problem.
 
 use litefs_py_base::config::Config;
-use litefs_py_base::console::{Incident, IncidentKind};
+use litefs_py_base::engine::{ProblemKind, Safety};
 use litefs_py_base::report::doctor::Check;
 
-pub fn inspect(config: &Config, incidents: &[Incident]) -> Vec<Check> {
-    let failing =
-        incidents.iter().filter(|one| one.kind == IncidentKind::NotifyFailing && one.is_open());
-    let mut checks: Vec<_> = failing
-        .map(|one| {
-            Check::warning("notify", one.text.clone(), one.next_step.clone().unwrap_or_default())
-        })
-        .collect();
+pub fn inspect(config: &Config, safety: &Safety) -> Vec<Check> {
+    let mut checks = Vec::new();
     let receivers =
         config.notify.iter().filter_map(|receiver| Some(receiver.channel()?.to_string()));
     let receivers: Vec<_> = receivers.collect();
@@ -23,10 +17,15 @@ pub fn inspect(config: &Config, incidents: &[Incident]) -> Vec<Check> {
         ));
         return checks;
     }
-    if checks.is_empty() {
+    if safety.problems.iter().all(|problem| problem.kind != ProblemKind::NotifyFailing) {
         checks.push(Check::fine("notify", format!("messages go to {}", receivers.join(" and "))));
     }
     checks.push(match &config.heartbeat {
+        Some(url) if safety.problems.iter().any(|problem| !problem.is_planned) => Check::warning(
+            "heartbeat",
+            format!("{url} is not called, because the cluster is not safe"),
+            "solve the problems that are listed here; a monitor may raise no alarm before its first call",
+        ),
         Some(url) => Check::fine("heartbeat", format!("{url} is called while all is safe")),
         None => Check::warning(
             "heartbeat",

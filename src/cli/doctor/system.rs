@@ -5,7 +5,6 @@ use std::path::Path;
 use rustix::process::{Resource, geteuid, getrlimit};
 
 use litefs_py_base::config::{Config, Passthrough};
-use litefs_py_base::engine::{ProblemKind, Status};
 use litefs_py_base::procfs::{pids, program_of};
 use litefs_py_base::report::doctor::Check;
 
@@ -17,40 +16,6 @@ const FILES_MIN: u64 = 4096;
 const FUSE_SETTINGS: &str = "/proc/sys/fs/fuse";
 /// systemd-timesyncd's mark that it has set the clock (systemd-timesyncd.service(8)).
 const TIMESYNCD: &str = "/run/systemd/timesync/synchronized";
-
-pub fn fuse() -> Check {
-    let name = "fuse";
-    let device = std::fs::File::options().read(true).write(true).open("/dev/fuse");
-    match device {
-        Err(error) => Check::wrong(
-            name,
-            format!("/dev/fuse: {error}"),
-            "load the kernel module (modprobe fuse); give a container the device and CAP_SYS_ADMIN",
-        ),
-        Ok(_) if geteuid().is_root() => Check::fine(name, "/dev/fuse can be used"),
-        Ok(_) if in_path("fusermount3") => {
-            Check::fine(name, "/dev/fuse can be used, by way of fusermount3")
-        }
-        Ok(_) => Check::wrong(
-            name,
-            "this user is not root, and there is no fusermount3",
-            "install the package fuse3, or run the node as root",
-        ),
-    }
-}
-
-/// The node finds this out at the first request of such a program.
-pub fn pid_namespace(status: &Status) -> Option<Check> {
-    let mut problems = status.safety.problems.iter();
-    let problem =
-        problems.find(|it| it.kind == ProblemKind::ProgramsUnseen && it.subject == status.name)?;
-    Some(Check::wrong("programs", &problem.text, &problem.next_step))
-}
-
-fn in_path(program: &str) -> bool {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path).any(|directory| directory.join(program).is_file())
-}
 
 const WITHOUT_PASSTHROUGH: &str = "without it, databases are slower, the native library has no effect, and a restart \
     of the daemon closes open files and restarts guarded applications";

@@ -109,17 +109,15 @@ fn ports_and_members() {
         ("there".to_owned(), taken.local_addr().unwrap().to_string()),
         ("nowhere".to_owned(), "no-such-machine.invalid:4321".to_owned()),
     ];
-    let checks = network::inspect(&config, NODE_IS_STOPPED, &others);
+    let mut checks = network::ports(&config, NODE_IS_STOPPED).to_vec();
+    checks.extend(others.iter().map(|(name, address)| network::reach(name, address)));
     assert_eq!(of(&checks, "port of the mesh").state, State::Wrong);
     let members: Vec<_> = checks.iter().filter(|check| check.name == "member").collect();
     assert_eq!(
         members.iter().map(|check| check.state).collect::<Vec<_>>(),
         [State::Fine, State::Wrong]
     );
-    assert_eq!(
-        of(&network::inspect(&config, NODE_RUNS, &[]), "port of the mesh").state,
-        State::Fine
-    );
+    assert_eq!(of(&network::ports(&config, NODE_RUNS), "port of the mesh").state, State::Fine);
 }
 
 #[test]

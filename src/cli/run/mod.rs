@@ -97,6 +97,7 @@ impl From<GuardError> for Failure {
             | GuardError::Unit { .. }
             | GuardError::NotRoot
             | GuardError::Input(_)
+            | GuardError::Undecided { .. }
             | GuardError::Refused(_) => Exit::Config,
             GuardError::Obstacle(_) | GuardError::MissingImage(_) => Exit::Unavailable,
             GuardError::File { .. } => Exit::Io,
@@ -168,6 +169,11 @@ pub fn check_permit(args: &PermitArgs) -> Result<(), Failure> {
         });
         asked.is_ok_and(|answer| answer.code == StatusCode::NOT_FOUND)
     };
+    if let Some(name) = &args.application {
+        guard::holding::await_firewall(name).map_err(|error| {
+            Failure::new(Exit::OsError, format!("cannot ask the guard of {name}: {error}"))
+        })?;
+    }
     let why = "this service belongs to litefs-py run, and this is not its active machine; use litefs-py app";
     let may_start = guard::is_permitted(&args.permit)
         || args.until_forgotten.as_ref().is_some_and(is_forgotten);

@@ -111,7 +111,7 @@ impl Children {
         self.start(what, words, user)?;
         let code = self.wait().await;
         if code.is_err() {
-            self.stop_last().await;
+            self.stop_last(Signal::TERM).await;
         }
         code
     }
@@ -124,11 +124,12 @@ impl Children {
         }
     }
 
-    /// Stops the application before the node, whose mount it uses.
-    pub async fn stop(&mut self) {
-        while !self.started.is_empty() {
-            self.stop_last().await;
+    /// Stops the application before the node, whose mount it uses. SIGUSR1 tells the node that its stop is not planned.
+    pub async fn stop(&mut self, end: &End) {
+        while self.started.len() > 1 {
+            self.stop_last(Signal::TERM).await;
         }
+        self.stop_last(if matches!(end, End::Stopped) { Signal::TERM } else { Signal::USR1 }).await;
     }
 
     async fn next_end(&mut self) -> End {
@@ -155,11 +156,11 @@ impl Children {
         }
     }
 
-    async fn stop_last(&mut self) {
+    async fn stop_last(&mut self, signal: Signal) {
         let Some(&Child { what, pid, code }) = self.started.last() else { return };
         // A signal fails if the whole group has just ended.
         if code.is_none() {
-            let _ = kill_process_group(pid, Signal::TERM);
+            let _ = kill_process_group(pid, signal);
             if timeout(STOP_TIMEOUT, self.until_last_has_ended()).await.is_err() {
                 tell(&format!("{what} has not stopped within {STOP_TIMEOUT:?}; killing it"));
                 let _ = kill_process_group(pid, Signal::KILL);

@@ -37,7 +37,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         let setup = Setup::new(args)?;
         let _listening = setup.own.listen()?;
         let Err(end) = serve(args, &setup, &mut children).await;
-        children.stop().await;
+        children.stop(&end).await;
         Ok(end)
     })?;
     match end {

@@ -2,13 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use super::planned::excuses_absence;
+use super::planned::planned_stop;
 use super::{Entry, List};
 use litefs_py_base::NodeId;
+use litefs_py_base::applications::ApplicationState;
 use litefs_py_base::console::{Incident, IncidentKind};
-use litefs_py_base::engine::SafetyLevel;
+use litefs_py_base::engine::{ProblemKind, SafetyLevel, Status};
 use litefs_py_base::releases::{OperationPhase, Release, ReleaseKind, ReleaseOutcome};
 use litefs_py_logic::cluster::applications::{Application, Applications, Goal, Grant};
+
+/// How much later than its lease a grant may expire. A new leader begins the lease anew.
+const EXPIRY_DELAY_MS: i64 = 10_000;
 
 /// What the log no longer says about the last instance of each application.
 #[derive(Default)]
@@ -16,7 +20,9 @@ pub struct Instances(BTreeMap<String, Last>);
 
 enum Last {
     /// It has been ready, and is not now.
-    Unready,
+    Unready(SafetyLevel),
+    /// A release or a restore has stopped it. The next start belongs to that.
+    Replaced,
     Stopped(NodeId),
     Failed {
         node: NodeId,
@@ -32,12 +38,49 @@ pub struct Applying<'a> {
     /// This node's name.
     pub name: &'a str,
     pub name_of: &'a dyn Fn(NodeId) -> String,
+    /// When this node last knew that an application was running on its machine.
+    pub active_ms: Option<i64>,
 }
 
 impl Applying<'_> {
     fn incident(&self, kind: IncidentKind, application: &str, what: &str) -> Incident {
         let text = format!("{application} {what}");
         Incident::new(kind, application, &text, self.now_ms, self.name).momentary()
+    }
+
+    /// An instance has ended at this time.
+    fn outage(&self, application: &str, what: &str, level: SafetyLevel, since_ms: i64) -> Incident {
+        let incident = self.incident(IncidentKind::ApplicationLost, application, what);
+        Incident { level, since_ms, until_ms: None, ..incident }
+    }
+
+    /// The loss of an instance is no reason to worry while its machine is stopped on purpose. The last node of a cluster
+    /// that is shut down has no quorum to which it could release its grants.
+    fn level_of_loss(&self, node: &str, list: &List) -> SafetyLevel {
+        let is_stopped = |node| planned_stop(node, list, self.now_ms).is_some();
+        // This node has missed that stop if it was down itself, and then has not noted a loss either.
+        let is_lost = list.open(IncidentKind::Problem(ProblemKind::MemberLost), node).is_some();
+        if !is_lost && (is_stopped(node) || is_stopped(self.name)) {
+            SafetyLevel::Safe
+        } else {
+            SafetyLevel::AtRisk
+        }
+    }
+
+    /// When the instance on a node that has not renewed its grant was last known to run.
+    fn last_running_ms(&self, application: &str, node: &str, lease_ms: u64, list: &List) -> i64 {
+        let renewed_ms = self.now_ms.saturating_sub_unsigned(lease_ms);
+        let absences = list.incidents().filter(|one| {
+            use IncidentKind::{MemberStopped, Problem};
+            matches!(one.kind, MemberStopped | Problem(ProblemKind::MemberLost))
+                && one.subject == node
+                && one.until_ms.is_none_or(|ms| ms > renewed_ms - EXPIRY_DELAY_MS)
+        });
+        let own_ms = self.active_ms.filter(|_| node == self.name);
+        let earliest_ms = absences.map(|one| one.since_ms).chain(own_ms).fold(renewed_ms, i64::min);
+        let changes = list.entries().iter().filter(|entry| entry.index.is_some());
+        let changes = changes.map(|entry| &entry.incident).filter(|one| one.subject == application);
+        changes.map(|one| one.since_ms).fold(earliest_ms, i64::max).min(self.now_ms)
     }
 
     fn failover(&self, application: &str, what: &str, level: SafetyLevel) -> Incident {
@@ -60,6 +103,8 @@ impl Applying<'_> {
                 next_step: Some(next_step),
                 ..incident
             }),
+            // The restore has an incident of its own.
+            (ReleaseKind::Restore, _) => None,
             _ => Some(incident),
         }
     }
@@ -80,11 +125,18 @@ impl Instances {
         self.0.retain(|name, _| after.get(name).is_some());
         let changed = after.all().filter_map(|(name, now)| {
             let earlier = before.get(name).filter(|earlier| earlier.index != now.index);
-            let change = earlier.and_then(|it| self.describe(name, (it, now), entry, list));
-            // What fails during a release is told as that release's outcome, and the next start is no failover.
-            if before.operation(name).is_some_and(|it| it.phase != OperationPhase::Preparing) {
-                self.0.remove(name);
-            }
+            // A release is one incident, with its stops, starts and failures.
+            let change =
+                if before.operation(name).is_some_and(|it| it.phase != OperationPhase::Preparing) {
+                    if now.grant.is_some() {
+                        self.0.remove(name);
+                    } else {
+                        self.0.insert(name.to_owned(), Last::Replaced);
+                    }
+                    None
+                } else {
+                    earlier.and_then(|it| self.describe(name, (it, now), entry, list))
+                };
             let known = last_release(before, name).map(|release| release.number);
             let ended = last_release(after, name).filter(|release| Some(release.number) > known);
             ended.and_then(|release| entry.release(name, release)).or(change)
@@ -109,14 +161,20 @@ impl Instances {
         }
         match (before.grant, after.grant) {
             (Some(old), Some(new)) if old.epoch == new.epoch => {
+                let node = (entry.name_of)(new.node);
                 if old.is_ready && !new.is_ready {
-                    self.0.insert(name.to_owned(), Last::Unready);
+                    let level = entry.level_of_loss(&node, list);
+                    self.0.insert(name.to_owned(), Last::Unready(level));
+                    let what = format!("stopped serving on {node}");
+                    return Some(entry.outage(name, &what, level, entry.now_ms));
                 }
-                let has_recovered = new.is_ready && !old.is_ready && self.0.remove(name).is_some();
-                let what = format!("restarted on {}", (entry.name_of)(new.node));
-                has_recovered.then(|| entry.failover(name, &what, SafetyLevel::AtRisk))
+                if old.is_ready || !new.is_ready {
+                    return None;
+                }
+                let Last::Unready(level) = self.0.remove(name)? else { return None };
+                Some(entry.failover(name, &format!("restarted on {node}"), level))
             }
-            (_, Some(new)) => Some(self.begun(name, new, entry)),
+            (_, Some(new)) => self.begun(name, new, entry),
             (Some(old), None) if after.goal != Goal::Stop => {
                 self.ended(name, old.node, (before, after), entry, list)
             }
@@ -124,9 +182,15 @@ impl Instances {
         }
     }
 
-    fn begun(&mut self, name: &str, Grant { node, .. }: Grant, entry: &Applying<'_>) -> Incident {
+    fn begun(
+        &mut self,
+        name: &str,
+        Grant { node, .. }: Grant,
+        entry: &Applying<'_>,
+    ) -> Option<Incident> {
         let to = (entry.name_of)(node);
-        match self.0.remove(name) {
+        Some(match self.0.remove(name) {
+            Some(Last::Replaced) => return None,
             Some(Last::Stopped(from)) if from != node => {
                 let what = format!("moved from {} to {to}", (entry.name_of)(from));
                 entry.incident(IncidentKind::ApplicationMoved, name, &what)
@@ -141,7 +205,7 @@ impl Instances {
             _ => {
                 entry.incident(IncidentKind::ApplicationStarted, name, &format!("started on {to}"))
             }
-        }
+        })
     }
 
     fn ended(
@@ -157,19 +221,39 @@ impl Instances {
             .last_failure
             .as_ref()
             .filter(|_| after.failures_on(node) > before.failures_on(node));
-        let (why, level) = if let Some((_, why)) = failure {
-            (why.clone(), SafetyLevel::AtRisk)
+        let (why, level, since_ms) = if let Some((_, why)) = failure {
+            (why.clone(), SafetyLevel::AtRisk, entry.now_ms)
         } else if after.is_fenced(node) {
-            // The last node of a cluster that is shut down has no quorum to which it could release its grants.
-            let is_planned = excuses_absence(&from, list, entry.now_ms);
-            let level = if is_planned { SafetyLevel::Safe } else { SafetyLevel::AtRisk };
-            (format!("{from} did not renew its grant"), level)
+            let since_ms = entry.last_running_ms(name, &from, after.options.lease_ms, list);
+            (format!("{from} did not renew its grant"), entry.level_of_loss(&from, list), since_ms)
         } else {
             self.0.insert(name.to_owned(), Last::Stopped(node));
             return None;
         };
         let what = format!("went down on {from}: {why}");
         self.0.insert(name.to_owned(), Last::Failed { node, why, level });
-        Some(entry.incident(IncidentKind::ApplicationLost, name, &what))
+        Some(entry.outage(name, &what, level, since_ms))
+    }
+}
+
+/// Ends the outage of each application that runs again, or is no longer meant to.
+pub fn end_outages(list: &mut List, status: &Status, now_ms: i64) {
+    let is_over = |Entry { incident, index, .. }: &&Entry| {
+        let application = status.applications.iter().find(|one| one.name == incident.subject);
+        incident.kind == IncidentKind::ApplicationLost
+            && incident.is_open()
+            // The status may be older than the incident.
+            && application.is_none_or(|one| {
+                Some(one.index) > *index
+                    && matches!(one.state, ApplicationState::Running | ApplicationState::Stopped)
+            })
+    };
+    let end = |entry: &Entry| {
+        let until_ms = Some(now_ms.max(entry.incident.since_ms.saturating_add(1)));
+        Entry { incident: Incident { until_ms, ..entry.incident.clone() }, ..entry.clone() }
+    };
+    let ended: Vec<_> = list.entries().iter().filter(is_over).map(end).collect();
+    if !ended.is_empty() {
+        list.merge(ended);
     }
 }

@@ -1,14 +1,15 @@
 //! The incidents that a node knows of, and how two lists of them are merged.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use litefs_py_base::console::{Incident, IncidentKind};
 use litefs_py_base::engine::SafetyLevel;
 
-/// How many incidents that have ended are kept: some 200 KB.
+/// How many incidents that have ended are kept: some 200 KB. Brief ones, and those with the time of a message, are counted
+/// apart, so that neither displaces the others.
 const ENDED_MAX: usize = 500;
 
 /// How many of them may have one kind and subject, so that a problem that comes and goes displaces no others.
@@ -30,6 +31,13 @@ pub struct Entry {
     /// By the ids of the receivers' channels.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub told: BTreeMap<String, Told>,
+    /// The receivers that were set while it lasted, each with the times of the messages in which it was the newest of its
+    /// kind and subject. A receiver that is set later does not hear of it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub messages_ms: BTreeMap<String, BTreeSet<i64>>,
+    /// It is too short for the history that people see, as the side effects of an election are. Its time still counts.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_brief: bool,
 }
 
 /// What a receiver knows of an incident. It only ever advances, in this order.
@@ -44,25 +52,27 @@ pub enum Told {
     Ended,
 }
 
-impl Told {
-    /// A node begins to send a message about this incident.
-    pub fn attempt(incident: &Incident, now_ms: i64) -> Self {
-        if incident.is_open() { Self::Owed(now_ms) } else { Self::EndOwed(now_ms) }
-    }
-
-    /// What a receiver knows after a message about this incident.
-    pub fn all_of(incident: &Incident) -> Self {
-        if incident.is_open() { Self::Begun(incident.level) } else { Self::Ended }
-    }
-}
-
 impl From<Incident> for Entry {
     fn from(incident: Incident) -> Self {
-        Self { incident, index: None, described_ms: 0, told: BTreeMap::new() }
+        let (told, messages_ms) = Default::default();
+        Self { incident, index: None, described_ms: 0, told, messages_ms, is_brief: false }
     }
 }
 
 impl Entry {
+    /// The same entry, of which the receivers with these ids may hear.
+    #[must_use]
+    pub fn for_receivers(mut self, ids: &[String]) -> Self {
+        for id in ids {
+            self.messages_ms.entry(id.clone()).or_default();
+        }
+        self
+    }
+
+    fn has_message(&self) -> bool {
+        self.messages_ms.values().any(|times| !times.is_empty())
+    }
+
     /// Only entries with the same key can be the same incident.
     fn key(&self) -> (Option<u64>, &str, Option<IncidentKind>) {
         let Incident { kind, subject, .. } = &self.incident;
@@ -80,10 +90,16 @@ impl Entry {
 
     fn absorb(&mut self, mut later: Self) {
         let since_ms = self.incident.since_ms;
-        let until_ms = match self.index {
-            Some(_) => Some(since_ms),
-            None => self.incident.until_ms.max(later.incident.until_ms),
+        let until_ms = if self.index.is_some() && self.incident.is_momentary() {
+            Some(since_ms)
+        } else {
+            self.incident.until_ms.max(later.incident.until_ms)
         };
+        let is_brief = self.is_brief && later.is_brief;
+        let mut messages_ms = std::mem::take(&mut self.messages_ms);
+        for (receiver, theirs) in std::mem::take(&mut later.messages_ms) {
+            messages_ms.entry(receiver).or_default().extend(theirs);
+        }
         let mut told = std::mem::take(&mut self.told);
         for (receiver, theirs) in std::mem::take(&mut later.told) {
             let known = told.entry(receiver).or_insert(theirs);
@@ -101,6 +117,7 @@ impl Entry {
             *self = later;
         }
         (self.incident.since_ms, self.incident.until_ms, self.told) = (since_ms, until_ms, told);
+        (self.messages_ms, self.is_brief) = (messages_ms, is_brief);
     }
 }
 
@@ -117,6 +134,11 @@ impl List {
         self.0.iter().map(|entry| &entry.incident)
     }
 
+    /// The incidents that people see.
+    pub fn shown(&self) -> impl Iterator<Item = &Incident> {
+        self.0.iter().filter(|entry| !entry.is_brief).map(|entry| &entry.incident)
+    }
+
     pub fn open(&self, kind: IncidentKind, subject: &str) -> Option<&Entry> {
         self.0.iter().find(|Entry { incident, .. }| {
             incident.is_open() && incident.kind == kind && incident.subject == subject
@@ -131,12 +153,14 @@ impl List {
 
     /// Adds an incident that lasts, unless one of its kind and subject is open. It begins after the last of those,
     /// whatever the clocks say, or it would be taken for a stale copy.
-    pub fn begin(&mut self, mut incident: Incident) {
+    pub fn begin(&mut self, entry: impl Into<Entry>) {
+        let mut entry = entry.into();
+        let incident = &mut entry.incident;
         if self.open(incident.kind, &incident.subject).is_none() {
             let earliest_ms = self.last_end_ms(incident.kind, &incident.subject);
             let earliest_ms = earliest_ms.map_or(i64::MIN, |ms| ms.saturating_add(1));
             incident.since_ms = incident.since_ms.max(earliest_ms);
-            self.merge([incident.into()]);
+            self.merge([entry]);
         }
     }
 
@@ -171,16 +195,19 @@ impl List {
 
     fn drop_oldest(&mut self) {
         let mut alike = BTreeMap::<_, usize>::new();
-        let mut ended = 0;
+        let mut ended = BTreeMap::<_, usize>::new();
         self.0.reverse();
-        self.0.retain(|Entry { incident, .. }| {
-            if incident.is_open() {
+        self.0.retain(|entry| {
+            let Incident { kind, subject, .. } = &entry.incident;
+            if entry.incident.is_open() {
                 return true;
             }
-            let count = alike.entry((incident.kind, incident.subject.clone())).or_default();
-            *count += 1;
-            ended += usize::from(*count <= ALIKE_MAX);
-            *count <= ALIKE_MAX && ended <= ENDED_MAX
+            let class = (entry.is_brief, entry.has_message());
+            let alike = alike.entry((class, *kind, subject.clone())).or_default();
+            *alike += 1;
+            let ended = ended.entry(class).or_default();
+            *ended += usize::from(*alike <= ALIKE_MAX);
+            *alike <= ALIKE_MAX && *ended <= ENDED_MAX
         });
         self.0.reverse();
     }

@@ -2,8 +2,8 @@
 //!
 //! A node without a quorum has to note incidents too, so they are not in the Raft log. Each node has a [`List`], and
 //! lists that are merged in any order end up equal. The [`Observer`] turns the problems of the status into incidents,
-//! and [`Instances`] does the same for the changes of applications. [`planned`] says which problems an operator has
-//! caused on purpose.
+//! and [`Instances`] does the same for the changes of applications. [`planned`] says which problems follow from planned
+//! or ordinary work. Those become no incidents.
 
 mod instances;
 mod list;
@@ -12,7 +12,7 @@ pub mod planned;
 #[cfg(test)]
 pub mod testing;
 
-pub use instances::{Applying, Instances};
+pub use instances::{Applying, Instances, end_outages};
 pub use list::{Entry, List, Told, one_line};
 pub use observer::{Observer, Voice};
 

@@ -6,11 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::list::one_line;
+use super::planned::{BUDGET_PERIOD_MS, PLANNED_MS};
 use super::{Entry, List, distance_ms};
 use litefs_py_base::console::{Incident, IncidentKind};
 use litefs_py_base::engine::{ProblemKind, SafetyArea, SafetyLevel, SafetyProblem, Status};
 
-/// A shorter problem is no incident. Every election and every move causes some.
+/// A shorter problem is a brief incident. Every election causes some.
 const NOTICE_MS: i64 = 3000;
 
 /// A problem has ended when it has been gone this long. A new leader needs that time to hear from everyone.
@@ -52,6 +53,9 @@ pub struct Observer {
     sightings: BTreeMap<Key, Sighting>,
     /// The members that this process has had a connection to.
     reached: BTreeSet<String>,
+    /// How long each planned problem has lasted. That time decreases only slowly while the problem is gone.
+    planned_ms: BTreeMap<Key, i64>,
+    observed_ms: Option<i64>,
 }
 
 struct Sighting {
@@ -61,12 +65,21 @@ struct Sighting {
 }
 
 impl Observer {
-    pub fn observe(&mut self, status: &Status, voice: Option<Voice>, now_ms: i64, list: &mut List) {
+    /// `receivers` are the ids of those that are set now.
+    pub fn observe(
+        &mut self,
+        status: &Status,
+        voice: Option<Voice>,
+        now_ms: i64,
+        receivers: &[String],
+        list: &mut List,
+    ) {
         let reachable = status.members.iter().filter(|member| member.reachable);
         self.reached.extend(reachable.map(|member| member.name.clone()));
+        self.count_planned_time(status, now_ms);
         self.note_sightings(status, now_ms);
         if let Some(voice) = voice {
-            self.begin_incidents(voice, now_ms, list);
+            self.begin_incidents(voice, now_ms, receivers, list);
             self.expect_ends(voice, now_ms, list);
         }
         self.sightings.retain(|(kind, subject), Sighting { gone_ms, .. }| {
@@ -83,14 +96,43 @@ impl Observer {
         });
     }
 
+    /// Rule 177: a planned problem that keeps coming back does not get ten minutes each time.
+    fn count_planned_time(&mut self, status: &Status, now_ms: i64) {
+        let before_ms = self.observed_ms.replace(now_ms).unwrap_or(now_ms);
+        // A clock may have been set.
+        let step_ms = distance_ms(now_ms, before_ms).min(SETTLE_MS);
+        let planned = status.safety.problems.iter().filter(|problem| problem.is_planned);
+        let planned: BTreeSet<_> = planned.map(|one| (one.kind, one.subject.clone())).collect();
+        self.planned_ms.retain(|key, time_ms| {
+            if !planned.contains(key) {
+                *time_ms = (*time_ms).min(PLANNED_MS) - step_ms * PLANNED_MS / BUDGET_PERIOD_MS;
+            }
+            *time_ms > 0
+        });
+        for key in planned {
+            *self.planned_ms.entry(key).or_default() += step_ms;
+        }
+    }
+
     fn note_sightings(&mut self, status: &Status, now_ms: i64) {
         let mut present = BTreeMap::<Key, Incident>::new();
         // The worst problem of a kind and subject comes first, and gives the level and the next step.
-        for SafetyProblem { kind, subject, level, text, next_step, .. } in &status.safety.problems {
+        for problem in &status.safety.problems {
+            let SafetyProblem { kind, subject, level, text, next_step, .. } = problem;
+            let planned_ms = self.planned_ms.get(&(*kind, subject.clone())).copied().unwrap_or(0);
+            if problem.is_planned && planned_ms < PLANNED_MS {
+                continue;
+            }
+            let (since_ms, next_step) = if problem.is_planned {
+                let usual = SafetyProblem::new(*kind, subject, text);
+                (now_ms.saturating_sub(PLANNED_MS), usual.next_step)
+            } else {
+                (now_ms, next_step.clone())
+            };
             let first = Incident {
                 level: *level,
-                next_step: Some(next_step.clone()),
-                ..Incident::new(IncidentKind::Problem(*kind), subject, text, now_ms, &status.name)
+                next_step: Some(next_step),
+                ..Incident::new(IncidentKind::Problem(*kind), subject, text, since_ms, &status.name)
             };
             let add_text = |known: &mut Incident| known.text = format!("{}; {text}", known.text);
             present.entry((*kind, subject.clone())).and_modify(add_text).or_insert(first);
@@ -100,33 +142,42 @@ impl Observer {
         }
         for (key, incident) in present {
             let before = self.sightings.get(&key).and_then(|sighting| sighting.last.as_ref());
-            let since_ms = before.map_or(now_ms, |before| before.since_ms);
+            let since_ms = before.map_or(incident.since_ms, |before| before.since_ms);
             let last = Some(Incident { since_ms, ..incident });
             self.sightings.insert(key, Sighting { last, gone_ms: None });
         }
     }
 
-    fn begin_incidents(&self, voice: Voice, now_ms: i64, list: &mut List) {
+    fn begin_incidents(&self, voice: Voice, now_ms: i64, receivers: &[String], list: &mut List) {
         for ((kind, subject), Sighting { last, gone_ms }) in &self.sightings {
             let Some(seen) = last.as_ref().filter(|seen| voice.covers(seen.kind, seen.level))
             else {
                 continue;
             };
-            // Even the shortest loss of a member is an incident, but not the time that a start takes to connect.
+            // Even the shortest loss of a member is shown, but not the time that a start takes to connect.
             let is_loss = *kind == ProblemKind::MemberLost && self.reached.contains(subject);
-            match (list.open(seen.kind, subject), gone_ms) {
-                (Some(open), None) if is_outdated(open, seen, now_ms) => {
-                    let incident = Incident { since_ms: open.incident.since_ms, ..seen.clone() };
-                    let described_ms = now_ms.max(open.described_ms.saturating_add(1));
-                    list.merge([Entry { described_ms, ..incident.into() }]);
+            let is_brief =
+                !is_loss && distance_ms(gone_ms.unwrap_or(now_ms), seen.since_ms) < NOTICE_MS;
+            let entry = Entry { is_brief, ..seen.clone().into() }.for_receivers(receivers);
+            match list.open(seen.kind, subject) {
+                Some(open) if gone_ms.is_none() => {
+                    let mut known = open.clone().for_receivers(receivers);
+                    known.is_brief &= is_brief;
+                    if is_outdated(open, seen, now_ms) {
+                        known.incident =
+                            Incident { since_ms: open.incident.since_ms, ..entry.incident };
+                        known.described_ms = now_ms.max(open.described_ms.saturating_add(1));
+                    }
+                    if known != *open {
+                        list.merge([known]);
+                    }
                 }
-                (None, None) if is_loss || distance_ms(now_ms, seen.since_ms) >= NOTICE_MS => {
-                    list.begin(seen.clone());
-                }
-                (None, Some(_))
-                    if is_loss && list.last_end_ms(seen.kind, subject) < Some(seen.since_ms) =>
+                // Under load, a member often lacks the newest blocks for a moment.
+                None if is_brief && *kind == ProblemKind::FilesMissing => {}
+                None if gone_ms.is_none()
+                    || list.last_end_ms(seen.kind, subject) < Some(seen.since_ms) =>
                 {
-                    list.begin(seen.clone());
+                    list.begin(entry);
                 }
                 _ => {}
             }
@@ -152,7 +203,8 @@ fn is_outdated(open: &Entry, seen: &Incident, now_ms: i64) -> bool {
     seen.level > open.incident.level
         || (seen.level == open.incident.level
             && distance_ms(now_ms, open.described_ms) >= DESCRIPTION_MS
-            && words(&seen.text) != words(&open.incident.text))
+            && (words(&seen.text) != words(&open.incident.text)
+                || seen.next_step != open.incident.next_step))
 }
 
 /// Rule 176: a problem that cannot be seen at present is not over. The full disk of a member that is down may still be full.
@@ -160,10 +212,12 @@ fn is_hidden(kind: ProblemKind, subject: &str, problems: &[SafetyProblem]) -> bo
     use ProblemKind::{
         ApplicationDown, ApplicationFailed, BackupFailing, MemberLost, MemberNotReady,
     };
-    let hides = |other: &SafetyProblem| match other.kind {
-        MemberLost | ApplicationDown | ApplicationFailed | BackupFailing => true,
-        MemberNotReady => other.level == SafetyLevel::Unknown,
-        _ => false,
+    let hides = |other: &SafetyProblem| {
+        let is_absence = matches!(
+            other.kind,
+            MemberLost | MemberNotReady | ApplicationDown | ApplicationFailed | BackupFailing
+        );
+        is_absence && other.kind != kind
     };
     let concerns = |other: &SafetyProblem| subject.split(" and ").any(|one| one == other.subject);
     kind != MemberLost && problems.iter().any(|other| hides(other) && concerns(other))
@@ -190,6 +244,7 @@ mod tests {
                     &status(problems, "running"),
                     voice,
                     self.now_ms,
+                    &[],
                     &mut self.list,
                 );
                 self.now_ms += 1000;

@@ -1,86 +1,210 @@
-//! Rule 177: which problems an operator has caused on purpose. Nobody is told of them, unless they last too long.
+//! Rule 177: which problems follow from planned or ordinary work. Nobody is told of them, unless that takes too long.
 
 use super::{List, distance_ms};
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::console::{Incident, IncidentKind};
-use litefs_py_base::engine::{ProblemKind, SafetyProblem, Status};
+use litefs_py_base::engine::{ProblemKind as Kind, SafetyLevel, SafetyProblem, Status};
+use litefs_py_base::history::LeaderChange;
 use litefs_py_base::releases::OperationPhase;
 
-/// How long a reboot, or the start of an application, may take.
-const PLANNED_MS: i64 = 10 * 60_000;
+/// How long planned work on one member or application may take, within [`BUDGET_PERIOD_MS`].
+pub(super) const PLANNED_MS: i64 = 10 * 60_000;
+pub(super) const BUDGET_PERIOD_MS: i64 = 60 * 60_000;
 
 /// How long a node that is back may take to catch up, and its guards to report.
 const RETURN_MS: i64 = 60_000;
 
+/// How long a node that has started may take to connect to the others, and to exchange the first reports.
+const CONNECT_MS: i64 = 10_000;
+
+/// How long the members may take to report that they follow a new leader.
+const ELECTION_MS: i64 = 3000;
+
 /// How long the guards may take to bring the earlier release back, after one was taken back.
 const INSTALL_MS: i64 = 30_000;
 
-/// How much later than its cause a problem may be noticed.
-const DELAY_MS: i64 = 3000;
+/// A problem that is younger may be the beginning of planned work: a shutdown stops the guards before the node.
+const PRELUDE_MS: i64 = 30_000;
 
-pub fn is_planned(problem: &SafetyProblem, status: &Status, list: &List, now_ms: i64) -> bool {
-    if problem.kind == ProblemKind::MemberLost {
-        return excuses_absence(&problem.subject, list, now_ms);
+const WAIT: &str = "nothing; this is ordinary work, and you are told if it takes too long";
+
+/// What decides whether a problem is planned.
+pub struct Work<'a> {
+    pub status: &'a Status,
+    pub list: &'a List,
+    pub last_change: Option<&'a LeaderChange>,
+    pub now_ms: i64,
+}
+
+impl Work<'_> {
+    /// Marks a planned problem, and replaces the advice that would be wrong while something starts.
+    pub fn explain(&self, problem: SafetyProblem) -> SafetyProblem {
+        let is_planned =
+            !self.is_known_fault(&problem) && (problem.is_planned || self.causes(&problem));
+        let is_starting = match problem.kind {
+            Kind::MembersCut | Kind::MemberNotReady | Kind::FilesMissing => {
+                problem.subject.split(" and ").any(|member| self.is_connecting(member))
+            }
+            _ => false,
+        };
+        // Writes wait without a quorum, whatever the reason is. A script can wait for the end of a release by its level.
+        let is_released =
+            |it: &ApplicationStatus| it.name == problem.subject && is_being_released(it);
+        let keeps_level = problem.level == SafetyLevel::Failing
+            && (problem.kind == Kind::NoQuorum || self.status.applications.iter().any(is_released));
+        let (level, next_step) = if is_planned && !keeps_level {
+            (SafetyLevel::AtRisk, WAIT)
+        } else if is_starting {
+            (SafetyLevel::AtRisk, "wait while the node starts")
+        } else {
+            (problem.level, problem.next_step.as_str())
+        };
+        SafetyProblem { level, next_step: next_step.to_owned(), is_planned, ..problem }
     }
-    let mut lost = status.members.iter().filter(|member| !member.reachable);
-    if problem.kind.can_follow_a_stop()
-        && recent_stops(list, now_ms).next().is_some()
-        && lost.all(|member| excuses_absence(&member.name, list, now_ms))
-    {
-        return true;
-    }
-    let open = list.open(IncidentKind::Problem(problem.kind), &problem.subject);
-    let since_ms = open.map_or(now_ms, |entry| entry.incident.since_ms);
-    let mut applications = status.applications.iter();
-    let application = applications.find(|one| problem.application.as_ref() == Some(&one.name));
-    distance_ms(now_ms, since_ms) < PLANNED_MS
-        && application.is_some_and(|one| {
-            is_being_changed(one, problem.kind, (since_ms, now_ms), &status.drained, list)
+
+    /// Planned work does not excuse what was wrong before it.
+    fn is_known_fault(&self, problem: &SafetyProblem) -> bool {
+        self.list.open(IncidentKind::Problem(problem.kind), &problem.subject).is_some_and(|open| {
+            !open.told.is_empty() || self.age_ms(open.incident.since_ms) >= PRELUDE_MS
         })
-}
-
-/// Whether the member was stopped on purpose. A node that has just been started may have missed the stops of the others.
-pub fn excuses_absence(member: &str, list: &List, now_ms: i64) -> bool {
-    recent_stops(list, now_ms).any(|stop| stop.subject == member || !stop.is_open())
-}
-
-fn recent_stops(list: &List, now_ms: i64) -> impl Iterator<Item = &Incident> {
-    list.incidents().filter(move |one| {
-        one.kind == IncidentKind::MemberStopped
-            && distance_ms(now_ms, one.since_ms) < PLANNED_MS
-            && one.until_ms.is_none_or(|until_ms| distance_ms(now_ms, until_ms) < RETURN_MS)
-    })
-}
-
-fn is_being_changed(
-    application: &ApplicationStatus,
-    kind: ProblemKind,
-    (since_ms, now_ms): (i64, i64),
-    drained: &[String],
-    list: &List,
-) -> bool {
-    use IncidentKind::{ApplicationMoved, ApplicationStarted, Release};
-    let operation = application.operation.as_ref();
-    if let Some(operation) = operation.filter(|it| it.phase != OperationPhase::Preparing) {
-        return operation.trouble.is_none();
     }
-    let mut changes = list.entries().iter().rev().filter(|entry| entry.index.is_some());
-    let last = changes.find(|entry| entry.incident.subject == application.name);
-    let last = last.map(|entry| &entry.incident);
-    match (kind, application.state) {
-        (ProblemKind::NoStandby, _) => {
-            application.machines.values().any(|one| one.is_fetching)
-                || application.guards.iter().any(|node| drained.contains(node))
+
+    fn causes(&self, problem: &SafetyProblem) -> bool {
+        let SafetyProblem { kind, subject, level, node, .. } = problem;
+        let Status { quorum, witness, name, .. } = self.status;
+        let has_new_leader = self.last_change.is_some_and(|change| {
+            !change.cause.is_fault() && self.age_ms(change.since_ms) < ELECTION_MS
+        });
+        let application = self.status.applications.iter().find(|one| one.name == *subject);
+        match (kind, application) {
+            (Kind::MemberLost | Kind::FilesMissing | Kind::BackupUnusable, _) => {
+                self.is_stopped(subject)
+            }
+            (Kind::MembersCut, _) => subject.split(" and ").any(|member| self.is_stopped(member)),
+            (Kind::MemberNotReady, _) => {
+                self.is_stopped(subject) || has_new_leader || (!quorum.ok && self.has_only_stops())
+            }
+            (Kind::NoQuorum, _) => has_new_leader || self.has_only_stops(),
+            (Kind::WitnessInUse, _) => self.has_only_stops(),
+            (Kind::WitnessUnusable, _) => {
+                let answers = witness.as_ref().is_some_and(|witness| witness.reachable);
+                self.has_only_stops() && (answers || self.is_stopped(name))
+            }
+            (Kind::FilesUnreadable, _) => *level != SafetyLevel::Failing && self.has_only_stops(),
+            // The leader's report is missing.
+            (Kind::BackupFailing, _) => !quorum.ok && self.has_only_stops(),
+            (Kind::NoStandby, Some(one)) => {
+                let has_stop =
+                    node.as_ref().map_or(self.has_only_stops(), |it| self.is_stopped(it));
+                has_stop
+                    || is_being_released(one)
+                    || one.machines.values().any(|findings| findings.is_fetching)
+                    || one.guards.iter().any(|node| self.status.drained.contains(node))
+            }
+            (Kind::ApplicationDown, Some(one)) => self.is_being_changed(one),
+            _ => false,
         }
-        (ProblemKind::ApplicationDown, ApplicationState::Stopping) => true,
-        (ProblemKind::ApplicationDown, ApplicationState::Waiting) => last.is_some_and(|last| {
-            last.kind == Release && distance_ms(now_ms, last.since_ms) < INSTALL_MS
-        }),
-        // An instance that has been ready before is in this state too, when its check fails.
-        (ProblemKind::ApplicationDown, ApplicationState::Starting) => last.is_some_and(|last| {
-            matches!(last.kind, ApplicationStarted | ApplicationMoved)
-                && last.since_ms >= since_ms.saturating_sub(DELAY_MS)
-        }),
-        _ => false,
     }
+
+    fn is_being_changed(&self, application: &ApplicationStatus) -> bool {
+        let mut outages = self.alike(IncidentKind::ApplicationLost, &application.name);
+        if outages.any(|outage| outage.is_open() && outage.level != SafetyLevel::Safe) {
+            return false;
+        }
+        let mut releases = self.alike(IncidentKind::Release, &application.name);
+        application.state != ApplicationState::Waiting
+            || is_being_released(application)
+            || !application.standbys.is_empty()
+            || releases.any(|release| self.age_ms(release.since_ms) < INSTALL_MS)
+            || self.has_only_stops()
+    }
+
+    /// Whether a member was stopped on purpose, and no other one is missing.
+    fn has_only_stops(&self) -> bool {
+        let members = || self.status.members.iter();
+        members().any(|member| self.is_stopped(&member.name))
+            && members().all(|member| member.reachable || self.is_stopped(&member.name))
+    }
+
+    /// Whether a member is away on purpose, or has just returned from that.
+    fn is_stopped(&self, member: &str) -> bool {
+        let is_reachable = self.is_reachable(member);
+        match planned_stop(member, self.list, self.now_ms) {
+            // A member that has returned and is gone again has failed. Its note of the return may come before the connection.
+            Some(Incident { until_ms: Some(until_ms), .. }) if !is_reachable => {
+                self.age_ms(*until_ms) < CONNECT_MS
+            }
+            Some(_) => true,
+            None => !is_reachable && self.may_have_missed_stop_of(member),
+        }
+    }
+
+    /// After a shutdown of all machines, the first ones that return do not know of the stops that followed theirs.
+    fn may_have_missed_stop_of(&self, member: &str) -> bool {
+        let Status { members, quorum, .. } = self.status;
+        let present = members.iter().filter(|member| member.reachable);
+        let stops: Option<Vec<_>> =
+            present.map(|member| planned_stop(&member.name, self.list, self.now_ms)).collect();
+        let stops = stops.unwrap_or_default();
+        let Some(last_stop_ms) = stops.iter().map(|stop| stop.since_ms).max() else { return false };
+        let is_after_it = |stop: &Incident| stop.until_ms.is_none_or(|ms| ms > last_stop_ms);
+        (quorum.ok || quorum.age_ms.is_none())
+            && stops.into_iter().all(is_after_it)
+            && !self.alike(IncidentKind::MemberStopped, member).any(is_after_it)
+    }
+
+    /// Whether this node has just started, or that member has just returned, for whatever reason it was away.
+    fn is_connecting(&self, member: &str) -> bool {
+        let has_started =
+            self.status.uptime_seconds.saturating_mul(1000) < CONNECT_MS.unsigned_abs();
+        let mut losses = self.alike(IncidentKind::Problem(Kind::MemberLost), member);
+        let has_returned =
+            losses.any(|it| it.until_ms.is_none_or(|ms| self.age_ms(ms) < CONNECT_MS));
+        self.is_reachable(member) && (has_started || has_returned)
+    }
+
+    fn is_reachable(&self, member: &str) -> bool {
+        self.status.members.iter().any(|one| one.name == member && one.reachable)
+    }
+
+    fn alike(&self, kind: IncidentKind, subject: &str) -> impl Iterator<Item = &Incident> {
+        self.list.incidents().filter(move |one| one.kind == kind && one.subject == subject)
+    }
+
+    fn age_ms(&self, since_ms: i64) -> i64 {
+        distance_ms(self.now_ms, since_ms)
+    }
+}
+
+fn is_being_released(application: &ApplicationStatus) -> bool {
+    application.operation.as_ref().is_some_and(|it| it.phase != OperationPhase::Preparing)
+}
+
+/// The member's last stop, if that lasts or has just ended, and all of its stops in the last hour have taken less than ten
+/// minutes. Each earlier one counts with the time for its return, so a loop of restarts uses the ten minutes up.
+pub(super) fn planned_stop<'a>(member: &str, list: &'a List, now_ms: i64) -> Option<&'a Incident> {
+    let since_end_ms = |stop: &Incident| stop.until_ms.map_or(0, |ms| distance_ms(now_ms, ms));
+    let length_ms = |stop: &Incident| distance_ms(stop.until_ms.unwrap_or(now_ms), stop.since_ms);
+    let mut stops = list.incidents().rev().filter(|one| {
+        (one.kind, one.subject.as_str()) == (IncidentKind::MemberStopped, member)
+            && since_end_ms(one) < BUDGET_PERIOD_MS
+    });
+    let last = stops.next()?;
+    let earlier_ms = stops.map(|stop| length_ms(stop).saturating_add(RETURN_MS));
+    let used_ms = earlier_ms.fold(length_ms(last), i64::saturating_add);
+    (used_ms < PLANNED_MS && since_end_ms(last) < RETURN_MS).then_some(last)
+}
+
+/// Whether an incident was only the beginning of a shutdown, which stops the guards before the node.
+pub fn is_prelude(incident: &Incident, list: &List) -> bool {
+    let (IncidentKind::Problem(Kind::NoStandby | Kind::ApplicationDown), Some(until_ms)) =
+        (incident.kind, incident.until_ms)
+    else {
+        return false;
+    };
+    distance_ms(until_ms, incident.since_ms) < PRELUDE_MS
+        && list.incidents().any(|stop| {
+            stop.kind == IncidentKind::MemberStopped
+                && distance_ms(until_ms, stop.since_ms) < ELECTION_MS
+        })
 }

@@ -5,8 +5,9 @@ use serde_json::json;
 use super::List;
 use litefs_py_base::engine::{ProblemKind, SafetyProblem, Status};
 
+/// The subjects and times of the incidents that people see.
 pub fn spans(list: &List) -> Vec<(&str, i64, Option<i64>)> {
-    list.incidents().map(|one| (one.subject.as_str(), one.since_ms, one.until_ms)).collect()
+    list.shown().map(|one| (one.subject.as_str(), one.since_ms, one.until_ms)).collect()
 }
 
 /// The status of n1 with these problems, in which the application web has this state.
@@ -20,7 +21,7 @@ pub fn status(problems: &[(ProblemKind, &str)], state: &str) -> Status {
         "options": {"directory": "web", "lease_ms": 1, "proxy_protocol": false, "keep_running": false},
     });
     let status = json!({
-        "cluster": "app", "id": 1, "name": "n1", "version": "", "uptime_seconds": 1, "role": "primary",
+        "cluster": "app", "id": 1, "name": "n1", "version": "", "uptime_seconds": 100, "role": "primary",
         "raft_role": "leader", "term": 1, "leader": "n1", "quorum": {"ok": true}, "applied_index": 1,
         "committed_index": 1, "serving": true, "not_ready": [], "indeterminate": [],
         "members": (1..=3).map(member).collect::<Vec<_>>(), "applications": [web],

@@ -1,90 +1,77 @@
 //! Sends a message to a receiver, and calls the heartbeat's URL. All functions block. No error shows a URL.
 
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitStatus, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use base64::Engine;
-use base64::prelude::BASE64_STANDARD;
-use serde_json::json;
-use ureq::http::{Response, StatusCode};
+use ureq::http::{Response, Uri};
 use ureq::{Agent, Body};
 
 use super::Message;
-use litefs_py_base::config::{Channel, SecretUrl};
-use litefs_py_base::engine::SafetyLevel;
+use super::answer::Answer;
+use super::command::{self, CommandError};
+use super::formats::Post;
+use litefs_py_base::config::{Channel, Format, SecretUrl, UrlError};
 use litefs_py_base::text;
 use litefs_py_mesh::{agent_for, certificate_advice};
 
 /// The timeout of a request or a command.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const URL_BYTES_MAX: u64 = 4096;
 
-/// An encoded word of RFC 2047 has at most 75 characters, which leaves room for this many bytes.
-const ENCODED_WORD_BYTES_MAX: usize = 45;
+/// Some receivers answer with the whole message.
+const ANSWER_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Debug, thiserror::Error)]
 pub enum DeliveryError {
     #[error("cannot read {}: {source}", .path.display())]
     File { path: PathBuf, source: io::Error },
-    #[error("that is no URL; it has to begin with http:// or https://")]
-    NoUrl,
+    #[error(transparent)]
+    Url(#[from] UrlError),
     #[error("the request failed: {0}{advice}", advice = certificate_advice(.0))]
     Request(ureq::Error),
+    /// It has the status and the receiver's reason.
     #[error("it answered {0}")]
-    Refused(StatusCode),
-    #[error("cannot run it: {0}")]
-    Run(#[from] io::Error),
-    #[error("it ended with {0}; the node's log has its output")]
-    Exited(ExitStatus),
-    #[error("it did not end within {TIMEOUT:?}")]
-    Timeout,
+    Refused(String),
+    /// The status is one of success, but the body is not.
+    #[error("it did not confirm the request, but answered {0}")]
+    Unconfirmed(String),
+    #[error(transparent)]
+    Command(#[from] CommandError),
 }
 
 pub fn deliver(channel: Channel<'_>, message: &Message) -> Result<(), DeliveryError> {
-    let post_json = |url, body: serde_json::Value| {
-        request(url, |agent, url| {
-            agent.post(url).content_type("application/json").send(body.to_string())
-        })
-    };
     match channel {
-        // The headers are those of ntfy's page "Publishing".
-        Channel::Ntfy(url) => request(url, |agent, url| {
-            let (priority, tag) = match message.level {
-                SafetyLevel::Safe => ("default", "white_check_mark"),
-                SafetyLevel::Unknown | SafetyLevel::AtRisk => ("high", "warning"),
-                SafetyLevel::Failing => ("urgent", "rotating_light"),
-            };
-            let request = agent.post(url).header("title", header_text(&message.title));
-            request.header("priority", priority).header("tags", tag).send(&message.text)
-        }),
-        Channel::Slack(url) => {
-            // Slack reads these three as markup, such as `<!channel>` (its page "Formatting message text").
-            let text = format!("{}\n\n{}", message.title, message.text);
-            let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-            post_json(url, json!({ "text": text }))
-        }
-        Channel::Json(url) => post_json(url, json!(message)),
-        Channel::Command(words) => run(words, &mail(message)),
+        Channel::Url(format, url) => post(format, url, message),
+        Channel::Command(words) => Ok(command::run(words, message, TIMEOUT)?),
     }
 }
 
+fn post(format: Format, url: &SecretUrl, message: &Message) -> Result<(), DeliveryError> {
+    let Post { query, headers, body } = Post::of(format, message);
+    let send = |agent: Agent, url: &Uri| {
+        let request = agent.post(url).query_pairs(query);
+        let request =
+            headers.into_iter().fold(request, |request, (name, value)| request.header(name, value));
+        request.send(body)
+    };
+    request(url, send, |answer| answer.confirms_message(format))
+}
+
 pub fn call_heartbeat(url: &SecretUrl) -> Result<(), DeliveryError> {
-    request(url, |agent, url| agent.get(url).call())
+    request(url, |agent, url| agent.get(url).call(), Answer::confirms_heartbeat)
 }
 
 /// A file is read each time, so that the URL can change without a restart.
-pub fn read_url(given: &SecretUrl) -> Result<SecretUrl, DeliveryError> {
+pub fn read_url(given: &SecretUrl) -> Result<Uri, DeliveryError> {
     let url = match given.file() {
         Some(path) => read_file(path)
             .map_err(|source| DeliveryError::File { path: path.to_owned(), source })?,
         None => given.clone(),
     };
-    url.origin().map(|_| url).ok_or(DeliveryError::NoUrl)
+    Ok(url.parse()?)
 }
 
 fn read_file(path: &Path) -> io::Result<SecretUrl> {
@@ -99,60 +86,26 @@ fn read_file(path: &Path) -> io::Result<SecretUrl> {
 
 fn request(
     url: &SecretUrl,
-    send: impl FnOnce(Agent, &str) -> Result<Response<Body>, ureq::Error>,
+    send: impl FnOnce(Agent, &Uri) -> Result<Response<Body>, ureq::Error>,
+    is_confirmed: impl FnOnce(&Answer) -> bool,
 ) -> Result<(), DeliveryError> {
-    let SecretUrl(url) = read_url(url)?;
-    let agent = agent_for(&url).timeout_global(Some(TIMEOUT));
+    let url = read_url(url)?;
+    let agent = agent_for(&url.to_string()).timeout_global(Some(TIMEOUT));
     let agent = agent.user_agent(concat!("litefs-py/", env!("CARGO_PKG_VERSION")));
-    match send(agent.build().new_agent(), &url) {
-        Ok(response) if response.status().is_success() => Ok(()),
-        Ok(response) => Err(DeliveryError::Refused(response.status())),
+    let mut response = send(agent.build().new_agent(), &url).map_err(|error| match error {
         // Its text has the URL.
-        Err(ureq::Error::BadUri(_)) => Err(DeliveryError::NoUrl),
-        Err(error) => Err(DeliveryError::Request(error)),
+        ureq::Error::BadUri(_) => DeliveryError::Url(UrlError::NotHttp),
+        error => DeliveryError::Request(error),
+    })?;
+    let mut body = Vec::new();
+    // A body that breaks off is judged as far as it has come.
+    let _ = response.body_mut().as_reader().take(ANSWER_BYTES_MAX).read_to_end(&mut body);
+    let answer = Answer::new(response.status(), &body);
+    if is_confirmed(&answer) {
+        Ok(())
+    } else if response.status().is_success() {
+        Err(DeliveryError::Unconfirmed(answer.describe(&url)))
+    } else {
+        Err(DeliveryError::Refused(answer.describe(&url)))
     }
-}
-
-/// A header has only ASCII. Mail programs and ntfy both decode the words of RFC 2047.
-fn header_text(mut text: &str) -> String {
-    if text.is_ascii() && !text.contains("=?") {
-        return text.to_owned();
-    }
-    let mut words = Vec::new();
-    while !text.is_empty() {
-        let (word, rest) = text.split_at(text.floor_char_boundary(ENCODED_WORD_BYTES_MAX));
-        words.push(format!("=?UTF-8?B?{}?=", BASE64_STANDARD.encode(word)));
-        text = rest;
-    }
-    words.join(" ")
-}
-
-fn mail(message: &Message) -> String {
-    format!(
-        "Subject: {}\nMIME-Version: 1.0\nContent-Type: text/plain; charset=utf-8\nContent-Transfer-Encoding: 8bit\n\
-         Auto-Submitted: auto-generated\n\n{}\n",
-        header_text(&message.title),
-        message.text
-    )
-}
-
-fn run(words: &[String], input: &str) -> Result<(), DeliveryError> {
-    let (program, arguments) =
-        words.split_first().ok_or(io::Error::from(io::ErrorKind::NotFound))?;
-    let mut command = Command::new(program);
-    command.args(arguments).env_remove("NOTIFY_SOCKET").stdin(Stdio::piped()).stdout(Stdio::null());
-    let mut child = command.spawn()?;
-    // The input fits into the pipe. A program that ends without reading it has only its exit code to say.
-    let _ = child.stdin.take().map(|mut stdin| stdin.write_all(input.as_bytes()));
-    let deadline = Instant::now() + TIMEOUT;
-    while Instant::now() < deadline {
-        match child.try_wait()? {
-            Some(status) if status.success() => return Ok(()),
-            Some(status) => return Err(DeliveryError::Exited(status)),
-            None => std::thread::sleep(POLL_INTERVAL),
-        }
-    }
-    child.kill()?;
-    child.wait()?;
-    Err(DeliveryError::Timeout)
 }

@@ -89,7 +89,6 @@ fn paragraph(incident: &Incident) -> String {
     let meaning = match incident.kind {
         IncidentKind::Problem(kind) => kind.describe().meaning,
         IncidentKind::Failover => "Its clients have lost their connections.",
-        IncidentKind::NotifyFailing => "That receiver does not hear of problems.",
         _ => "The change has not worked.",
     };
     let when = if incident.is_open() { "Since" } else { "At" };

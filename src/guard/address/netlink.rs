@@ -169,6 +169,12 @@ pub fn hardware_addresses() -> io::Result<Vec<[u8; 6]>> {
     Ok(links.iter().filter_map(|link| hardware_of(link)).collect())
 }
 
+/// The highest index of an interface. The kernel gives each new one a higher index (`dev_index_reserve`, `net/core/dev.c`).
+pub fn last_interface() -> io::Result<u32> {
+    let links = request(libc::RTM_GETLINK, libc::NLM_F_DUMP, &[0; LINK_BYTES])?;
+    Ok(links.iter().filter_map(|link| u32_at(link, 4)).max().unwrap_or(LOOPBACK))
+}
+
 /// The interface that has this name now.
 pub fn link(name: &str) -> io::Result<Link> {
     let name = attribute(libc::IFLA_IFNAME, &[name.as_bytes(), &[0]].concat());

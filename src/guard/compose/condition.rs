@@ -168,18 +168,17 @@ impl Project {
                     }
                     None => of_unobserved(one, inquiry).await,
                 };
+                // Until Compose replaces or starts it, a container shows how the release before has ended.
+                let is_on_trial =
+                    inquiry.stage == Stage::Trial && one.has_started_since(inquiry.started_ms);
                 worst = worst.or_worse(match condition {
                     Condition::Down(why) if one.is_lasting() && is_sidecar(service, observed) => {
                         Condition::Degraded(why)
                     }
-                    Condition::Down(why)
-                        if inquiry.stage == Stage::Trial && one.state.status == "exited" =>
-                    {
+                    Condition::Down(why) if is_on_trial && one.state.status == "exited" => {
                         Condition::Crashed(None, why)
                     }
-                    Condition::Down(why)
-                        if inquiry.stage == Stage::Trial && one.restart_count > 0 =>
-                    {
+                    Condition::Down(why) if is_on_trial && one.restart_count > 0 => {
                         Condition::Crashed(Some(one.restart_count), why)
                     }
                     other => other,

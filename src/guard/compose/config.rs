@@ -1,6 +1,7 @@
 //! A Compose file in its canonical form, as `docker compose config` prints it (compose-go, `types/types.go`).
 //!
 //! Only the keys that litefs-py acts on have fields. The others are kept in `rest`, so nothing is lost on the way back.
+//! [`known_keys`](super::known_keys) lists all that a project may have.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -337,11 +338,14 @@ impl Service {
         matches!(self.restart.as_deref(), Some("always" | "unless-stopped"))
     }
 
+    /// Whether Compose adds Docker's socket and `DOCKER_CONFIG` by itself (its `pkg/compose/apiSocket.go`).
+    pub fn uses_api_socket(&self) -> bool {
+        self.rest.get("use_api_socket").is_some_and(|value| *value != false)
+    }
+
     pub fn has_docker_socket(&self) -> bool {
-        self.volumes
-            .iter()
-            .filter_map(Volume::bind_source)
-            .any(|source| source.ends_with("docker.sock"))
+        let mut sources = self.volumes.iter().filter_map(Volume::bind_source);
+        self.uses_api_socket() || sources.any(|source| source.ends_with("docker.sock"))
     }
 
     pub fn needs_gpu(&self) -> bool {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -18,6 +18,25 @@ pub const GUARDED_LABEL: &str = "litefs-py.application";
 
 const SSH_PORT: u16 = 22;
 
+/// The engine writes a time in the format of RFC 3339, and one of the year 1 for what has never happened.
+#[derive(Debug, Clone, Copy, Deserialize)]
+#[serde(from = "String")]
+pub struct Time(pub SystemTime);
+
+impl Default for Time {
+    fn default() -> Self {
+        Self(SystemTime::UNIX_EPOCH)
+    }
+}
+
+impl From<String> for Time {
+    fn from(text: String) -> Self {
+        let since_epoch = text.parse().ok().map(jiff::Timestamp::as_duration);
+        let since_epoch = since_epoch.and_then(|it| Duration::try_from(it).ok());
+        Self(SystemTime::UNIX_EPOCH + since_epoch.unwrap_or_default())
+    }
+}
+
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct Container {
@@ -25,12 +44,14 @@ pub struct Container {
     name: String,
     /// The id of its image.
     pub image: String,
+    pub created: Time,
     pub state: State,
     pub restart_count: u32,
     pub config: Settings,
     pub host_config: HostConfig,
     pub mounts: Vec<Mount>,
     pub network_settings: NetworkSettings,
+    graph_driver: Value,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -39,6 +60,9 @@ pub struct State {
     pub status: String,
     pub pid: u32,
     pub exit_code: i32,
+    /// The times of its last start and its last end.
+    pub started_at: Time,
+    pub finished_at: Time,
     health: Option<Health>,
 }
 
@@ -189,6 +213,11 @@ impl Container {
         matches!(self.state.status.as_str(), "running" | "paused")
     }
 
+    /// Whether its last start was at this Unix time or later.
+    pub fn has_started_since(&self, since_ms: u64) -> bool {
+        self.state.started_at.0 >= SystemTime::UNIX_EPOCH + Duration::from_millis(since_ms)
+    }
+
     pub fn has_succeeded(&self) -> bool {
         self.state.status == "exited" && self.state.exit_code == 0
     }
@@ -208,6 +237,11 @@ impl Container {
         Some(Duration::from_nanos(
             self.config.healthcheck.as_ref().map_or(0, |check| check.interval),
         ))
+    }
+
+    /// The directory of its own layer. Only the classic store names it.
+    pub(super) fn upper_directory(&self) -> Option<PathBuf> {
+        self.graph_driver["Data"]["UpperDir"].as_str().map(PathBuf::from)
     }
 
     pub fn mount_at(&self, target: &Path) -> Option<&Mount> {

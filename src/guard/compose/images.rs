@@ -6,12 +6,14 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use serde_json::json;
+use sha2::{Digest, Sha256};
 
 use super::containers::Settings;
 use super::docker::Docker;
 use crate::error::GuardError;
 use crate::tool;
-use litefs_py_base::durable;
+use litefs_py_base::{durable, hex};
 use litefs_py_mesh::http::percent_encode_path;
 
 /// This file in the application's directory has the image that each service ran last. A restore takes it back together
@@ -19,7 +21,7 @@ use litefs_py_mesh::http::percent_encode_path;
 pub const RECORD_FILE: &str = "images.json";
 
 /// How many ids and digests of earlier images the record has for each service.
-const REPLACED_MAX: usize = 32;
+const REPLACED_MAX: usize = 48;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -37,9 +39,21 @@ pub struct Image {
     architecture: String,
     #[serde(default, skip_serializing)]
     pub(super) config: Option<Settings>,
+    #[serde(default, rename = "RootFS", skip_serializing)]
+    root: Root,
+    /// A hash of its layers, its time and its settings. Its id is the digest of its configuration in Docker's classic store,
+    /// and that of its manifest in containerd's (`daemon/containerd/image_inspect.go` in moby), but this is the same in both.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    content: Option<String>,
     /// In the record: the ids and the digests of the images that have run before this one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     replaced: Vec<String>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Root {
+    layers: Vec<String>,
 }
 
 /// By the names of the services.
@@ -47,7 +61,26 @@ pub type Images = BTreeMap<String, Image>;
 
 impl Image {
     pub async fn find(docker: &Docker, name: &str) -> Result<Option<Self>, GuardError> {
-        docker.get(&format!("/images/{}/json", percent_encode_path(name))).await
+        let path = format!("/images/{}/json", percent_encode_path(name));
+        Ok(docker.get(&path).await?.map(Self::with_content))
+    }
+
+    pub(super) fn with_content(self) -> Self {
+        let Settings { env, cmd, entrypoint, user, labels, .. } =
+            self.config.clone().unwrap_or_default();
+        let lists = [env, cmd, entrypoint].map(Option::unwrap_or_default);
+        let parts = json!([
+            self.root.layers,
+            self.created_second(),
+            lists,
+            user,
+            labels.unwrap_or_default()
+        ]);
+        Self { content: Some(hex(&Sha256::digest(parts.to_string()))), ..self }
+    }
+
+    fn created_second(&self) -> Option<i64> {
+        self.created.parse().ok().map(jiff::Timestamp::as_second)
     }
 
     pub fn volumes(&self) -> Vec<PathBuf> {
@@ -56,7 +89,7 @@ impl Image {
     }
 
     fn names(&self) -> impl Iterator<Item = &String> {
-        std::iter::once(&self.id).chain(self.repo_digests.iter().flatten())
+        std::iter::once(&self.id).chain(&self.content).chain(self.repo_digests.iter().flatten())
     }
 
     pub fn is_same_as(&self, other: &Self) -> bool {
@@ -65,9 +98,8 @@ impl Image {
 
     /// Reproducible builds all have the same time, so an image is also older than one that has replaced it.
     pub fn is_older_than(&self, other: &Self) -> bool {
-        let seconds = |image: &Self| image.created.chars().take(19).collect::<String>();
         let was_replaced = self.names().any(|name| other.replaced.contains(name));
-        !self.is_same_as(other) && (was_replaced || seconds(self) < seconds(other))
+        !self.is_same_as(other) && (was_replaced || self.created_second() < other.created_second())
     }
 
     /// Fails unless this machine can make a container of it. With containerd's store, Docker lists images that lack their
@@ -145,7 +177,8 @@ pub fn record(images: &Images, data: &Path) -> io::Result<()> {
         let mut new = image.clone();
         if let Some(last) = all.remove(service) {
             if last.is_same_as(image) {
-                new = last;
+                // A record of version 0.5 has no content.
+                new = Image { content: new.content, ..last };
             } else {
                 new.replaced =
                     last.names().chain(&last.replaced).take(REPLACED_MAX).cloned().collect();

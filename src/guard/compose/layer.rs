@@ -1,42 +1,41 @@
-//! Finds data that grows in a container's own layer, which every new container begins without.
+//! Finds data in a container's own layer, which every new container begins without. All calls block.
 //!
-//! What a container writes as it starts, the next one writes again. So only what is added later counts. The layer is the
-//! upper directory of the container's overlay (`Documentation/filesystems/overlayfs.rst`), which other storage drivers lack.
+//! What a container writes as it starts, the next one writes again, and logs, caches and temporary files need no care.
+//! Anything else is data.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
+use std::collections::BTreeSet;
+use std::fs::{self, Metadata};
+use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use tokio::task::spawn_blocking;
-use tokio::time::Instant;
-
-use super::{Project, containers};
+use super::Container;
 use crate::confinement::directory_to_choose;
+use crate::gaps::is_database;
 use crate::places::{belongs_to_the_machine, is_of_a_run};
+use crate::survey::outermost;
+use crate::tool;
+use crate::tree::{join, walk};
+use litefs_py_base::procfs::parse_mounts;
 
-/// A container is taken to be starting for this long after it was first seen.
-const START_TIME: Duration = Duration::from_secs(8);
+/// A container is taken to be starting for this long.
+pub const START_TIME: Duration = Duration::from_secs(8);
 
-/// The pause between two looks is at least this many times as long as a look, so a large layer costs little.
-const PAUSE_FACTOR: u32 = 200;
-
-/// The size of each file, by its path in the container.
-type Sizes = BTreeMap<PathBuf, u64>;
-
-struct Layer {
-    seen: Instant,
-    /// What it had after its start.
-    initial: Option<Sizes>,
+/// The layer of one container. It can still be read when the container has stopped.
+pub struct Layer {
+    container: Container,
+    /// The upper directory of its overlay (`Documentation/filesystems/overlayfs.rst`). Other storage drivers have none.
+    upper: Option<PathBuf>,
+    mount_points: Vec<PathBuf>,
 }
 
-/// The layers of one instance.
-#[derive(Default)]
-pub struct Layers {
-    /// By the ids of the containers.
-    known: BTreeMap<String, Layer>,
-    gaps: Vec<String>,
-    next_look: Option<Instant>,
+/// A file that the container has added or changed.
+pub struct ChangedFile {
+    /// Its path in the container.
+    pub path: PathBuf,
+    /// Where this machine can read it. Without that, it may also be an empty directory.
+    seen: Option<(PathBuf, Metadata)>,
 }
 
 /// Finds the upper directory of `/` in the text of `proc_pid_mountinfo(5)`.
@@ -47,83 +46,145 @@ fn upper_directory(mounts: &str) -> Option<PathBuf> {
     Some(PathBuf::from(upper)).filter(|upper| upper.is_absolute())
 }
 
-/// Whether its name says that it is a temporary file, a log or a cache.
-fn is_disposable(path: &Path) -> bool {
-    let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
-    belongs_to_the_machine(path)
-        || is_of_a_run(path)
-        || name.contains("cache")
-        || ["tmp", "temp", "log", "logs"].contains(&name.as_str())
+/// The paths that the output of `docker diff` lists as added or changed, without the directories above those.
+fn leaves(diff: &str) -> Vec<PathBuf> {
+    let all = || diff.lines().filter_map(|line| line.split_once(' '));
+    let above: BTreeSet<_> = all().filter_map(|(_, path)| Path::new(path).parent()).collect();
+    let present = all().filter(|(kind, _)| *kind != "D").map(|(_, path)| Path::new(path));
+    present.filter(|path| !above.contains(path)).map(Path::to_owned).collect()
 }
 
-/// Adds the files below `directory`, which is a path in the container. Blocks.
-fn measure(upper: &Path, directory: &Path, accepted: &[PathBuf], sizes: &mut Sizes) {
-    let entries = fs::read_dir(upper.join(directory.strip_prefix("/").unwrap_or(directory)));
-    for entry in entries.into_iter().flatten().flatten() {
-        let path = directory.join(entry.file_name());
-        if is_disposable(&path) || accepted.contains(&path) {
-            continue;
-        }
-        match entry.metadata() {
-            Ok(found) if found.is_dir() => measure(upper, &path, accepted, sizes),
-            Ok(found) if found.is_file() => _ = sizes.insert(path, found.len()),
-            _ => {}
-        }
+/// The outermost directories with these files.
+pub fn directories_of<'a>(files: impl Iterator<Item = &'a ChangedFile>) -> BTreeSet<PathBuf> {
+    outermost(files.map(|file| directory_to_choose(&file.path).to_owned()).collect())
+}
+
+impl ChangedFile {
+    pub fn bytes(&self) -> u64 {
+        self.seen.as_ref().map_or(0, |(_, found)| found.len())
+    }
+
+    fn is_database(&self) -> bool {
+        self.seen.as_ref().is_some_and(|(path, _)| is_database(path))
+    }
+
+    /// The path at or above it whose name says that it is a temporary file, a log or a cache, unless it is a database.
+    pub fn disposable_path(&self) -> Option<&Path> {
+        let says_so = |path: &&Path| {
+            let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+            belongs_to_the_machine(path)
+                || is_of_a_run(path)
+                || name.contains("cache")
+                || ["tmp", "temp", "log", "logs"].contains(&name.as_str())
+        };
+        self.path.ancestors().filter(says_so).last().filter(|_| !self.is_database())
+    }
+
+    /// Whether the user has to decide about it, unless it is written at each start.
+    pub fn matters(&self, decided: &[PathBuf]) -> bool {
+        !decided.iter().any(|it| self.path.starts_with(it)) && self.disposable_path().is_none()
+    }
+
+    /// A new container would make another database or another key, and not the same again.
+    fn is_unique(&self) -> bool {
+        let is_secret =
+            |(_, found): &(PathBuf, Metadata)| found.len() > 0 && found.mode() & 0o044 == 0;
+        let is_of_accounts = self.path.parent() == Some(Path::new("/etc"));
+        self.is_database() || (self.seen.as_ref().is_some_and(is_secret) && !is_of_accounts)
+    }
+
+    /// When it came into the layer. An older file is one of the image with a new owner, or a copy that has kept its time.
+    fn changed(&self, created: SystemTime) -> Option<SystemTime> {
+        let (_, found) = self.seen.as_ref()?;
+        let entered =
+            Duration::new(found.ctime().try_into().ok()?, found.ctime_nsec().try_into().ok()?);
+        Some(
+            found
+                .modified()
+                .ok()
+                .filter(|it| *it >= created)
+                .unwrap_or(SystemTime::UNIX_EPOCH + entered),
+        )
     }
 }
 
-/// The outermost directories with files that are new or larger.
-fn grown<'a>(initial: &Sizes, now: &'a Sizes) -> Vec<&'a Path> {
-    let larger =
-        now.iter().filter(|(path, bytes)| **bytes > initial.get(*path).copied().unwrap_or(0));
-    let directories: BTreeSet<_> = larger.map(|(path, _)| directory_to_choose(path)).collect();
-    let mut directories = Vec::from_iter(directories);
-    directories.dedup_by(|inner, outer| inner.starts_with(outer));
-    directories
-}
-
-impl Layers {
-    /// Describes what a failover would lose. While Docker does not answer, the last findings stay.
-    pub async fn gaps(&mut self, project: &Project, accepted: &[PathBuf]) -> Vec<String> {
-        if self.next_look.is_none_or(|at| at <= Instant::now())
-            && accepted.iter().all(|path| path != Path::new("/"))
-            && let Ok(all) = containers::list(&project.docker, "project", &project.name).await
-        {
-            let began = Instant::now();
-            self.known.retain(|id, _| all.iter().any(|container| container.id == *id));
-            self.gaps.clear();
-            for container in all.iter().filter(|it| it.is_running() && !it.is_one_off()) {
-                let layer = self
-                    .known
-                    .entry(container.id.clone())
-                    .or_insert(Layer { seen: began, initial: None });
-                if layer.seen.elapsed() < START_TIME {
-                    continue;
-                }
-                let (pid, accepted) = (container.state.pid, accepted.to_vec());
-                let look = move || {
-                    let upper = upper_directory(
-                        &fs::read_to_string(format!("/proc/{pid}/mountinfo")).ok()?,
-                    )?;
-                    let mut sizes = Sizes::new();
-                    measure(&upper, Path::new("/"), &accepted, &mut sizes);
-                    Some(sizes)
-                };
-                let Ok(Some(now)) = spawn_blocking(look).await else { continue };
-                let initial = layer.initial.get_or_insert_with(|| now.clone());
-                self.gaps.extend(grown(initial, &now).into_iter().map(|directory| {
-                    let (name, directory) = (container.name(), directory.display());
-                    format!("data grows in {directory} of the container {name}, which a failover loses; give that a volume, or accept it with --local")
-                }));
-            }
-            self.next_look = Some(Instant::now() + began.elapsed() * PAUSE_FACTOR);
+impl Layer {
+    pub fn of(container: &Container) -> Self {
+        let table = format!("/proc/{}/mountinfo", container.state.pid);
+        let table = fs::read_to_string(table).unwrap_or_default();
+        let mounted = parse_mounts(table.as_bytes()).into_iter().map(|mount| mount.point);
+        let declared = container.mounts.iter().map(|mount| mount.destination.clone());
+        Self {
+            container: container.clone(),
+            upper: upper_directory(&table).or_else(|| container.upper_directory()),
+            mount_points: mounted.chain(declared).filter(|it| it.parent().is_some()).collect(),
         }
-        self.gaps.clone()
+    }
+
+    /// The regular files that it has added or changed.
+    pub fn files(&self) -> io::Result<Vec<ChangedFile>> {
+        // The engine mounts its own init without listing that.
+        let is_own = |path: &PathBuf| {
+            !self.mount_points.iter().any(|it| path.starts_with(it))
+                && !path.ends_with("sbin/docker-init")
+        };
+        let mut files = Vec::new();
+        if let Some(upper) = &self.upper {
+            for (within, found) in walk(upper)? {
+                let path = Path::new("/").join(&within);
+                files.extend(
+                    is_own(&path)
+                        .then(|| ChangedFile { path, seen: Some((join(upper, &within), found)) }),
+                );
+            }
+        } else {
+            let root = PathBuf::from(format!("/proc/{}/root", self.container.state.pid));
+            for path in
+                leaves(&tool::docker(&["diff", &self.container.id])?).into_iter().filter(is_own)
+            {
+                let here = root.join(path.strip_prefix("/").unwrap_or(&path));
+                let seen = here.symlink_metadata().ok().map(|found| (here, found));
+                files.push(ChangedFile { path, seen });
+            }
+        }
+        files.retain(|file| file.seen.as_ref().is_none_or(|(_, found)| found.is_file()));
+        Ok(files)
+    }
+
+    /// Whether the container has written a file during its last start, which lasted at least until it was `ready`.
+    pub fn is_of_last_start(&self, file: &ChangedFile, ready: Option<SystemTime>) -> bool {
+        let Container { created, state, .. } = &self.container;
+        let end = state.started_at.0.max(ready.unwrap_or(SystemTime::UNIX_EPOCH)) + START_TIME;
+        let has_stopped = state.finished_at.0 > state.started_at.0;
+        let earlier_end = if has_stopped { state.started_at.0 } else { state.finished_at.0 };
+        let start = created.0.max(earlier_end)..=end;
+        !file.is_unique() && file.changed(created.0).is_some_and(|time| start.contains(&time))
+    }
+
+    pub fn is_of_first_start(&self, file: &ChangedFile) -> bool {
+        let created = self.container.created.0;
+        !file.is_unique() && file.changed(created).is_some_and(|time| time <= created + START_TIME)
+    }
+
+    /// The directories with data in the container of an instance that has been `ready` since a time.
+    pub fn left_behind(
+        &self,
+        decided: &[PathBuf],
+        ready: SystemTime,
+    ) -> io::Result<BTreeSet<PathBuf>> {
+        let is_data = |file: &&ChangedFile| {
+            file.matters(decided)
+                && !self.is_of_last_start(file, Some(ready))
+                && !self.is_of_first_start(file)
+        };
+        Ok(directories_of(self.files()?.iter().filter(is_data)))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
     use super::*;
 
     #[test]
@@ -135,28 +196,47 @@ mod tests {
     }
 
     #[test]
-    fn only_data_that_is_added_after_the_start_counts() {
+    fn another_driver_has_its_files_in_the_diff() {
+        let diff =
+            "C /app\nA /app/my uploads\nA /app/my uploads/a\nC /etc\nD /etc/gone\nC /srv/rows";
+        assert_eq!(leaves(diff), ["/app/my uploads/a", "/srv/rows"].map(PathBuf::from));
+    }
+
+    #[test]
+    fn data_is_what_no_start_has_written_even_if_the_container_was_restarted_since() {
         let upper = tempfile::tempdir().unwrap();
-        let look = |files: &[(&str, &str)]| {
-            for (path, content) in files {
-                let path = upper.path().join(path);
-                fs::create_dir_all(path.parent().unwrap()).unwrap();
-                fs::write(path, content).unwrap();
-            }
-            let mut sizes = Sizes::new();
-            measure(upper.path(), "/".as_ref(), &["/app/accepted".into()], &mut sizes);
-            sizes
+        let at = |minute: u8| format!("2020-01-01T00:{minute:02}:00Z");
+        let time = |minute| crate::compose::containers::Time::from(at(minute)).0;
+        for (path, minute, mode) in [
+            ("etc/app/first-start", 0, 0o644),
+            ("keys/private", 0, 0o600),
+            ("app/uploads/before/a", 5, 0o644),
+            ("service/status", 10, 0o644),
+            ("app/uploads/after", 20, 0o644),
+            ("srv/state/orders", 20, 0o644),
+            ("tmp/a", 20, 0o644),
+            ("app/.cache/a", 20, 0o644),
+            ("app/logs/a", 20, 0o644),
+            ("app/a.pid", 20, 0o644),
+            ("accepted/a", 20, 0o644),
+            ("volume/hidden", 20, 0o644),
+        ] {
+            let path = upper.path().join(path);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(&path, "text").unwrap();
+            fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
+            fs::File::open(path).unwrap().set_modified(time(minute)).unwrap();
+        }
+        let described = serde_json::json!({"Created": at(0), "State": {"FinishedAt": at(9), "StartedAt": at(10)}});
+        let layer = Layer {
+            container: serde_json::from_value(described).unwrap(),
+            upper: Some(upper.path().to_owned()),
+            mount_points: vec!["/volume".into()],
         };
-        let initial = look(&[("etc/app/settings", "first"), ("srv/state/orders", "1")]);
-        let disposable =
-            ["tmp/a", "var/log/a", "app/.cache/a", "app/logs/a", "app/a.pid", "app/accepted/a"];
-        look(&disposable.map(|path| (path, "new")));
-        assert!(grown(&initial, &look(&[("etc/app/settings", "again")])).is_empty());
-        let now = look(&[
-            ("app/uploads/a", "new"),
-            ("app/uploads/b/c", "new"),
-            ("srv/state/orders", "12"),
-        ]);
-        assert_eq!(grown(&initial, &now), ["/app/uploads", "/srv/state"].map(Path::new));
+        let found = layer.left_behind(&["/accepted".into()], time(10)).unwrap();
+        assert_eq!(
+            Vec::from_iter(found),
+            ["/app/uploads", "/keys", "/srv/state"].map(PathBuf::from)
+        );
     }
 }

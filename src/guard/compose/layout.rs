@@ -10,7 +10,9 @@ use super::config::{Bind, Config, Resource, Service, Text, Volume, VolumeKind};
 use super::model::Model;
 use crate::error::GuardError;
 use crate::gaps::is_database;
-use crate::places::{Choices, Place, belongs_to_the_machine, normalize, outermost, undecided};
+use crate::places::{
+    Choices, ContainerPath, Place, belongs_to_the_machine, normalize, outermost, undecided,
+};
 use litefs_py_base::hex;
 
 /// The replicated directories of the project's own directory are below this one.
@@ -56,7 +58,7 @@ struct Planner<'a> {
     choices: &'a Choices,
     /// The paths of the machine that are replicated.
     directories: BTreeSet<PathBuf>,
-    undecided: BTreeSet<String>,
+    undecided: BTreeSet<PathBuf>,
     layout: Layout,
 }
 
@@ -79,6 +81,25 @@ pub fn choose_written_files(model: &Model, choices: &mut Choices) {
             choices.replicate.push(source.clone());
         }
         choices.files.insert(source);
+    }
+}
+
+/// Gives the services a volume for each directory that the user has chosen in their containers.
+pub(super) fn add_chosen_volumes(model: &mut Model, choices: &Choices) {
+    for ContainerPath { service, path } in &choices.in_containers {
+        if let Some(Service { volumes, .. }) = model.config.services.get_mut(service)
+            && volumes.iter().all(|entry| entry.target.path() != *path)
+        {
+            volumes.push(Volume { target: Text::of_path(path), ..Volume::default() });
+        }
+    }
+}
+
+impl Moved {
+    /// Its path in the service's containers, if it is an anonymous volume.
+    pub fn container_path(&self) -> Option<ContainerPath> {
+        let Origin::Anonymous { service, target } = &self.origin else { return None };
+        Some(ContainerPath { service: service.clone(), path: target.clone() })
     }
 }
 
@@ -117,7 +138,7 @@ impl Layout {
         let unset = |name| format!("the variable {name} is not set, so it is empty");
         planner.layout.notes.extend(model.unset_variables.iter().map(unset));
         planner.check_choices()?;
-        undecided("the project", &planner.undecided.into_iter().collect::<Vec<_>>())?;
+        undecided("the project", planner.undecided)?;
         Ok(planner.layout)
     }
 
@@ -253,7 +274,7 @@ impl Planner<'_> {
         if is_open {
             let is_directory = fs::metadata(&source).map_or(true, |found| found.is_dir());
             if within.is_none() && is_directory && !belongs_to_the_machine(&source) {
-                self.undecided.insert(source.display().to_string());
+                self.undecided.insert(source.clone());
             } else if within.is_some() {
                 self.layout.notes.push(format!(
                     "what {service} writes to {0} is not replicated; give --replicate {0} if that matters",
@@ -280,7 +301,7 @@ impl Planner<'_> {
             let is_in_memory =
                 volume.driver_opts.get("type").is_some_and(|it| it.escaped() == "tmpfs");
             if !entry.read_only && !self.choices.is_local(key.as_ref()) && !is_in_memory {
-                self.undecided.insert(key.to_owned());
+                self.undecided.insert(key.into());
             }
             self.leave(entry, key.into());
             return Ok(());
@@ -334,7 +355,7 @@ impl Planner<'_> {
         let unknown = self.choices.local.iter().find(is_unknown);
         let Some(unused) = unused.next().or(unknown) else { return Ok(()) };
         Err(GuardError::Input(format!(
-            "no service has the volume {}; write a directory with a slash, as in ./data",
+            "no service has the volume {}, and no container here has files there; write a directory with a slash, as in ./data",
             unused.display()
         )))
     }

@@ -11,15 +11,16 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::config::{Config, Text, Volume};
+use super::config::{Config, Resource, Text, Volume};
 use super::containers::{self, Container, GUARDED_LABEL, Mount};
 use super::docker::Docker;
 use super::images::{self, Images};
-use super::layout::{Layout, Origin};
+use super::layout::{Layout, Origin, add_chosen_volumes};
 use super::model::{Invocation, Model, OVERRIDES, override_link};
 use super::started::Started;
 use crate::cgroup::{self, Cgroup};
 use crate::error::GuardError;
+use crate::isolation::SealedTree;
 use crate::paths::guard_directory;
 use crate::places::Place;
 use crate::settings::Settings;
@@ -75,7 +76,12 @@ impl Project {
         // An engine that is refused may not even be able to read the files.
         let docker = Docker::find().await?;
         let cgroup = Cgroup::new(&settings.name, docker.has_systemd_driver().await?);
-        let model = Model::read(invocation).await?;
+        let mut model = Model::read(invocation).await?;
+        // An added project has been checked, and one that an earlier release has added keeps running.
+        if settings.installation.is_none() {
+            model.config.check_keys()?;
+        }
+        add_chosen_volumes(&mut model, &settings.choices);
         let services = &model.config.services;
         let running = services.iter().filter(|(_, service)| service.replicas() > 0);
         let names = running.map(|(name, _)| (name.clone(), model.config.image(name))).collect();
@@ -97,6 +103,9 @@ impl Project {
             override_file: layout.override_file(|place| settings.data().join(&place.directory)),
         };
         project.confine(&model, settings);
+        if let Some(tree) = SealedTree::of(settings) {
+            project.seal(&model, &layout, &tree);
+        }
         project.find_originals(&mut layout, settings).await?;
         Ok((project, model, layout))
     }
@@ -119,6 +128,28 @@ impl Project {
             service.volumes.push(permit.clone());
             service.hostname =
                 settings.mode.observation().and_then(|it| it.hostnames.get(name).cloned());
+        }
+    }
+
+    /// Rule 165: a clone gets the machine's files from a sealed copy, so that it reaches no socket among them.
+    fn seal(&mut self, model: &Model, layout: &Layout, tree: &SealedTree) {
+        let own = tree.source_for(model.directory());
+        let sealed =
+            |path: PathBuf| Some(tree.source_for(&path)).filter(|it| !it.starts_with(&own));
+        for (name, entry) in model.config.mounts() {
+            let is_moved = layout.moved.iter().any(|it| it.service == *name && it.entry == *entry);
+            if let Some(source) = entry.bind_source().filter(|_| !is_moved).and_then(sealed) {
+                let bind = Volume::strict_bind(&source, entry.target.clone());
+                let service = self.override_file.services.entry(name.clone()).or_default();
+                service.volumes.push(Volume { read_only: true, ..bind });
+            }
+        }
+        let Config { secrets, configs, .. } = &mut self.override_file;
+        for (all, changed) in [(&model.config.secrets, secrets), (&model.config.configs, configs)] {
+            changed.extend(all.iter().filter_map(|(key, one)| {
+                let file = Some(Text::of_path(&sealed(one.file.as_ref()?.path())?));
+                Some((key.clone(), Resource { file, ..Resource::default() }))
+            }));
         }
     }
 

@@ -63,7 +63,11 @@ fn difference(container: &Container, service: &Service, image: &Image) -> Option
     }
     let variables = actual.variables();
     // Docker adds these from the settings of its client, and gives each container a PATH.
-    let is_added = |name: &str| name.to_lowercase().ends_with("_proxy") || name == "PATH";
+    let is_added = |name: &str| {
+        name.to_lowercase().ends_with("_proxy")
+            || name == "PATH"
+            || (name == "DOCKER_CONFIG" && service.uses_api_socket())
+    };
     let has_value = |name: &str| {
         wanted
             .get(name)

@@ -204,3 +204,23 @@ fn an_image_that_was_replaced_is_older_whatever_its_time() {
     }
     assert!(super::images::check_age(&images("first"), data.path()).is_err());
 }
+
+#[test]
+fn an_image_is_the_same_in_both_stores_of_docker() {
+    let data = tempfile::tempdir().unwrap();
+    let images = |id: &str, layer: &str, config: Value| {
+        let image = json!({"Id": id, "Created": "2026-01-01T00:00:00Z", "RootFS": {"Layers": [layer]}, "Config": config});
+        BTreeMap::from([(
+            "web".to_owned(),
+            serde_json::from_value::<Image>(image).unwrap().with_content(),
+        )])
+    };
+    let classic =
+        images("of the configuration", "1", json!({"Cmd": ["web"], "Env": null, "User": ""}));
+    let containerd = images("of the manifest", "1", json!({"Cmd": ["web"]}));
+    for images in [&classic, &containerd, &classic, &images("next", "2", json!({}))] {
+        super::images::check_age(images, data.path()).unwrap();
+        super::images::record(images, data.path()).unwrap();
+    }
+    assert!(super::images::check_age(&containerd, data.path()).is_err());
+}

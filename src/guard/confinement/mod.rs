@@ -1,13 +1,15 @@
 //! Rule 167: a command or a service writes only where a failover loses nothing, or where the user has accepted the loss.
 //!
-//! [`Writable`] lists those paths. The watchdog [`launch`]es a command under [`landlock`], and learns the paths of refused
-//! writes from its [`attempts`]. A service gets a [drop-in](super::systemd::sandbox), and its journal has the paths.
+//! [`Writable`] lists those paths. The watchdog [`launch`]es a command under [`landlock`], and a service gets a
+//! [drop-in](super::systemd::sandbox). For both, the watchdog learns the [`refusals`] from the [`kernel`].
 //! Containers are not confined: their own [layer](super::compose::layer) is watched instead.
 
-mod attempts;
+mod kernel;
 mod landlock;
 pub mod launch;
+mod mail;
 mod policy;
+mod refusals;
 
 use std::fs;
 use std::io;
@@ -21,7 +23,11 @@ use tokio::time::Instant;
 use super::accounts::User;
 use super::places::is_of_the_system;
 
+pub(crate) use self::landlock::{RuleTargets, confine_thread};
+pub(crate) use kernel::IGNORED_ANCESTOR;
+pub use mail::mailboxes_of;
 pub use policy::Confinement;
+pub(crate) use refusals::Refusals;
 
 /// A refused write is reported for this long, so that an alert fires.
 const REPORT_TIME: Duration = Duration::from_mins(20);
@@ -33,7 +39,7 @@ pub struct Writable {
     pub replicated: Vec<PathBuf>,
     /// The values of `--local`.
     pub local: Vec<PathBuf>,
-    /// The rest of the mount, and the machine's directories for temporary files, logs and caches.
+    /// The rest of the mount, and the machine's directories for temporary files, logs, caches and outgoing mail.
     pub common: Vec<PathBuf>,
 }
 
@@ -74,63 +80,9 @@ impl Writable {
     }
 }
 
-/// What a program was about to do to a path.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Change {
-    /// It fails anyway unless the file exists.
-    Write,
-    /// It writes or replaces the file, or creates it.
-    Create,
-    /// It fails anyway if the directory exists.
-    MakeDirectory,
-}
-
-/// A write that the confinement has refused.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RefusedWrite {
-    path: PathBuf,
-    /// What would have to be writable.
-    directory: PathBuf,
-}
-
-impl RefusedWrite {
-    /// Returns `None` if the path is `writable`, or if the change would have failed anyway. Blocks.
-    pub fn of<'a>(
-        path: &Path,
-        change: Change,
-        mut writable: impl Iterator<Item = &'a PathBuf>,
-    ) -> Option<Self> {
-        let path = match (path.canonicalize(), change) {
-            (Ok(_), Change::MakeDirectory) | (Err(_), Change::Write) => return None,
-            (Ok(real), _) => real,
-            (Err(_), _) => path.parent()?.canonicalize().ok()?.join(path.file_name()?),
-        };
-        if is_dispensable(&path)
-            || writable.any(|top| top.canonicalize().is_ok_and(|top| path.starts_with(top)))
-        {
-            return None;
-        }
-        let is_directory = change == Change::MakeDirectory || path.is_dir();
-        let directory = if is_directory { &path } else { directory_to_choose(&path) }.to_owned();
-        Some(Self { path, directory })
-    }
-}
-
-/// Python does without its compiled modules if it cannot store them (PEP 3147).
-fn is_dispensable(path: &Path) -> bool {
-    path.iter().any(|name| name == "__pycache__")
-}
-
 /// What to give to `--replicate` or `--local` for a file. Programs also create files beside theirs.
 pub fn directory_to_choose(file: &Path) -> &Path {
     file.parent().filter(|parent| !is_of_the_system(parent)).unwrap_or(file)
-}
-
-impl std::fmt::Display for RefusedWrite {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let [path, directory] = [&self.path, &self.directory].map(|it| it.display());
-        write!(f, "it may not write {path}; give --replicate or --local for {directory}")
-    }
 }
 
 /// The last refused write of one instance, as it is reported.
@@ -174,42 +126,7 @@ impl LastRefusal {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::symlink;
-
     use super::*;
-
-    #[test]
-    fn only_a_change_that_the_confinement_has_stopped_is_reported() {
-        let top = tempfile::tempdir().unwrap();
-        let top = top.path().canonicalize().unwrap();
-        for directory in ["data", "other/__pycache__"] {
-            fs::create_dir_all(top.join(directory)).unwrap();
-        }
-        fs::write(top.join("other/old"), "").unwrap();
-        symlink(top.join("other"), top.join("data/out")).unwrap();
-        symlink(top.join("data"), top.join("other/in")).unwrap();
-        for (path, change, wanted) in [
-            ("data/new", Change::Create, None),
-            ("other/in/new", Change::Create, None),
-            ("other/new", Change::Create, Some("other")),
-            ("other/old", Change::Write, Some("other")),
-            ("data/out/new", Change::Create, Some("other")),
-            ("data/../other/new", Change::Create, Some("other")),
-            ("other/new", Change::MakeDirectory, Some("other/new")),
-            ("other", Change::Write, Some("other")),
-            ("other", Change::MakeDirectory, None),
-            ("other/new", Change::Write, None),
-            ("missing/new", Change::Create, None),
-            ("other/__pycache__/a.pyc", Change::Create, None),
-        ] {
-            let refused = RefusedWrite::of(&top.join(path), change, [top.join("data")].iter());
-            assert_eq!(
-                refused.map(|it| it.directory),
-                wanted.map(|it| top.join(it)),
-                "{path} {change:?}"
-            );
-        }
-    }
 
     #[test]
     fn no_directory_of_the_system_is_proposed() {

@@ -2,10 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{Writable, landlock};
+use super::{Writable, kernel, landlock, mail};
 use crate::accounts::User;
 use crate::places::{DIRECTORIES_OF_THE_MACHINE, Place};
-use crate::settings::Settings;
+use crate::settings::{Settings, Workload};
 
 #[derive(Debug, Clone, Default)]
 pub enum Confinement {
@@ -25,12 +25,18 @@ impl Confinement {
         }
         let originals = places.iter().filter_map(|place| place.original.clone());
         let of_machine = DIRECTORIES_OF_THE_MACHINE.iter().map(PathBuf::from);
+        let service = match &settings.workload {
+            Workload::Units { units, .. } => units.main.stem(),
+            _ => "",
+        };
         Self::To(Writable {
             replicated: originals.chain([settings.data()]).collect(),
             local: settings.choices.local.clone(),
             common: of_machine
                 .chain([settings.mount.clone()])
                 .chain(user.and_then(User::cache))
+                .chain(mail::directories_for(service))
+                .chain(settings.mode.adopted().into_iter().flat_map(|it| it.watched.clone()))
                 .collect(),
         })
     }
@@ -50,6 +56,15 @@ impl Confinement {
 
     pub fn writable(&self) -> Option<&Writable> {
         if let Self::To(writable) = self { Some(writable) } else { None }
+    }
+
+    /// What the user has to know if this machine cannot name the writes that it refuses.
+    pub fn note(&self) -> Option<String> {
+        self.writable().and_then(|_| kernel::check().err()).map(|why| Self::unnamed(&why))
+    }
+
+    pub(crate) fn unnamed(why: &std::io::Error) -> String {
+        format!("only its own errors will name a write that is refused, because {why}")
     }
 
     /// What the user has to know if the instance can write anywhere, although nobody has asked for that.

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::frame::{ExecRequest, Frame, PIECE_BYTES};
 use super::likeness::Likeness;
 use crate::clock::CHECK_INTERVAL;
-use crate::confinement::launch::confine_thread;
+use crate::confinement::{IGNORED_ANCESTOR, confine_thread};
 use crate::error::GuardError;
 use crate::processes::signal_marked;
 use crate::running::{Running, container_of};
@@ -157,6 +157,8 @@ async fn stop(child: &mut Child, marker: &str) {
 pub async fn run(running: &Running) -> io::Result<()> {
     // At the end of the instance, the command gets the signal, and its last output is still passed on.
     let _ignored = Signals::new()?;
+    // Whoever runs a command sees its errors, which say nothing about the application.
+    rustix::thread::set_name(IGNORED_ANCESTOR)?;
     let connection =
         std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     connection.set_nonblocking(true)?;

@@ -5,6 +5,10 @@
 //! the health check and the instance itself connect. Rules name programs by their [`control_groups`], and the containers of
 //! a project by their [`networks`]. A `dev` cluster has no firewall without root, so its guard keeps a [`watch`] instead.
 //!
+//! An instance can also fetch work by itself, through a tunnel or from a queue. Many cannot start without their own
+//! connections, so the firewall holds the answers to those only until the log says that the release is exposed. The [`starts`]
+//! of services wait for the firewall, so that it misses none.
+//!
 //! Whenever [`ClosedPorts`] cannot be sure that it has kept all clients away, it returns an error. The guard then tells
 //! the leader, and no automatic step takes the data back.
 
@@ -12,6 +16,7 @@ mod control_groups;
 mod firewall;
 mod networks;
 mod rules;
+mod starts;
 mod watch;
 
 use std::collections::BTreeSet;
@@ -20,6 +25,7 @@ use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use procfs::net::UnixState;
 use procfs::process::Process;
@@ -27,13 +33,17 @@ use procfs::process::Process;
 use super::blocking;
 use super::compose::config::Published;
 use super::health::Probe;
-use super::observation::{Port, Protocol, listening_ports, sockets_of};
+use super::observation::{Observed, Port, Protocol, listening_ports, sockets_of};
 use super::payload::Payload;
 use super::settings::Settings;
 use firewall::Firewall;
-pub use firewall::remove as remove_firewall;
+pub use firewall::{Hold, remove as remove_firewall};
 use litefs_py_base::applications::EXEC_SOCKET;
+pub use starts::await_firewall;
 use watch::Watch;
+
+/// How often the closed ports follow an instance that is on trial.
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The ports that the application is known to take on its machine.
 fn ports_on_machine(settings: &Settings, payload: &Payload) -> BTreeSet<Port> {
@@ -55,18 +65,23 @@ fn ports_on_machine(settings: &Settings, payload: &Payload) -> BTreeSet<Port> {
     ports
 }
 
-/// Why this machine cannot keep all clients from the instance. Returns `None` if it can.
-pub fn obstacle(settings: &Settings, payload: &Payload) -> Option<&'static str> {
-    // An application without a port gets its work in some way that no firewall covers.
+/// Why this machine cannot keep all clients from an instance with the `observed` ports. Returns `None` if it can.
+pub fn obstacle(
+    settings: &Settings,
+    payload: &Payload,
+    observed: Option<&Observed>,
+) -> Option<&'static str> {
+    let mut services = payload.plan.iter().flat_map(|plan| plan.0.config.services.values());
+    // An application without a port may get its work in some way that no firewall covers.
     let has_ports = settings.address.is_some()
         || matches!(settings.health.probe, Probe::Url(_))
-        || !ports_on_machine(settings, payload).is_empty()
-        || payload.mode.observation().is_some_and(|it| !it.port_numbers().is_empty());
+        || !settings.to.is_empty()
+        || services.any(|service| !service.ports.is_empty())
+        || observed.is_some_and(|it| !it.port_numbers().is_empty());
     if has_ports { obstacle_to_closing(settings, payload) } else { Some("no port of it is known") }
 }
 
-/// Like [`obstacle`], for an application that is known to have ports.
-pub fn obstacle_to_closing(settings: &Settings, payload: &Payload) -> Option<&'static str> {
+fn obstacle_to_closing(settings: &Settings, payload: &Payload) -> Option<&'static str> {
     if Watch::suits(settings) {
         return None;
     }
@@ -109,7 +124,11 @@ pub struct ClosedPorts {
 
 impl ClosedPorts {
     /// New connections wait from now on, and those that are open stay so.
-    pub async fn close(settings: &Arc<Settings>, payload: &Arc<Payload>) -> io::Result<Self> {
+    pub async fn close(
+        settings: &Arc<Settings>,
+        payload: &Arc<Payload>,
+        hold: Hold,
+    ) -> io::Result<Self> {
         if let Some(why) = obstacle_to_closing(settings, payload) {
             return Err(io::Error::other(why));
         }
@@ -122,7 +141,7 @@ impl ClosedPorts {
                 blocking::run(find).await?.into_iter().filter(|it| it.protocol == Protocol::Tcp),
             );
         }
-        let means = match Firewall::install(settings, payload, ports).await {
+        let means = match Firewall::install(settings, payload, ports, hold).await {
             Ok(firewall) => Means::Firewall(Box::new(firewall)),
             Err(_) if Watch::suits(settings) => Means::Watch(Watch::begin(settings)?),
             Err(error) => return Err(error),
@@ -130,11 +149,27 @@ impl ClosedPorts {
         Ok(Self { payload: Arc::clone(payload), means })
     }
 
-    /// Follows the instance as it starts. Call it several times a second. `checks` has the addresses from which the health
-    /// check has connected.
+    /// Returns when it is time for [`Self::renew`].
+    pub async fn until_due(&mut self) {
+        match &mut self.means {
+            Means::Firewall(firewall) => {
+                // Either end of the wait means the same.
+                let _ = tokio::time::timeout(RENEWAL_INTERVAL, firewall.until_start()).await;
+            }
+            Means::Watch(_) => tokio::time::sleep(RENEWAL_INTERVAL).await,
+        }
+    }
+
+    /// Follows the instance as it starts. `checks` has the addresses from which the health check has connected.
     pub async fn renew(&mut self, checks: &[SocketAddr]) -> io::Result<()> {
         match &mut self.means {
-            Means::Firewall(firewall) => firewall.renew().await,
+            Means::Firewall(firewall) => {
+                // This comes first, because new tables have new counters, and would hide that the last ones were removed.
+                if firewall.has_held_answer().await? {
+                    return Err(io::Error::other("it has connected to something outside itself"));
+                }
+                firewall.renew().await;
+            }
             Means::Watch(watch) => watch.look(checks)?,
         }
         let payload = Arc::clone(&self.payload);
@@ -144,10 +179,18 @@ impl ClosedPorts {
         }
     }
 
-    /// Fails if the ports have not been closed all the time. Call it when the instance has ended.
+    /// Lets the instance's own connections through. Call it only when the log says that the release is exposed.
+    pub async fn admit_answers(&mut self) {
+        if let Means::Firewall(firewall) = &mut self.means {
+            firewall.admit_answers().await;
+        }
+    }
+
+    /// Fails if the ports have not been closed all the time. Call it when the instance has ended. An answer that is still
+    /// held has brought it no work.
     pub async fn confirm(&mut self, checks: &[SocketAddr]) -> io::Result<()> {
         match &mut self.means {
-            Means::Firewall(firewall) => firewall.confirm().await,
+            Means::Firewall(firewall) => firewall.has_held_answer().await.map(drop),
             Means::Watch(watch) => watch.look(checks).and_then(|()| watch.look(checks)),
         }
     }

@@ -23,6 +23,8 @@ pub struct Addresses {
     pub own: BTreeSet<String>,
     /// Containers of others can be in one of these networks.
     pub is_shared: bool,
+    /// One of the networks does not exist yet.
+    pub lacks_network: bool,
 }
 
 /// A network, as the engine describes it (`GET /networks/{id}` of its API).
@@ -87,16 +89,17 @@ impl Addresses {
         if config.services.values().any(|it| it.network_mode.as_deref() == Some("bridge")) {
             names.insert("bridge", true);
         }
+        let mut all = Self::default();
         let mut networks = Vec::new();
         for (name, is_external) in names {
             let path = format!("/networks/{}", percent_encode_path(name));
             let found = project.docker.get::<Network>(&path).await.map_err(io::Error::other)?;
+            all.lacks_network |= found.is_none();
             networks.extend(found.map(|network| (network, is_external)));
         }
         // This comes second, so that it knows each container of the project that a network has listed.
         let started = project.started().await.map_err(io::Error::other)?;
         let is_own = |id: &String| started.0.iter().any(|container| container.id == *id);
-        let mut all = Self::default();
         for (network, is_external) in networks {
             if network.driver != "bridge" {
                 return Err(io::Error::other(NO_BRIDGE));

@@ -2,6 +2,9 @@
 //!
 //! They drop the first packet of a connection, so a client repeats it until the ports open. They need no tracking of TCP
 //! connections, which would take those that are already open for new ones.
+//!
+//! During a trial, further rules drop and count the first answer to each connection that the instance opens to anything
+//! but itself and a name server. They drop the answer and not the request, because `sendto(2)` would fail for a dropped request.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -11,12 +14,24 @@ use super::networks::Addresses;
 use crate::observation::{Port, Protocol, list};
 
 const FIRST_PACKET: &str = "tcp flags & (syn | ack) == syn";
+const FIRST_ANSWERS: [&str; 2] =
+    ["tcp flags & (syn | ack) == syn | ack tcp sport != 53", "udp sport != 53"];
 
-/// This bit of a packet's mark says that an admitted program of this machine has sent it to this machine.
+/// The chain whose counter has the dropped answers.
+pub const ANSWERS_CHAIN: &str = "answers";
+
+/// This bit of a packet's mark says that an admitted program of this machine has sent it to this machine. In a
+/// connection's mark, it says that such a program is the server.
 const ADMITTED_MARK: u32 = 1 << 27;
 
 /// The rules see a packet before Docker translates its destination, which has the priority -100.
 const PRIORITY: i32 = -150;
+
+/// The socket of an answer is found only after its source has been translated back, which has the priority 100.
+const ANSWERS_PRIORITY: i32 = 150;
+
+/// Address families of nftables.
+pub type Families = &'static [&'static str];
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Rules {
@@ -31,6 +46,10 @@ pub struct Rules {
     pub containers: Addresses,
     /// The UDP ports inside the containers.
     pub container_udp_ports: BTreeSet<u16>,
+    /// The answers to the instance's own connections are dropped too.
+    pub holds_answers: bool,
+    /// The highest index of an interface before the instance's start.
+    pub last_interface: u32,
 }
 
 /// The name of an application's tables.
@@ -69,7 +88,22 @@ fn hook(name: &str, rules: &[String]) -> String {
     chain(name, &[&[head], rules].concat())
 }
 
+fn answers_hook(name: &str, rules: &[String]) -> String {
+    let head = format!("type filter hook {name} priority {ANSWERS_PRIORITY}; policy accept;");
+    chain(&format!("answers_{name}"), &[&[head], rules].concat())
+}
+
+/// One rule for each kind of answer.
+fn for_answers(rest: &str) -> Vec<String> {
+    FIRST_ANSWERS.iter().map(|answer| format!("{answer} {rest}")).collect()
+}
+
 impl Rules {
+    /// The families in which these rules have a table.
+    pub fn families(&self) -> Families {
+        if self.containers.is_shared { &["inet", "bridge"] } else { &["inet"] }
+    }
+
     fn open_ports(&self) -> Vec<String> {
         let rule = |at: &SocketAddr| {
             let only = if at.ip().is_unspecified() { String::new() } else { destination(at.ip()) };
@@ -99,9 +133,61 @@ impl Rules {
         udp.chain([FIRST_PACKET.to_owned()]).map(|it| format!("{it} jump containers")).collect()
     }
 
+    /// The chains for the answers to containers. `from_instance` accepts those of the instance's other parts.
+    fn answers_to_containers(&self, from_instance: Vec<String>, to_unknown: &[String]) -> String {
+        let Addresses { subnets, others, own, .. } = &self.containers;
+        let count = || "counter drop".to_owned();
+        // An address that may be the project's or another's has to wait for the next rules, and is not counted.
+        let by_source = [
+            from_instance,
+            for_addresses("saddr", own, "accept"),
+            for_addresses("saddr", others, &count()),
+            for_addresses("saddr", subnets, "drop"),
+            vec![count()],
+        ];
+        let by_destination = [
+            for_addresses("daddr", own, &format!("goto {ANSWERS_CHAIN}")),
+            for_addresses("daddr", others, "accept"),
+            for_addresses("daddr", subnets, "drop"),
+            to_unknown.to_vec(),
+        ];
+        chain(ANSWERS_CHAIN, &by_source.concat())
+            + &chain("answers_to_containers", &by_destination.concat())
+            + &answers_hook("forward", &for_answers("jump answers_to_containers"))
+    }
+
+    /// The chains for the answers that the instance gets through the machine.
+    fn answers(&self) -> String {
+        let mut from_instance = vec![format!("ct mark & {ADMITTED_MARK} != 0 accept")];
+        from_instance.extend(self.ports.iter().map(|Port { number, protocol, .. }| {
+            let protocol = match protocol {
+                Protocol::Tcp => "tcp",
+                Protocol::Udp => "udp",
+                Protocol::Sctp => "sctp",
+            };
+            format!("{protocol} sport {number} fib saddr type local accept")
+        }));
+        // Docker creates a missing network just before it starts the containers, so any new bridge may be that one.
+        let last = self.last_interface;
+        let to_unknown = (self.containers.lacks_network)
+            .then(|| format!("meta oifkind \"bridge\" meta oif > {last} meta iif <= {last} drop"));
+        let mut input = vec![format!("meta mark & {ADMITTED_MARK} != 0 meta l4proto udp accept")];
+        for sockets in self.groups.iter().map(sockets_of) {
+            // The answer of a listener has no socket that a rule could recognise (`nft_sock_get_eval_cgroupv2` in Linux).
+            input.push(format!("{FIRST_PACKET} {sockets} ct mark set ct mark | {ADMITTED_MARK}"));
+            input.extend(for_answers(&format!("{sockets} goto {ANSWERS_CHAIN}")));
+        }
+        let senders = self.groups.iter().chain(&self.docker);
+        let mut output: Vec<_> = senders.map(|it| format!("{} accept", sockets_of(it))).collect();
+        output.extend(for_answers("jump answers_to_containers"));
+        self.answers_to_containers(from_instance, to_unknown.as_slice())
+            + &answers_hook("input", &input)
+            + &answers_hook("output", &output)
+    }
+
     /// The script that replaces the tables in one transaction.
     pub fn script(&self, table: &str) -> String {
-        let Addresses { subnets, others, own, is_shared } = &self.containers;
+        let Addresses { subnets, others, own, is_shared, .. } = &self.containers;
         let containers = chain(
             "containers",
             &[for_addresses("daddr", others, "accept"), for_addresses("daddr", subnets, "drop")]
@@ -125,16 +211,19 @@ impl Rules {
         let hooks =
             [hook("output", &output), hook("prerouting", &prerouting), hook("input", &input)]
                 .concat();
+        let if_held = |chains| if self.holds_answers { chains } else { chain(ANSWERS_CHAIN, &[]) };
+        let answers = if_held(self.answers());
         let inet = format!(
-            "{}table inet {table} {{\n{containers}{hooks}{forward}}}\n",
+            "{}table inet {table} {{\n{containers}{hooks}{forward}{answers}}}\n",
             removal("inet", table)
         );
         if !is_shared {
             return inet;
         }
         // Packets between the containers of one network pass the other table only with the module `br_netfilter`.
+        let answers = if_held(self.answers_to_containers(Vec::new(), &[]));
         format!(
-            "{inet}{}table bridge {table} {{\n{containers}{forward}}}\n",
+            "{inet}{}table bridge {table} {{\n{containers}{forward}{answers}}}\n",
             removal("bridge", table)
         )
     }

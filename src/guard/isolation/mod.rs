@@ -2,10 +2,12 @@
 //!
 //! Its definition names its [`Origin`]. A project's own file isolates it. A command or a service gets a network that has
 //! only itself, and a [`view`] of the files in which the original's paths lead to the clone's data. The watchdog sets that
-//! up for a command, and generated [`units`] for a service. Clients get in over a [`bridge`].
+//! up for a command, and generated [`units`] for a service. All three see the machine's other files only in a [`sealed`]
+//! copy, so they reach no Unix socket. Clients get in over a [`bridge`].
 
 mod bridge;
 mod origin;
+mod sealed;
 pub mod units;
 mod view;
 
@@ -24,6 +26,7 @@ use crate::running::Running;
 use crate::settings::{Settings, Workload};
 use bridge::Bridge;
 pub use origin::{InnerPort, Origin, Outbound};
+pub(crate) use sealed::SealedTree;
 use view::View;
 
 /// What a guard tells its watchdog to do for a clone. The default does nothing.
@@ -40,6 +43,9 @@ pub struct Bridges(Vec<Bridge>);
 
 /// Creates what the view of a clone needs on this machine. Blocks.
 pub fn prepare(settings: &Settings) -> io::Result<()> {
+    // A project sees only what it binds, which may be on the mount.
+    let hidden = matches!(settings.workload, Workload::Units { .. }).then_some(&*settings.mount);
+    SealedTree::of(settings).iter().try_for_each(|tree| tree.mount(hidden, &[]))?;
     let Some((origin, view)) = settings.mode.origin().zip(View::of(settings)) else {
         return Ok(());
     };
@@ -82,7 +88,7 @@ impl Isolation {
         let bridges = self.bridges.iter().map(bind).collect::<io::Result<_>>()?;
         if let Some((view, outbound)) = &self.namespaces {
             unshare(*outbound)?;
-            view.enter()?;
+            view.enter(*outbound)?;
         }
         Ok(Bridges(bridges))
     }

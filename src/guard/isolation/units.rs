@@ -6,6 +6,7 @@ use std::io;
 use std::os::unix::fs::chown;
 use std::path::{Path, PathBuf};
 
+use super::sealed::SealedTree;
 use super::view::View;
 use crate::accounts::User;
 use crate::error::GuardError;
@@ -15,7 +16,7 @@ use crate::systemd::{Unit, systemctl, word, words, write_unit_file};
 const UNITS: &str = "/run/systemd/system";
 
 /// These reach the machine's own files or names. systemd would also remove the original's runtime directory at a stop.
-const DROPPED: [&str; 10] = [
+const DROPPED: [&str; 12] = [
     "PIDFile",
     "Sockets",
     "ReadWritePaths",
@@ -23,6 +24,8 @@ const DROPPED: [&str; 10] = [
     "PermissionsStartOnly",
     "NetworkNamespacePath",
     "IPCNamespacePath",
+    "OpenFile",
+    "StandardInput",
     "StandardOutput",
     "StandardError",
     "PrivateTmp",
@@ -57,8 +60,24 @@ pub fn check(original: &Unit) -> Result<(), GuardError> {
     Err(original.failure(why.to_owned()))
 }
 
+/// An entry of `BindPaths`, such as `-/srv/a:/a:rbind`, with its source in the sealed copy.
+fn sealed_bind(entry: &str, tree: &SealedTree) -> String {
+    let (minus, entry) = entry.split_at(usize::from(entry.starts_with('-')));
+    let mut parts = entry.splitn(3, ':');
+    let source = parts.next().unwrap_or_default();
+    let target = parts.next().unwrap_or(source);
+    let options = parts.next().map_or_default(|options| format!(":{options}"));
+    // The specifiers of the entry stay.
+    let quoted = |path: &Path| word(path).replace("%%", "%");
+    format!(
+        "{minus}{}:{}{options}",
+        quoted(&tree.source_for(source.as_ref())),
+        quoted(target.as_ref())
+    )
+}
+
 /// The settings in the output of `systemctl cat` that a clone keeps. That begins each file with its path in a comment.
-fn kept_settings(printed: &str) -> String {
+fn kept_settings(printed: &str, tree: &SealedTree) -> String {
     let mut kept = String::new();
     let (mut is_of_guard, mut is_service) = (false, false);
     for line in printed.replace("\\\n", " ").lines().map(str::trim) {
@@ -79,7 +98,10 @@ fn kept_settings(printed: &str) -> String {
         let (prefixes, rest) =
             value.split_at(value.len() - value.trim_start_matches(['-', '@', ':', '+']).len());
         let line = match key {
-            "BindPaths" => format!("BindReadOnlyPaths={value}\n"),
+            "BindPaths" | "BindReadOnlyPaths" => {
+                let binds: Vec<_> = words(value).iter().map(|it| sealed_bind(it, tree)).collect();
+                format!("BindReadOnlyPaths={}\n", binds.join(" "))
+            }
             // Both prefixes mean root, but the first one also lifts the sandbox.
             _ if key.starts_with("Exec") => format!("{key}={}{rest}\n", prefixes.replace('+', "!")),
             _ => format!("{key}={value}\n"),
@@ -100,10 +122,11 @@ fn directories(original: &Unit) -> io::Result<Vec<(&'static str, Vec<PathBuf>)>>
     Ok(DIRECTORIES.map(paths).into_iter().filter(|(_, paths)| !paths.is_empty()).collect())
 }
 
-fn text_of(original: &Unit, main: &Unit, view: &View) -> io::Result<String> {
+fn text_of(original: &Unit, main: &Unit, view: &View, tree: &SealedTree) -> io::Result<String> {
     let mut lines = vec![
         format!("[Unit]\nDescription=A clone of {}\nJoinsNamespaceOf={}\n", original.0, main.0),
-        format!("[Service]\n{}", kept_settings(&systemctl(&["cat", "--", &original.0])?)),
+        format!("[Service]\n{}", kept_settings(&systemctl(&["cat", "--", &original.0])?, tree)),
+        format!("RootDirectory={}\nMountAPIVFS=yes", tree.root().display()),
         "PrivateNetwork=yes\nPrivateIPC=yes\nProtectSystem=strict\nProtectHome=read-only"
             .to_owned(),
     ];
@@ -137,7 +160,12 @@ pub fn install(settings: &Settings) -> Result<(), GuardError> {
         let write = || {
             write_unit_file(
                 &Path::new(UNITS).join(&unit.0),
-                &text_of(original, &units.main, &view)?,
+                &text_of(
+                    original,
+                    &units.main,
+                    &view,
+                    &SealedTree::of_application(&settings.name),
+                )?,
             )?;
             unit.load(&unit.0)
         };
@@ -183,7 +211,8 @@ ExecStart=/bin/web \\
 --port=80
 RuntimeDirectory=web
 ReadWritePaths=/srv/media
-BindPaths=/srv/a:/a
+BindPaths=/srv/a:/a:norbind
+BindReadOnlyPaths=-/srv/store.sock
 [Install]
 WantedBy=multi-user.target
 
@@ -195,12 +224,13 @@ ExecCondition=+/usr/bin/litefs-py run-permit
 [Service]
 Environment=A=b
 ";
-        let wanted = "User=web
+        let wanted = r#"User=web
 ExecStartPre=-!/bin/fix a+b
 ExecStart=/bin/web  --port=80
-BindReadOnlyPaths=/srv/a:/a
+BindReadOnlyPaths="/x/sealed/root/srv/a":"/a":norbind
+BindReadOnlyPaths=-"/x/sealed/root/srv/store.sock":"/srv/store.sock"
 Environment=A=b
-";
-        assert_eq!(kept_settings(printed), wanted);
+"#;
+        assert_eq!(kept_settings(printed, &SealedTree::within("/x".as_ref())), wanted);
     }
 }

@@ -1,20 +1,26 @@
 //! The files as a cloned command or service sees them. The mount has only its own data, under both names, and so have the
 //! original's usual paths. The directories for sockets, temporary files, logs and caches are its own too. All else is
-//! read-only.
+//! read-only, and unless the clone may connect outwards, it is a [sealed copy](super::sealed).
 
 use std::collections::BTreeMap;
+use std::env::set_current_dir;
 use std::fs;
 use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Mode, OFlags, StatVfsMountFlags, open, statvfs};
+use rustix::fs::{Mode, OFlags, open};
 use rustix::io::Errno;
-use rustix::mount::{MountFlags, MountPropagationFlags, mount_bind, mount_change, mount_remount};
+use rustix::mount::{
+    MountFlags, MountPropagationFlags, UnmountFlags, mount_bind, mount_change, mount_remount,
+    unmount,
+};
+use rustix::process::pivot_root;
 use serde::{Deserialize, Serialize};
 
 use super::origin::Outbound;
+use super::sealed::{SealedTree, read_only_flags};
 use crate::places::Place;
 use crate::settings::{Settings, Workload};
 use crate::systemd::PERMITS;
@@ -29,8 +35,8 @@ const PRIVATE: [(&str, usize); 6] =
 
 const OF_THE_KERNEL: [&str; 3] = ["/dev", "/proc", "/sys"];
 
-/// What a service needs of the machine's `/run`. A missing one is skipped.
-const SHARED: [&str; 3] = [PERMITS, "/run/systemd/notify", "/run/systemd/journal"];
+/// What a service needs of the machine's `/run` and `/dev`. A missing one is skipped.
+const SHARED: [&str; 4] = [PERMITS, "/run/systemd/notify", "/run/systemd/journal", "/dev/pts"];
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct View {
@@ -38,6 +44,7 @@ pub struct View {
     private: PathBuf,
     /// What is shown at each path. A path comes before those below it.
     binds: BTreeMap<PathBuf, PathBuf>,
+    node_mount: PathBuf,
 }
 
 /// Makes empty directories with the owners and the modes of those at and below `original`.
@@ -56,18 +63,17 @@ fn make_like(original: &Path, copy: &Path, levels: usize) -> io::Result<()> {
     below.try_for_each(|entry| make_like(&entry.path(), &copy.join(entry.file_name()), levels))
 }
 
-/// It changes only this namespace's mount. A remount clears the restrictions that it does not name (`mount(2)`).
+/// It changes only this namespace's mount.
 fn make_read_only(point: &Path) -> rustix::io::Result<()> {
-    let present = statvfs(point).map_or(StatVfsMountFlags::empty(), |found| found.f_flag);
-    let mut flags = MountFlags::BIND | MountFlags::RDONLY;
-    flags.set(MountFlags::NOSUID, present.contains(StatVfsMountFlags::NOSUID));
-    flags.set(MountFlags::NODEV, present.contains(StatVfsMountFlags::NODEV));
-    flags.set(MountFlags::NOEXEC, present.contains(StatVfsMountFlags::NOEXEC));
-    match mount_remount(point, flags, "") {
+    match mount_remount(point, MountFlags::BIND | read_only_flags(point), "") {
         // Another mount hides it, or it is another user's FUSE mount, so the clone cannot reach it either.
         Err(Errno::NOENT | Errno::INVAL | Errno::ACCESS) => Ok(()),
         remounted => remounted,
     }
+}
+
+fn about(path: &Path) -> impl FnOnce(Errno) -> io::Error {
+    move |error| io::Error::other(format!("{}: {}", path.display(), io::Error::from(error)))
 }
 
 impl View {
@@ -78,7 +84,7 @@ impl View {
             return None;
         }
         let private = settings.installation.as_ref()?.directory.join("private");
-        let mut view = Self { private, binds: BTreeMap::new() };
+        let mut view = Self { private, binds: BTreeMap::new(), node_mount: settings.mount.clone() };
         // The nodes of a `dev` cluster and the user's programs may well be in /tmp, and the name servers are named in /run.
         let is_private = |path: &&str| {
             !settings.shares_machine && (*path != RUN || origin.outbound == Outbound::Blocked)
@@ -137,25 +143,48 @@ impl View {
     }
 
     /// This process has to have a mount namespace of its own.
-    pub fn enter(&self) -> io::Result<()> {
+    pub fn enter(&self, outbound: Outbound) -> io::Result<()> {
         mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
-        let about = |path: &Path| {
-            let path = path.display().to_string();
-            move |error| io::Error::other(format!("{path}: {}", io::Error::from(error)))
-        };
+        let directory = std::env::current_dir();
         // The first binds hide the sources of later ones.
         let opened = self.binds.values().map(|source| {
             open(source, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).map_err(about(source))
         });
         let sources = opened.collect::<io::Result<Vec<_>>>()?;
-        self.binds.keys().zip(&sources).try_for_each(|(path, source)| {
-            mount_bind(format!("/proc/self/fd/{}", source.as_raw_fd()), path).map_err(about(path))
-        })?;
+        let bind_all = || {
+            self.binds.keys().zip(&sources).try_for_each(|(path, source)| {
+                let source = format!("/proc/self/fd/{}", source.as_raw_fd());
+                mount_bind(source, path).map_err(about(path))
+            })
+        };
+        match outbound {
+            Outbound::Blocked => self.change_root(bind_all)?,
+            Outbound::Allowed => bind_all().and_then(|()| self.close_others())?,
+        }
+        // The earlier working directory would lead out of the view.
+        directory.and_then(set_current_dir).or_else(|_| set_current_dir("/"))
+    }
+
+    /// Makes a sealed copy the root. `bind_all` runs while the machine's mounts are still in the namespace, on top of the
+    /// new root, where no path leads to them (`pivot_root(2)`).
+    fn change_root(&self, bind_all: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        let tree = SealedTree::within(&self.private);
+        // On a `dev` cluster, the clone sees the machine's files in these.
+        let shared = PRIVATE.iter().map(|(path, _)| PathBuf::from(path));
+        tree.mount(Some(&self.node_mount), &Vec::from_iter(shared.filter(|it| !self.is_own(it))))?;
+        tree.mount_kernel_directories()?;
+        set_current_dir(tree.root())?;
+        pivot_root(".", ".")?;
+        bind_all()?;
+        Ok(unmount(".", UnmountFlags::DETACH)?)
+    }
+
+    /// Makes all other mounts read-only. Landlock would refuse these writes too, but a kernel may lack it.
+    fn close_others(&self) -> io::Result<()> {
         // On a `dev` cluster, the clone shares /tmp, which may be on any mount.
         if !self.is_own(Path::new("/tmp")) {
             return Ok(());
         }
-        // Landlock would refuse these writes too, but a kernel may lack it.
         let is_open = |point: &Path| {
             self.binds.keys().any(|path| point.starts_with(path))
                 || OF_THE_KERNEL.iter().any(|path| point.starts_with(path))

@@ -3,6 +3,7 @@
 //! `app add` stores what it has seen as [`Observed`], and the guards hold every instance to that. All calls block.
 
 pub(crate) mod connections;
+mod journals;
 mod ports;
 mod process;
 
@@ -11,9 +12,15 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
+use super::error::GuardError;
 use super::needs::Need;
+use super::parents::Parents;
+use super::places::ContainerPath;
+pub use journals::unjournaled_databases;
 pub use ports::{Port, Protocol, listening_ports, numbers_in, ports_of_machine, sockets_of};
-pub use process::{FileId, Process, find_user_of, path_in, written_files};
+pub use process::{
+    FileId, Process, find_user_of, is_interpreter, mapped_code, path_in, written_files,
+};
 
 /// The part of a definition that does not follow from its options.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -46,11 +53,27 @@ pub struct Observed {
     pub frozen: BTreeSet<PathBuf>,
     /// The applications that it is tied to because they share a network.
     pub ties: BTreeSet<String>,
+    /// The directories that a service could write, and in which it had no file. It still can, and the guard watches them.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub watched: BTreeSet<PathBuf>,
+    /// The directories in containers that `--replicate` has made volumes of.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub in_containers: BTreeSet<ContainerPath>,
+    #[serde(skip_serializing_if = "Parents::is_empty")]
+    pub parents: Parents,
+    /// The hashes of the programs that no package owns.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub programs: BTreeMap<PathBuf, String>,
 }
 
 impl Observed {
     pub fn port_numbers(&self) -> BTreeSet<u16> {
         self.ports.values().flatten().map(|port| port.number).collect()
+    }
+
+    /// Creates the directories above the usual paths that this machine lacks.
+    pub fn create_parents(&self) -> Result<(), GuardError> {
+        self.parents.create(|name| self.users.contains(name) || self.groups.contains(name))
     }
 
     pub fn ports_of(&self, service: &str) -> impl Iterator<Item = &Port> {

@@ -5,10 +5,36 @@ use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
 
-use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
+use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, makedev, statx};
 
-use litefs_py_base::procfs::{pids, program_of, status_of};
+use litefs_py_base::clock::since_boot;
+use litefs_py_base::procfs::{Stat, pids, program_of, status_of};
+
+/// Such a program says nothing about the format of an application's data.
+const INTERPRETERS: [&str; 9] =
+    ["python", "node", "perl", "ruby", "java", "php", "bash", "dash", "sleep"];
+
+pub fn is_interpreter(program: &Path) -> bool {
+    let name = program.file_name().unwrap_or_default().to_string_lossy();
+    INTERPRETERS.iter().any(|interpreter| name.starts_with(interpreter))
+}
+
+pub(super) fn start_time(pid: u32) -> Option<SystemTime> {
+    let after_boot =
+        Duration::from_millis(Stat::of(pid)?.start_ticks() * 1000 / procfs::ticks_per_second());
+    SystemTime::now().checked_sub(since_boot().saturating_sub(after_boot))
+}
+
+/// The files that a process has mapped as code (`proc_pid_maps(5)`).
+pub fn mapped_code(pid: u32) -> Vec<PathBuf> {
+    let maps = fs::read_to_string(format!("/proc/{pid}/maps")).unwrap_or_default();
+    let code = maps
+        .lines()
+        .filter(|line| line.split(' ').nth(1).is_some_and(|rights| rights.contains('x')));
+    code.filter_map(|line| Some(line[line.find('/')?..].into())).collect()
+}
 
 /// A file has another path in each container, but the same numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -37,9 +63,14 @@ impl FileId {
 
 #[derive(Debug, Clone, Default)]
 pub struct Process {
+    pub pid: u32,
     pub uid: u32,
     pub gid: u32,
+    pub groups: Vec<u32>,
+    pub started: Option<SystemTime>,
     pub program: PathBuf,
+    /// The first file among the arguments of an interpreter.
+    pub script: Option<PathBuf>,
     pub working_directory: PathBuf,
     /// The absolute paths in its arguments and its environment.
     pub named_paths: Vec<PathBuf>,
@@ -102,11 +133,25 @@ impl Process {
         let program = fs::read_link(directory.join("exe")).ok()?;
         let replaced = program.to_str().and_then(|path| path.strip_suffix(" (deleted)"));
         let existing = written_files(pid).filter(|(link, _)| FileId::at(link).is_some());
+        let working_directory = fs::read_link(directory.join("cwd")).ok()?;
+        let arguments =
+            words[0].split(|byte| *byte == 0).skip(1).filter(|_| is_interpreter(&program));
+        let mut paths = arguments.map(|word| working_directory.join(OsStr::from_bytes(word)));
+        let script = paths.find(|path| {
+            let found = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE);
+            found.is_ok_and(|it| {
+                FileType::from_raw_mode(it.stx_mode.into()) == FileType::RegularFile
+            })
+        });
         Some(Self {
+            pid,
             uid: status.fuid,
             gid: status.fgid,
+            groups: status.groups,
+            started: start_time(pid),
+            script,
             program: replaced.map_or_else(|| program.clone(), PathBuf::from),
-            working_directory: fs::read_link(directory.join("cwd")).ok()?,
+            working_directory,
             named_paths: words
                 .iter()
                 .flat_map(|all| all.split(|byte| *byte == 0))

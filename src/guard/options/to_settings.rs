@@ -235,7 +235,7 @@ impl Options {
                 replicate: self.replicate.clone(),
                 local: self.local.clone(),
                 whole: self.data_at.clone(),
-                files: [].into(),
+                ..Choices::default()
             },
             user: self.user.clone(),
             with: self.with.clone(),

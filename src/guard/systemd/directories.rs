@@ -67,10 +67,7 @@ pub fn derive_places(
     state.retain(is_open);
     let is_covered = |path: &Path| state.iter().any(|it| path.starts_with(it));
     writable.retain(|path| is_open(path) && !is_covered(path) && !choices.is_replicated(path));
-    let mut paths: Vec<_> = writable.iter().map(|path| path.display().to_string()).collect();
-    paths.sort();
-    paths.dedup();
-    undecided(&units.main.0, &paths)?;
+    undecided(&units.main.0, writable.into_iter().collect())?;
     Ok(state.iter().map(|path| Place::of_host(path)).collect())
 }
 

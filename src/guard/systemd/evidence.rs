@@ -5,10 +5,11 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use crate::accounts::Accounts;
+use crate::accounts::{Accounts, FIRST_PERSON, OF_ONE_PACKAGE};
 use crate::gaps::is_database;
 use crate::observation::Process;
 use crate::places::{Choices, belongs_to_the_machine, is_of_a_run, is_of_the_system};
+use crate::survey::identity::{Identity, WRITE};
 use crate::usual_paths::{ASIDE_SUFFIX, PRIVATE_STATE};
 
 /// Each directory in one of these belongs to one application (`file-hierarchy(7)`).
@@ -17,12 +18,6 @@ const DATA_ROOTS: [&str; 6] =
 
 /// Where a program that runs as a person keeps its data, before its own name (XDG Base Directory Specification).
 const IN_HOME: [&str; 4] = [".", ".local/share/", ".local/state/", ".config/"];
-
-/// Several unrelated services run as these.
-const SHARED_USERS: [&str; 5] = ["www-data", "daemon", "mail", "nginx", "apache"];
-
-/// The first number of a person's account (`login.defs(5)`).
-const UID_MIN: u32 = 1000;
 
 pub struct Evidence<'a> {
     pub processes: &'a [Process],
@@ -73,7 +68,7 @@ impl Evidence<'_> {
             let first = if path.is_dir() { path } else { path.parent()? };
             let is_private = |it: &&Path| {
                 self.owns(it)
-                    && it.metadata().is_ok_and(|found| (1..UID_MIN).contains(&found.uid()))
+                    && it.metadata().is_ok_and(|found| (1..FIRST_PERSON).contains(&found.uid()))
                     && !has_program(it)
             };
             Some(first.ancestors().take_while(is_private).last().unwrap_or(first).to_owned())
@@ -109,10 +104,7 @@ impl Evidence<'_> {
             );
         }
         found.retain(|path| !path.is_symlink() && self.owns_something_in(path));
-        for account in accounts
-            .iter()
-            .filter(|it| it.number < UID_MIN && !SHARED_USERS.contains(&it.name.as_str()))
-        {
+        for account in accounts.iter().filter(|it| OF_ONE_PACKAGE.contains(&it.number)) {
             let is_its_own = |path: &PathBuf| {
                 path.symlink_metadata()
                     .is_ok_and(|found| found.is_dir() && found.uid() == account.number)
@@ -133,7 +125,27 @@ impl Evidence<'_> {
             );
         }
         found.retain(|path| !belongs_to_the_machine(path));
+        found.extend(self.working_directories());
         found
+    }
+
+    /// A directory of an application in which a process works and can write has data, even below `/var/cache`.
+    fn working_directories(&self) -> impl Iterator<Item = PathBuf> {
+        let can_write = |process: &&Process| {
+            let (directory, identity) =
+                (&process.working_directory, Identity::of(std::slice::from_ref(process), &[]));
+            directory.metadata().is_ok_and(|found| identity.is_granted(directory, &found, WRITE))
+        };
+        let directories =
+            self.processes.iter().filter(can_write).map(|it| it.working_directory.clone());
+        directories
+            .filter(|it| !it.starts_with("/etc") && below_root(it).is_some_and(|own| own == *it))
+    }
+
+    /// The directories that have the names of the units.
+    pub fn named_directories(&self) -> Vec<PathBuf> {
+        let roots = DATA_ROOTS.iter().map(Path::new);
+        roots.flat_map(|root| self.names.iter().map(|name| root.join(name))).collect()
     }
 
     /// The directories to replicate, beyond those that the user has decided about.

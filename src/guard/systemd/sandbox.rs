@@ -1,4 +1,4 @@
-//! Confines services with a drop-in (`systemd.exec(5)`), and finds their refused writes in the journal.
+//! Confines services with a drop-in (`systemd.exec(5)`).
 //!
 //! The drop-in only adds to lists, so it replaces no setting of the unit, and the unit's own ones can still be read.
 
@@ -10,16 +10,13 @@ use super::directories::{PROPERTIES, own_writable};
 use super::properties::{Properties, words};
 use super::unit::{WRITES_DROP_IN, word};
 use super::{DropIn, Unit, Units};
-use crate::confinement::{Change, RefusedWrite, Writable};
-use crate::tool;
+use crate::confinement::Writable;
 
 /// `ProtectSystem=strict` leaves these writable (`protect_system_strict_table` in systemd's `namespace.c`).
 const HOMES: [&str; 2] = ["/home", "/root"];
 
-/// What `strerror(3)` says for EROFS. The runtimes of Go and Node.js have the same words.
-const READ_ONLY: &str = "read-only file system";
-
-const LINES_MAX: &str = "--lines=20";
+/// `ProtectSystem=full` closes these, and `ProtectSystem=yes` all but the last one.
+const OF_THE_SYSTEM: [&str; 4] = ["/usr", "/boot", "/efi", "/etc"];
 
 /// A path with a minus may be missing, and one with a plus is below the unit's `RootDirectory`, if it has one.
 fn drop_in_text(shown: &Properties, writable: &Writable) -> String {
@@ -28,10 +25,10 @@ fn drop_in_text(shown: &Properties, writable: &Writable) -> String {
     };
     let has_open_homes = shown.get("ProtectHome") == "no";
     let homes = HOMES.iter().filter(|_| has_open_homes).map(PathBuf::from);
-    let is_closed = |path: &PathBuf| {
+    let is_refused = |path: &PathBuf| {
         !writable.includes(path) && !path.canonicalize().is_ok_and(|real| writable.includes(&real))
     };
-    let closed = own_writable(shown).into_iter().chain(homes).filter(is_closed);
+    let closed = own_writable(shown).into_iter().chain(homes).filter(is_refused);
     // A unit that allows less than the common directories keeps that.
     let is_strict = shown.get("ProtectSystem") == "strict" || shown.get("DynamicUser") == "yes";
     let is_hidden =
@@ -50,21 +47,19 @@ fn drop_in_text(shown: &Properties, writable: &Writable) -> String {
     text
 }
 
-/// The paths that a line of a log names. A relative one has to be in quotes.
-fn paths_in(line: &str, working_directory: &Path) -> Vec<PathBuf> {
-    let quoted = ['\'', '"'].into_iter().flat_map(|quote| line.split(quote).skip(1).step_by(2));
-    let words = line.split(|it: char| it.is_whitespace() || "'\"`()[]<>=,;:".contains(it));
-    let (absolute, relative): (Vec<_>, Vec<_>) = quoted.partition(|text| text.starts_with('/'));
-    let mut paths: Vec<_> = absolute
-        .into_iter()
-        .chain(words.filter(|word| word.starts_with('/')))
-        .map(PathBuf::from)
-        .collect();
-    if paths.is_empty() {
-        let names = relative.into_iter().filter(|text| !text.is_empty() && !text.contains(' '));
-        paths.extend(names.map(|name| Path::new("/").join(working_directory).join(name)));
+/// Whether a unit's own sandbox keeps it from writing a path.
+fn is_closed(shown: &Properties, path: &Path) -> bool {
+    let is_below = |tops: &[&str]| tops.iter().any(|top| path.starts_with(top));
+    if own_writable(shown).iter().any(|top| path.starts_with(top)) {
+        return false;
     }
-    paths
+    match shown.get("ProtectSystem") {
+        _ if is_below(&HOMES) => shown.get("ProtectHome") != "no",
+        "strict" => true,
+        "full" => is_below(&OF_THE_SYSTEM),
+        "yes" => is_below(&OF_THE_SYSTEM[..3]),
+        _ => false,
+    }
 }
 
 /// A value of `ReadWritePaths` without the paths that a drop-in with this text has added.
@@ -92,13 +87,30 @@ impl Unit {
         shown.0.insert("ReadWritePaths".to_owned(), own);
         Ok(shown)
     }
+
+    fn sandbox(&self) -> io::Result<Properties> {
+        self.show_unconfined(&format!("{PROPERTIES},ProtectSystem,ProtectHome"))
+    }
+
+    /// Whether a write to this path fails without the confinement too. Blocks.
+    pub fn closes_by_itself(&self, path: &Path) -> bool {
+        self.sandbox().is_ok_and(|shown| is_closed(&shown, path))
+    }
+
+    /// Whether a control group, which is given below the top one, is this unit's or within it.
+    pub fn has_control_group(&self, group: &Path) -> bool {
+        let mut names = group.iter().filter_map(|name| name.to_str());
+        let first = names.find(|name| name.rsplit('.').next() != Some("slice"));
+        // systemd puts an underscore before a name that could be a file of the kernel (`cg_escape` in its source).
+        first.is_some_and(|name| name.strip_prefix('_').unwrap_or(name) == self.0)
+    }
 }
 
 impl Units {
     /// Takes effect when the services have been loaded again. Without `writable`, they are not confined.
     pub(super) fn confine(&self, writable: Option<&Writable>, drop_in: DropIn) -> io::Result<()> {
         for unit in self.all().filter(|unit| unit.is_service()) {
-            let shown = unit.show_unconfined(&format!("{PROPERTIES},ProtectSystem,ProtectHome"))?;
+            let shown = unit.sandbox()?;
             let text = writable.map(|writable| drop_in_text(&shown, writable));
             unit.write_drop_in(
                 drop_in,
@@ -107,28 +119,6 @@ impl Units {
             )?;
         }
         Ok(())
-    }
-
-    /// The last refused write that the services have logged since a Unix time. The kernel does not tell about these.
-    pub fn refused_write(&self, writable: &Writable, since_ms: u64) -> Option<RefusedWrite> {
-        let mut journal = tool::command("journalctl");
-        journal.args(["--quiet", "--output=cat", "--reverse", LINES_MAX, "--grep", READ_ONLY]);
-        journal.arg(format!("--since=@{}.{:03}", since_ms / 1000, since_ms % 1000));
-        // It fails if no line matches.
-        let lines =
-            tool::output(journal.args(self.all().map(|unit| format!("--unit={}", unit.0)))).ok()?;
-        let shown = self.main.show("WorkingDirectory").ok()?;
-        let refused = |path: PathBuf| {
-            // The missing directories above it could not be made either.
-            let first_missing = path.ancestors().skip(1).take_while(|it| !it.exists()).last();
-            let (path, change) =
-                first_missing.map_or((&*path, Change::Create), |it| (it, Change::MakeDirectory));
-            RefusedWrite::of(path, change, writable.all())
-        };
-        let is_program = |path: &PathBuf| path.is_file() && tool::is_installed(path.as_os_str());
-        let paths = lines.lines().flat_map(|line| paths_in(line, shown.working_directory()));
-        // A shell begins its message with the name of the script.
-        paths.filter(|path| !is_program(path)).find_map(refused)
     }
 }
 
@@ -177,16 +167,28 @@ ReadWritePaths="-/srv/my 100%%"
     }
 
     #[test]
-    fn the_path_is_found_in_the_messages_of_common_languages() {
-        for (line, wanted) in [
-            ("OSError: [Errno 30] Read-only file system: '/srv/my files/a'", "/srv/my files/a"),
-            ("OSError: [Errno 30] Read-only file system: 'uploads/a'", "/opt/app/uploads/a"),
-            ("open /srv/a: read-only file system", "/srv/a"),
-            ("Error: EROFS: read-only file system, open '/srv/a'", "/srv/a"),
-            ("java.io.FileNotFoundException: /srv/a (Read-only file system)", "/srv/a"),
-            ("fopen(/srv/a): Failed to open stream: Read-only file system", "/srv/a"),
+    fn what_the_unit_closes_by_itself_is_told_apart() {
+        for (system, path, wanted) in [
+            ("no", "/usr/a", false),
+            ("yes", "/usr/a", true),
+            ("yes", "/etc/a", false),
+            ("full", "/etc/a", true),
+            ("full", "/srv/a", false),
+            ("strict", "/srv/a", true),
+            ("strict", "/home/a", false),
+            ("strict", "/var/lib/wiki/a", false),
         ] {
-            assert_eq!(paths_in(line, "/opt/app".as_ref())[0], Path::new(wanted), "{line}");
+            let shown =
+                [("ProtectSystem", system), ("ProtectHome", "no"), ("StateDirectory", "wiki")];
+            let shown = Properties(shown.map(|(name, it)| (name.into(), it.into())).into());
+            assert_eq!(is_closed(&shown, path.as_ref()), wanted, "{system} {path}");
         }
+    }
+
+    #[test]
+    fn a_unit_of_the_same_name_in_a_container_is_another_one() {
+        let has = |group: &str| Unit("cpu.service".into()).has_control_group(group.as_ref());
+        assert!(has("system.slice/_cpu.service") && has("a.slice/a-b.slice/_cpu.service/worker"));
+        assert!(!has("machine.slice/box.scope/system.slice/_cpu.service") && !has(""));
     }
 }

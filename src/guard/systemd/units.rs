@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::os::unix::fs::{MetadataExt, chown};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::properties::Properties;
+use super::properties::{Properties, path_in, words};
 use super::unit::{DROP_IN, DropIn, Unit, WRITES_DROP_IN, systemctl, write_unit_file};
 use crate::accounts::User;
 use crate::confinement::Writable;
@@ -83,6 +83,24 @@ impl Units {
         let shown =
             self.main.show("User,DynamicUser").ok().filter(|it| it.get("DynamicUser") != "yes")?;
         User::named(Some(shown.get("User")).filter(|name| !name.is_empty()).unwrap_or("0")).ok()
+    }
+
+    /// The users that the services name.
+    pub fn users(&self) -> Vec<User> {
+        let names =
+            self.all().filter_map(|unit| Some(unit.show("User").ok()?.get("User").to_owned()));
+        let names: BTreeSet<_> = names.filter(|name| !name.is_empty()).collect();
+        names.iter().filter_map(|name| User::named(name).ok()).collect()
+    }
+
+    /// The directories that the services declare as caches, which anybody may empty (`systemd.exec(5)`).
+    pub fn caches(&self) -> Vec<PathBuf> {
+        let shown = self.all().filter_map(|unit| unit.show("CacheDirectory").ok());
+        let names = shown.flat_map(|it| words(it.get("CacheDirectory")));
+        let both = |name: String| {
+            ["/var/cache", "/var/cache/private"].map(|top| Path::new(top).join(path_in(&name)))
+        };
+        names.flat_map(both).collect()
     }
 
     /// Has dpkg lift the covers of the usual paths while it works, because the scripts of packages change the owners of

@@ -25,6 +25,7 @@ use litefs_py_commit::AllDatabases;
 use litefs_py_files::Files;
 use litefs_py_logic::cluster::applications::{Applications, Fenced, Grant, Guard, Report};
 use litefs_py_members::{Membership, NodeGroup, Tasks};
+use litefs_py_mesh::client_source::DroppedClients;
 use litefs_py_mesh::open_requests::{Exchange, OpenRequests};
 
 /// A second guard of the same application is refused unless the first one has been silent for this long.
@@ -59,8 +60,17 @@ struct LocalGuard {
     commit_wait: CommitWait,
     /// The requests that other nodes have forwarded to its instance.
     requests: Arc<OpenRequests>,
+    dropped_clients: Arc<DroppedClients>,
     /// Reports are handled one at a time, so that a late one never fences an instance that a later one has let start.
     turn: Arc<tokio::sync::Mutex<()>>,
+}
+
+/// How a forwarded client gets to an instance on this machine.
+pub struct InstancePort {
+    pub address: SocketAddr,
+    pub sources: Option<ClientSources>,
+    pub dropped_clients: Arc<DroppedClients>,
+    pub exchange: Exchange,
 }
 
 pub struct Guards {
@@ -139,23 +149,23 @@ impl Guards {
 
     /// Rule 60: where the instance of this epoch listens, if it runs here and is ready. So no client reaches an
     /// instance of another epoch. The connection counts among the open requests from now on.
-    pub fn address_of(
-        &self,
-        name: &str,
-        epoch: u64,
-        port: usize,
-    ) -> Option<(SocketAddr, Option<ClientSources>, Exchange)> {
+    pub fn address_of(&self, name: &str, epoch: u64, port: usize) -> Option<InstancePort> {
         let all = self.leader.applications();
         all.get(name).filter(|application| !application.is_ending())?;
         all.holder_in(name, epoch)?;
         let ready = InstanceReport::Running { epoch, is_ready: true };
         let guards = self.by_name.lock();
-        let LocalGuard { last, requests, .. } = guards.get(name)?;
+        let LocalGuard { last, requests, dropped_clients, .. } = guards.get(name)?;
         if last.instance != ready || last.has_closed_ports() {
             return None;
         }
         let address = last.to.iter().chain(&last.further_to).nth(port)?.parse().ok()?;
-        Some((address, last.sources.clone(), requests.follow()))
+        Some(InstancePort {
+            address,
+            sources: last.sources.clone(),
+            dropped_clients: Arc::clone(dropped_clients),
+            exchange: requests.follow(),
+        })
     }
 
     pub fn request_restart(&self, name: &str, epoch: u64) {
@@ -221,6 +231,9 @@ impl Guards {
             findings
                 .notes
                 .extend(guard.commit_wait.note(Instant::now(), guard.last.commits_behind));
+            // The guard has the same note for the clients that it forwards itself.
+            let dropped = guard.dropped_clients.note().filter(|it| !findings.notes.contains(it));
+            findings.notes.extend(dropped);
             Some((name.clone(), findings))
         };
         recent.filter_map(findings).collect()
@@ -284,6 +297,9 @@ impl Guards {
             last: report.clone(),
             commit_wait,
             requests,
+            dropped_clients: all
+                .get(name)
+                .map_or_default(|known| Arc::clone(&known.dropped_clients)),
             turn: Arc::clone(&turn),
         };
         all.insert(name.to_owned(), guard);
@@ -335,6 +351,7 @@ impl Guards {
             fenced: None,
             with: report.findings.iter().flat_map(|findings| findings.with.clone()).collect(),
             revision: report.findings.as_ref().and_then(|findings| findings.revision),
+            left_behind: report.findings.as_ref().and_then(|it| it.left_behind.first().cloned()),
             holds_clients: report
                 .findings
                 .as_ref()

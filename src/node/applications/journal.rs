@@ -10,7 +10,7 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::log_file::{DEV_APPLICATIONS_VARIABLE, LogFile};
-use super::log_limits::{ANSWER_BYTES_MAX, LINE_BYTES_MAX};
+use super::log_limits::{ANSWER_BYTES_MAX, DROPPED, LINE_BYTES_MAX};
 use super::messages::unavailable;
 use litefs_py_base::applications::{
     ApplicationError, ApplicationLog, GUARDS_DIRECTORY, LOG_UNITS_FILE, LogLine, LogRequest,
@@ -28,6 +28,10 @@ struct Entry {
     time_us: String,
     #[serde(rename = "MESSAGE")]
     message: Option<Message>,
+    /// journald has this field in its note that the unit has exceeded the rate limit. It writes that note before the unit's
+    /// next line, and `--unit` includes it.
+    #[serde(rename = "N_DROPPED")]
+    dropped_count: Option<Message>,
 }
 
 /// A message with control characters, or one that is not UTF-8, is an array of bytes.
@@ -36,14 +40,28 @@ struct Entry {
 enum Message {
     Text(String),
     Bytes(Vec<u8>),
+    /// An entry that has a field twice has a list of its values.
+    Several(Vec<Self>),
+}
+
+impl Message {
+    fn text(&self) -> String {
+        match self {
+            Self::Text(text) => text.clone(),
+            Self::Bytes(bytes) => String::from_utf8_lossy(bytes).into_owned(),
+            Self::Several(all) => all.iter().map(Self::text).collect::<Vec<_>>().join(" "),
+        }
+    }
 }
 
 impl Entry {
     fn line(&self) -> LogLine {
-        let mut text = match &self.message {
-            Some(Message::Text(text)) => text.clone(),
-            Some(Message::Bytes(bytes)) => String::from_utf8_lossy(bytes).into_owned(),
-            None => String::new(),
+        let mut text = match &self.dropped_count {
+            Some(count) => format!(
+                "[{} lines are missing here, because they exceeded the journal's rate limit]",
+                count.text()
+            ),
+            None => self.message.as_ref().map_or_default(Message::text),
         };
         if text.len() > LINE_BYTES_MAX {
             text.truncate(text.floor_char_boundary(LINE_BYTES_MAX));
@@ -74,23 +92,30 @@ pub async fn read(name: &str, request: &LogRequest) -> Result<ApplicationLog, Ap
         return Ok(ApplicationLog::default());
     }
     let mut command = Command::new("journalctl");
-    command.args(["--output=json", "--output-fields=MESSAGE", "--all"]);
+    command.args(["--output=json", "--output-fields=MESSAGE,N_DROPPED", "--all"]);
     command.args(units.lines().map(|unit| format!("--unit={unit}")));
-    match (&request.before, &request.after) {
-        // With `--reverse`, the entries after a cursor are the older ones (journalctl(1)).
-        (Some(cursor), _) => command.args(["--reverse", &format!("--after-cursor={cursor}")]),
-        (None, Some(cursor)) => command.arg(format!("--after-cursor={cursor}")),
-        (None, None) => command.arg(format!("--lines={}", request.lines)),
-    };
+    // The answer begins with the cursor's own entry, unless the journal has deleted that.
+    command.args(start_of(request).map(|cursor| format!("--cursor={cursor}")));
+    // The last lines are read backwards too, so that an answer which is too large lacks the oldest ones.
+    let is_backwards = is_backwards(request);
+    command.args(is_backwards.then_some("--reverse"));
     let failed =
         |why: &dyn std::fmt::Display| unavailable(&format!("cannot run journalctl: {why}"));
     let log = timeout(READ_TIMEOUT, collect(command, request)).await;
     let mut log = log.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
-    if request.before.is_some() {
+    if is_backwards {
         log.lines.reverse();
         std::mem::swap(&mut log.first_cursor, &mut log.cursor);
     }
     Ok(log)
+}
+
+fn start_of(request: &LogRequest) -> Option<&String> {
+    request.before.as_ref().or(request.after.as_ref())
+}
+
+fn is_backwards(request: &LogRequest) -> bool {
+    request.before.is_some() || request.after.is_none()
 }
 
 async fn collect(mut command: Command, request: &LogRequest) -> std::io::Result<ApplicationLog> {
@@ -104,9 +129,17 @@ async fn collect(mut command: Command, request: &LogRequest) -> std::io::Result<
     };
     let mut entries = BufReader::new(output).lines();
     let mut bytes = 0;
+    let mut start = start_of(request);
     while let Some(entry) = entries.next_line().await? {
         let Ok(entry) = serde_json::from_str::<Entry>(&entry) else { continue };
         let line = entry.line();
+        match start.take() {
+            Some(cursor) if *cursor == entry.cursor => continue,
+            Some(_) if !is_backwards(request) => {
+                log.lines.push(LogLine { time_ms: line.time_ms, text: DROPPED.to_owned() });
+            }
+            _ => {}
+        }
         bytes += line.text.len();
         log.lines.push(line);
         log.first_cursor.get_or_insert_with(|| entry.cursor.clone());
@@ -125,8 +158,12 @@ mod tests {
 
     #[test]
     fn a_message_is_text_or_bytes_or_missing() {
-        for (message, text) in [(r#""up""#, "up"), ("[27,255,104]", "\x1b\u{fffd}h"), ("null", "")]
-        {
+        for (message, text) in [
+            (r#""up""#, "up"),
+            ("[27,255,104]", "\x1b\u{fffd}h"),
+            (r#"["a",[98]]"#, "a b"),
+            ("null", ""),
+        ] {
             let entry =
                 format!(r#"{{"__CURSOR":"c","__REALTIME_TIMESTAMP":"2500","MESSAGE":{message}}}"#);
             let line = serde_json::from_str::<Entry>(&entry).unwrap().line();

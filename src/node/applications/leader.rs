@@ -450,12 +450,18 @@ impl Leader {
     }
 
     async fn drain(&self, node: NodeId, is_drained: bool) -> Result<()> {
-        let (term, all, ()) = self.decide(|_, _, _| ())?;
-        let stuck = all.all().find(|(_, application)| {
-            is_drained && application.holder() == Some(node) && all.standbys(application).is_empty()
-        });
-        if let Some((name, _)) = stuck {
-            return Err(refused(&format!("move {name}"), &Conflict::NoStandby));
+        let (term, _, stuck) = self.decide(|scheduler, _, all| {
+            let mut leaving = all.all().filter(|(_, one)| is_drained && one.holder() == Some(node));
+            leaving.find_map(|(name, application)| {
+                let lacks_standby =
+                    all.standbys(application).is_empty().then_some(Conflict::NoStandby);
+                let conflict =
+                    lacks_standby.or_else(|| scheduler.check_movable(all, name).err())?;
+                Some(refused(&format!("move {name}"), &conflict))
+            })
+        })?;
+        if let Some(refusal) = stuck {
+            return Err(refusal);
         }
         self.commit(term, ApplicationChange::Drain { node, is_drained }).await
     }

@@ -9,17 +9,13 @@ use std::io::{self, BufRead, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-use super::log_limits::{ANSWER_BYTES_MAX, LINE_BYTES_MAX};
+use super::log_limits::{ANSWER_BYTES_MAX, DROPPED, LINE_BYTES_MAX};
 use litefs_py_base::applications::{ApplicationLog, LogLine, LogRequest};
 
 /// `litefs-py dev` names the directory of a node's applications in this variable. Each has a subdirectory there.
 pub const DEV_APPLICATIONS_VARIABLE: &str = "LITEFS_PY_DEV_APPLICATIONS";
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
-
-/// It stands in for the lines that a reader has missed.
-const DROPPED: &str =
-    "[lines may be missing here, because the log has only room for its newest ones]";
 
 pub struct LogFile {
     current: PathBuf,

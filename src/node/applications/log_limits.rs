@@ -5,3 +5,7 @@ pub const LINE_BYTES_MAX: usize = 8 << 10;
 
 /// An answer ends when its lines have this size together.
 pub const ANSWER_BYTES_MAX: usize = 128 << 10;
+
+/// It stands in for the lines that a reader has missed.
+pub const DROPPED: &str =
+    "[lines may be missing here, because the log has only room for its newest ones]";

@@ -158,15 +158,16 @@ pub async fn serve(leader: &Leader, guards: &Guards, mut connection: Connection)
     }
     // The gate is taken first, because the node drops it when the epoch ends.
     let gate = guards.write_behind.gate(epoch);
-    let (address, sources, exchange) = guards.address_of(name, epoch, wishes.port)?;
-    let instance =
-        timeout(OPEN_TIMEOUT, connect_for(client, address, sources.as_ref())).await.ok()?.ok()?;
+    let port = guards.address_of(name, epoch, wishes.port)?;
+    let connecting =
+        connect_for(client, port.address, port.sources.as_ref(), &port.dropped_clients);
+    let instance = timeout(OPEN_TIMEOUT, connecting).await.ok()?.ok()?;
     connection.sender.send(Bytes::from_static(WISHES_MET)).await.ok()?;
     let epoch_ends = async {
         leader.until(|all| all.holder_in(name, epoch).is_none()).await;
         sleep(LINGER_TIME).await;
     };
     let client = Side::tunnel(connection.into_stream());
-    relay(client, Side::instance(instance, gate), Some(exchange), epoch_ends).await;
+    relay(client, Side::instance(instance, gate), Some(port.exchange), epoch_ends).await;
     Some(())
 }

@@ -30,6 +30,9 @@ use litefs_py_mesh::{Call, HandlerError, Json};
 /// How often a follower asks the leader how far the backup is.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How long a follower waits for a report before it calls that a failure. A new leader needs a moment.
+const REPORT_DELAY_MAX: Duration = Duration::from_secs(5);
+
 /// How long a new target may take for its check. The API gives up after ten seconds.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -187,13 +190,23 @@ impl Backups {
         *heard = targets.iter().map(one).collect();
     }
 
+    /// The state of each target. One that has not reported yet is behind, and has no time.
     pub fn status(&self) -> Vec<BackupStatus> {
-        let heard = self.heard.lock().clone().into_iter();
-        let heard = heard.map(|(last, since)| BackupStatus {
-            behind_ms: last.behind_ms + elapsed_ms(since),
-            ..last
+        let heard = self.heard.lock().clone().into_iter().map(|(last, since)| {
+            let is_new = since.is_some_and(|since| since.elapsed() < REPORT_DELAY_MAX);
+            BackupStatus {
+                behind_ms: last.behind_ms + elapsed_ms(since).max(since.is_some().into()),
+                failure: if is_new { None } else { last.failure },
+                ..last
+            }
         });
-        heard.chain(self.reports().into_iter().map(|(status, _)| status)).collect()
+        let known: Vec<_> =
+            self.reports().into_iter().map(|(status, _)| status).chain(heard).collect();
+        let one = |BackupTarget { url, .. }: &BackupTarget| {
+            let status = known.iter().find(|status| status.url == *url).cloned();
+            status.unwrap_or(BackupStatus { url: url.clone(), behind_ms: 1, ..Default::default() })
+        };
+        self.settings.borrow().targets.iter().map(one).collect()
     }
 
     fn reports(&self) -> Vec<Report> {
@@ -204,6 +217,7 @@ impl Backups {
                 stored_ms,
                 restorable_from_ms,
                 claim,
+                confirmed,
                 drill,
                 proven_ms,
                 ..
@@ -211,7 +225,7 @@ impl Backups {
             let (drill_node, drill_failure) =
                 drill.map_or_default(|drill| (Some(drill.node), drill.failure));
             let url = target.url.clone();
-            let behind_ms = elapsed_ms(behind_since);
+            let behind_ms = elapsed_ms(behind_since).max(confirmed.is_none().into());
             (
                 BackupStatus {
                     url,

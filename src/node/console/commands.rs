@@ -13,6 +13,7 @@ use tokio::process::Command;
 use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 
+use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::console::{
     BackupContents, Check, ContentsRequest, RestoreRequest, RestoreStatus, RestoreUnderWay,
 };
@@ -105,7 +106,8 @@ impl Commands {
         request: RestoreRequest,
         within: Duration,
     ) -> Result<RestoreStatus, RestoreUnderWay> {
-        let begun = RestoreStatus { request, restored: None, failure: None };
+        let begun =
+            RestoreStatus { request, began_ms: signed_unix_ms(), restored: None, failure: None };
         let mut other = None;
         self.restore.send_modify(|last| match last.as_ref().filter(|last| last.is_under_way()) {
             Some(last) => other = Some(RestoreUnderWay(last.request.database.clone())),

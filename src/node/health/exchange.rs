@@ -225,7 +225,11 @@ impl HealthExchange {
             Ok(_) => None,
         };
         Some(match doubt {
-            Some(why) => StopCheck { reasons: vec![why], ..StopCheck::default() },
+            Some(why) => StopCheck {
+                reasons: vec![why],
+                problems: status.safety.problems,
+                ..StopCheck::default()
+            },
             None => check_stop(&status, &conditions, &member?.name, wipe),
         })
     }

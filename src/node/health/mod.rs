@@ -1,7 +1,7 @@
 //! The members' health. The scheduler of the applications, the choice of a leader, the backup's time, `status`, `can-stop`
 //! and the web page all rest on the one [`HealthView`].
 //!
-//! [`own`] measures this node and its backup [`targets`], and answers the others. [`exchange`] follows their health,
+//! [`own`] measures this node and its backup [`targets`], collects its problems ([`inspection`]), and answers the others. [`exchange`] follows their health,
 //! which they send when it changes, and [`comparison`] compares their data with this node's. [`handover`] moves the
 //! leadership off a faulty [`disk`], and [`reader`] lets the API answer meanwhile, so that one hung disk does not stall
 //! the cluster (Rule 78, route-around). `safety` derives the verdicts.
@@ -10,6 +10,7 @@ mod comparison;
 mod disk;
 mod exchange;
 mod handover;
+mod inspection;
 mod messages;
 mod own;
 mod reader;

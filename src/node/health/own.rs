@@ -8,15 +8,18 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use super::disk::Effort;
+use super::inspection::Inspector;
 use super::messages::{Answer, HOLD_TIME, Health, Question};
 use super::room::{MemberRoom, RoomMeter, size_limit};
 use super::targets::{NO_ANSWER, TargetWatch};
 use super::view::HealthView;
 use crate::applications::ApplicationService;
 use crate::fd_store;
+use crate::incidents::Notifier;
 use crate::parts::Parts;
 use crate::runtime_config::RuntimeConfig;
 use crate::safety::{Clock, Condition, MemberHealth, NoCondition};
+use crate::scrub::Scrubber;
 use crate::standing::{Message, Restart, Room, Standing};
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::config::shared_digests;
@@ -48,6 +51,8 @@ pub struct OwnHealth {
     config: Arc<RuntimeConfig>,
     applications: Arc<ApplicationService>,
     targets: Arc<TargetWatch>,
+    inspector: Arc<Inspector>,
+    notifier: Arc<Notifier>,
     /// The other nodes can ask before there is an engine.
     engine: OnceLock<Weak<dyn Engine>>,
     restart: Mutex<Restart>,
@@ -62,6 +67,8 @@ impl OwnHealth {
         view: &Arc<HealthView>,
         config: &Arc<RuntimeConfig>,
         applications: &Arc<ApplicationService>,
+        notifier: &Arc<Notifier>,
+        scrubber: &Scrubber,
     ) -> Arc<Self> {
         let can_restart = fd_store::is_available();
         Arc::new(Self {
@@ -74,6 +81,8 @@ impl OwnHealth {
             config: Arc::clone(config),
             applications: Arc::clone(applications),
             targets: TargetWatch::new(parts, config),
+            inspector: Inspector::new(parts, config, scrubber),
+            notifier: Arc::clone(notifier),
             engine: OnceLock::new(),
             restart: Mutex::new(if can_restart { Restart::Possible } else { Restart::Impossible }),
             meter: Arc::default(),
@@ -85,6 +94,7 @@ impl OwnHealth {
     pub fn start(self: &Arc<Self>, parts: &Parts, engine: &Arc<dyn Engine>) {
         self.engine.get_or_init(|| Arc::downgrade(engine));
         parts.tasks.spawn(Arc::clone(&self.targets).run());
+        parts.tasks.spawn(Arc::clone(&self.inspector).run(Arc::clone(engine)));
         let this = Arc::clone(self);
         parts.tasks.spawn(async move {
             loop {
@@ -154,11 +164,12 @@ impl OwnHealth {
         // Rule 113: the node does now what it will have to do when another one has stopped, so that a full disk shows
         // before the stop.
         let engine = self.engine().ok_or(NoCondition::NoAnswer)?;
-        let (barrier, witness, targets, _slow_disk_has_a_fault) = tokio::join!(
+        let (barrier, witness, targets, _slow_disk_has_a_fault, _last_findings_count) = tokio::join!(
             engine.barrier(BARRIER_TIMEOUT),
             timeout(STEP_TIMEOUT, self.raft.refresh_witness()),
             timeout(STEP_TIMEOUT, self.targets.inspect(Effort::Exercise)),
             timeout(STEP_TIMEOUT, self.view.disk.inspect(Effort::Exercise)),
+            timeout(STEP_TIMEOUT, self.inspector.inspect(Arc::clone(&engine))),
         );
         let mut condition = self.measure().await?;
         condition.not_ready = condition.not_ready.or(barrier.err().map(|why| why.to_string()));
@@ -194,10 +205,15 @@ impl OwnHealth {
             Some(files) => files.fetcher.count_blocks().map_err(NoCondition::failed)?,
             None => BlockStatus::default(),
         };
-        let has_set_aside = files.map_or(Ok(false), |files| files.has_set_aside());
         let unreachable = status.members.into_iter().filter(|member| !member.reachable);
         let mut problems = self.applications.problems();
         problems.extend(self.files.get().iter().flat_map(|it| it.locks.problems(&status.name)));
+        problems.extend(self.inspector.problems());
+        problems.extend(self.notifier.problems());
+        if files.map_or(Ok(false), |files| files.has_set_aside()).map_err(NoCondition::failed)? {
+            let text = "lost+found on the mount has writes that did not reach their files";
+            problems.push(SafetyProblem::new(ProblemKind::LostAndFound, "", text));
+        }
         for (name, why) in not_added::read(&self.data_dir) {
             if status.applications.iter().all(|known| known.name != name) {
                 let text = format!("{name}: {} has not added it: {why}", status.name);
@@ -212,7 +228,6 @@ impl OwnHealth {
             not_ready,
             blocks,
             unpublished_files: status.unpublished_files.len(),
-            has_set_aside: has_set_aside.map_err(NoCondition::failed)?,
             guards: self.applications.findings(),
             problems,
             witness: status.witness,

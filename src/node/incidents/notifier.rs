@@ -3,7 +3,7 @@
 //! That a message is on its way, or has arrived, is a part of the history, so the next node that speaks does not repeat it. Only a
 //! node that dies between the receiver's answer and the next exchange causes a second one.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,12 +14,11 @@ use tokio::time::sleep;
 use crate::parts::Parts;
 use crate::runtime_config::RuntimeConfig;
 use litefs_py_base::NodeId;
-use litefs_py_base::clock::signed_unix_ms;
-use litefs_py_base::config::{Channel, Config, Receiver, SecretUrl};
-use litefs_py_base::console::{Incident, IncidentKind, TestDelivery};
-use litefs_py_base::engine::{SafetyLevel, Status};
-use litefs_py_events::incidents::{Entry, List, Told, Voice};
-use litefs_py_events::messages::{Message, Situation, call_heartbeat, deliver, with_told};
+use litefs_py_base::config::{Config, Receiver, SecretUrl};
+use litefs_py_base::console::TestDelivery;
+use litefs_py_base::engine::{ProblemKind, SafetyProblem, Status};
+use litefs_py_events::incidents::{Entry, Voice};
+use litefs_py_events::messages::{Addressee, Message, Situation, call_heartbeat, deliver};
 use litefs_py_members::{History, Peers, Tasks};
 use litefs_py_mesh::{Call, calls};
 
@@ -28,7 +27,8 @@ calls! {
     pub NotifyTestCall = 121: Json<()> => Json<Vec<TestDelivery>>;
 }
 
-const HEARTBEAT_INTERVAL: Duration = Duration::from_mins(1);
+/// The pause after a call. A monitor that expects one a minute is content even if the next one has to be repeated.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The pause after a failure. ntfy.sh allows a request every 5 s.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -44,6 +44,8 @@ pub struct Notifier {
     tasks: Tasks,
     /// The names of the destinations that are being called, or whose pause has not ended.
     busy: Mutex<BTreeSet<String>>,
+    /// Why the last call of a destination has failed, by its name. Only the node that speaks tries again, and keeps these.
+    failures: Mutex<BTreeMap<String, String>>,
 }
 
 /// One request or command.
@@ -93,38 +95,52 @@ impl Notifier {
             config: Arc::clone(config),
             tasks: parts.tasks.clone(),
             busy: Mutex::default(),
+            failures: Mutex::default(),
         })
     }
 
-    /// Begins what is due now.
-    pub fn notify(self: &Arc<Self>, status: &Status, voice: Voice, now_ms: i64) {
+    /// The ids of the receivers that are set.
+    pub fn receivers(&self) -> Vec<String> {
         let config = self.config.running();
+        config.notify.iter().filter_map(|receiver| Some(receiver.channel()?.id())).collect()
+    }
+
+    pub fn problems(&self) -> Vec<SafetyProblem> {
+        let problem = |(destination, why): (&String, &String)| {
+            let text = format!("{destination} cannot be notified: {why}");
+            SafetyProblem::new(ProblemKind::NotifyFailing, destination, text)
+        };
+        self.failures.lock().iter().map(problem).collect()
+    }
+
+    /// Begins what is due now, if this node speaks.
+    pub fn notify(self: &Arc<Self>, status: &Status, voice: Option<Voice>, now_ms: i64) {
+        let config = self.config.running();
+        let is_set =
+            |name: &String| Job::tests(&config).iter().any(|job| job.destination() == *name);
+        self.failures.lock().retain(|name, _| voice.is_some() && is_set(name));
+        let Some(voice) = voice else { return };
         // A job notes what it has told before it leaves this set, so the history is read after the set.
         let busy = self.busy.lock().clone();
-        let is_free = |destination: &dyn ToString| !busy.contains(&destination.to_string());
         self.history.update(|list| {
-            end_failures_of_removed(list, &config, now_ms);
             for receiver in &config.notify {
-                let Some(channel) = receiver.channel().filter(|channel| is_free(channel)) else {
+                let Some(channel) = receiver.channel() else { continue };
+                let (id, name) = (&channel.id(), &channel.to_string());
+                let to = Addressee { id, name, after: receiver.after };
+                let topics = Situation { status, list, voice, now_ms }.due(&to);
+                if busy.contains(name) || topics.is_empty() {
                     continue;
-                };
-                let due =
-                    Situation { status, list, voice, now_ms }.due(&channel.id(), receiver.after);
-                let due = without_own_failure(due, channel);
-                if !due.is_empty() {
-                    list.merge(with_told(&due, &channel.id(), |one| Told::attempt(one, now_ms)));
-                    let message =
-                        Message::of(due.iter().map(|one| one.incident.clone()).collect(), status);
-                    let told = with_told(&due, &channel.id(), Told::all_of);
-                    self.begin(
-                        Job::Message(receiver.clone(), Arc::new(message)),
-                        told,
-                        Duration::ZERO,
-                    );
                 }
+                list.merge(topics.iter().flat_map(|topic| topic.attempted(id, now_ms)));
+                let incidents = topics.iter().map(|topic| topic.summary(now_ms)).collect();
+                let job = Job::Message(receiver.clone(), Arc::new(Message::of(incidents, status)));
+                let told = topics.iter().flat_map(|topic| topic.delivered(id, now_ms)).collect();
+                self.begin(job, told, Duration::ZERO);
             }
-            if let Some(url) = config.heartbeat.as_ref().filter(|url| is_free(url))
-                && (Situation { status, list, voice, now_ms }).allows_heartbeat()
+            if let Some(url) = &config.heartbeat
+                && let name = url.to_string()
+                && !busy.contains(&name)
+                && (Situation { status, list, voice, now_ms }).allows_heartbeat(&name)
             {
                 self.begin(Job::Heartbeat(url.clone()), Vec::new(), HEARTBEAT_INTERVAL);
             }
@@ -138,33 +154,16 @@ impl Notifier {
         let this = Arc::clone(self);
         self.tasks.spawn(async move {
             if let Some(why) = job.run().await {
-                this.note_failure(&destination, &why);
+                if this.failures.lock().insert(destination.clone(), why.clone()).is_none() {
+                    tracing::warn!("{destination} cannot be notified: {why}; it is tried again");
+                }
                 sleep(RETRY_DELAY).await;
             } else {
-                this.history.update(|list| {
-                    list.merge(told);
-                    list.end(IncidentKind::NotifyFailing, &destination, signed_unix_ms());
-                });
+                this.failures.lock().remove(&destination);
+                this.history.update(|list| list.merge(told));
                 sleep(pause).await;
             }
             this.busy.lock().remove(&destination);
-        });
-    }
-
-    fn note_failure(&self, destination: &str, why: &str) {
-        let kind = IncidentKind::NotifyFailing;
-        let text = format!("{destination} cannot be notified: {why}");
-        self.history.update(|list| {
-            if list.open(kind, destination).is_none() {
-                tracing::warn!("{text}; it is tried again");
-            }
-            list.begin(Incident {
-                level: SafetyLevel::AtRisk,
-                next_step: Some(
-                    "correct the setting or the receiver, and run litefs-py notify test".to_owned(),
-                ),
-                ..Incident::new(kind, destination, &text, signed_unix_ms(), &self.name)
-            });
         });
     }
 
@@ -176,6 +175,7 @@ impl Notifier {
                     node: self.peers.name_of(node),
                     receiver: None,
                     failure: Some(why),
+                    is_command: false,
                 }]
             };
             let deliveries = if node == self.peers.me() {
@@ -196,26 +196,9 @@ impl Notifier {
         let one = async |job: Job| TestDelivery {
             node: self.name.clone(),
             receiver: Some(job.destination()),
+            is_command: matches!(&job, Job::Message(receiver, _) if receiver.command.is_some()),
             failure: job.run().await,
         };
         join_all(Job::tests(&self.config.running()).into_iter().map(one)).await
-    }
-}
-
-/// Only the other receivers can be told that one fails.
-fn without_own_failure(mut due: Vec<Entry>, channel: Channel<'_>) -> Vec<Entry> {
-    let own = (IncidentKind::NotifyFailing, channel.to_string());
-    due.retain(|Entry { incident, .. }| (incident.kind, &incident.subject) != (own.0, &own.1));
-    due
-}
-
-fn end_failures_of_removed(list: &mut List, config: &Config, now_ms: i64) {
-    let open =
-        list.incidents().filter(|one| one.kind == IncidentKind::NotifyFailing && one.is_open());
-    let failing: Vec<_> = open.map(|one| one.subject.clone()).collect();
-    for destination in failing {
-        if !Job::tests(config).iter().any(|job| job.destination() == destination) {
-            list.end(IncidentKind::NotifyFailing, &destination, now_ms);
-        }
     }
 }

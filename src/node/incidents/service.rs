@@ -8,6 +8,7 @@ use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::timeout;
 
+use super::activity::Activity;
 use super::exchange::Exchange;
 use super::notifier::Notifier;
 use crate::events::{ApplicationsChange, Recorder};
@@ -18,7 +19,9 @@ use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::console::{Incident, IncidentKind, RestoreNote};
 use litefs_py_base::engine::{Engine, Status};
 use litefs_py_commit::AllDatabases;
-use litefs_py_events::incidents::{Applying, Entry, Instances, List, Observer, Voice, one_line};
+use litefs_py_events::incidents::{
+    Applying, Entry, Instances, List, Observer, Voice, end_outages, one_line,
+};
 use litefs_py_members::{History, Membership, Peers};
 
 /// How often the status is read, apart from the changes of connections.
@@ -35,6 +38,7 @@ pub struct IncidentService {
     pub history: Arc<History>,
     pub notifier: Arc<Notifier>,
     exchange: Exchange,
+    activity: Arc<Activity>,
     stop_announced: AtomicBool,
 }
 
@@ -54,8 +58,10 @@ impl IncidentService {
             notifier: Notifier::new(parts, config),
             exchange: Exchange { peers: parts.peers.clone(), history: Arc::clone(&history) },
             history: Arc::clone(&history),
+            activity: Activity::open(parts.directory.part("last-active")),
             stop_announced: AtomicBool::new(false),
         });
+        parts.tasks.spawn(Arc::clone(&service.activity).store());
         parts.tasks.spawn(service.exchange.clone().run(parts.tasks.clone()));
         let changes = recorder.application_changes.subscribe();
         parts
@@ -80,21 +86,24 @@ impl IncidentService {
                 return;
             };
             let (voice, now_ms) = (self.voice(&status), signed_unix_ms());
+            let receivers = self.notifier.receivers();
+            self.activity.observe(&status);
             let goes_on = self.history.update(|list| {
                 // What a node sees while it stops says nothing about the cluster.
                 if self.stop_announced.load(Ordering::SeqCst) {
                     return false;
                 }
                 end_stops(list, &status, voice, now_ms);
-                observer.observe(&status, voice, now_ms, list);
+                if voice == Some(Voice::Cluster) {
+                    end_outages(list, &status, now_ms);
+                }
+                observer.observe(&status, voice, now_ms, &receivers, list);
                 true
             });
             if !goes_on {
                 return;
             }
-            if let Some(voice) = voice {
-                self.notifier.notify(&status, voice, now_ms);
-            }
+            self.notifier.notify(&status, voice, now_ms);
             let _either = timeout(OBSERVE_INTERVAL, connections.recv()).await;
             connections = connections.resubscribe();
         }
@@ -127,13 +136,19 @@ impl IncidentService {
                 Err(RecvError::Closed) => return,
             };
             let name_of = |node| self.peers.name_of(node);
-            let entry =
-                Applying { index, now_ms: signed_unix_ms(), name: &self.name, name_of: &name_of };
+            let entry = Applying {
+                index,
+                now_ms: signed_unix_ms(),
+                name: &self.name,
+                name_of: &name_of,
+                active_ms: self.activity.last_ms(),
+            };
+            let receivers = self.notifier.receivers();
             self.history.update(|list| {
                 let incidents = instances.apply((&before, &after), &entry, list);
                 // An entry that is replayed has happened at another time.
                 if !databases.is_catching_up() {
-                    list.merge(incidents);
+                    list.merge(incidents.into_iter().map(|entry| entry.for_receivers(&receivers)));
                 }
             });
         }

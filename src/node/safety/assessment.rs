@@ -1,23 +1,28 @@
 //! Derives the cluster's safety from a node's status and the members' conditions.
 
-use std::cmp::Reverse;
-
 use super::condition::{Conditions, NoCondition};
 use super::{clocks, witness};
 use litefs_py_base::QuorumSet;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::config::Config;
-use litefs_py_base::engine::SafetyLevel::{Safe, Unknown};
+use litefs_py_base::engine::SafetyLevel::{AtRisk, Failing, Unknown};
 use litefs_py_base::engine::{
-    BackupStatus, BlockStatus, DataDifference, DiskCondition, MemberRole, ProblemKind as Kind,
-    Safety, SafetyProblem as Problem, Status,
+    BackupStatus, BlockStatus, ConfigDifference, DataDifference, DiskCondition, MemberRole,
+    ProblemKind as Kind, Safety, SafetyProblem as Problem, Status,
 };
 use litefs_py_base::releases::{OperationPhase, ReleaseKind};
+use litefs_py_members::History;
 
 const BACKUP_BEHIND_MAX_MS: u64 = 60_000;
 
+/// Writes that have waited for a shorter time wait for an ordinary election.
+const ELECTION_MS_MAX: u64 = 3000;
+
+/// How long a node that has started may take to find a quorum.
+const START_SECONDS_MAX: u64 = 10;
+
 /// Completes a status that has only this node's own blocks and problems, and no verdict.
-pub fn complete(mut status: Status, conditions: &Conditions) -> Status {
+pub fn complete(mut status: Status, conditions: &Conditions, history: &History) -> Status {
     witness::count_copies(&mut status, conditions);
     for application in &mut status.applications {
         let findings = |node: &String| conditions.of(node).ok()?.guards.get(&application.name);
@@ -27,7 +32,7 @@ pub fn complete(mut status: Status, conditions: &Conditions) -> Status {
         let proven = application.machines.iter().filter(|(_, findings)| findings.is_proven);
         application.proven_on = proven.map(|(node, _)| node.clone()).collect();
     }
-    status.safety = assess(&status, conditions);
+    status.safety = Safety::new(history.explain(&status, assess(&status, conditions).problems));
     status.blocks = count_copies(&status, conditions);
     status
 }
@@ -35,11 +40,24 @@ pub fn complete(mut status: Status, conditions: &Conditions) -> Status {
 pub fn assess(status: &Status, conditions: &Conditions) -> Safety {
     let areas = [quorum, files, applications, backup];
     let found = areas.iter().flat_map(|area| area(status, conditions));
-    judge(status.safety.problems.iter().cloned().chain(found).collect())
+    let differences = status.config_differences.iter().map(ConfigDifference::problem);
+    let reported = conditions.0.iter().flat_map(|(name, health)| {
+        let problems = health.condition.iter().flat_map(|condition| &condition.problems);
+        problems.map(|problem| Problem { node: Some(name.clone()), ..problem.clone() })
+    });
+    let mut problems: Vec<_> =
+        status.safety.problems.iter().cloned().chain(found).chain(differences).collect();
+    for problem in reported {
+        // Each member sees what is wrong on the mount.
+        if problems.iter().all(|known| known.text != problem.text) {
+            problems.push(problem);
+        }
+    }
+    Safety::new(problems)
 }
 
 /// The safety of a cluster with this engine, which has no backup of ours and takes no witness.
-pub fn with_litefs(safety: Safety, config: &Config) -> Safety {
+pub fn with_litefs(status: &Status, config: &Config) -> Safety {
     let adapt = |problem: Problem| match problem.kind {
         Kind::NoBackup => (!config.litefs.external_backup).then(|| {
             let text =
@@ -49,14 +67,13 @@ pub fn with_litefs(safety: Safety, config: &Config) -> Safety {
         Kind::FewVoters => {
             Some(problem.with_next_step("add a machine with litefs-py token create and join"))
         }
+        // The lease of the primary can be vacant for long while Raft has a leader.
+        Kind::NoQuorum if status.quorum.ok && !problem.is_planned => {
+            Some(problem.with_level(Failing))
+        }
         _ => Some(problem),
     };
-    judge(safety.problems.into_iter().filter_map(adapt).collect())
-}
-
-fn judge(mut problems: Vec<Problem>) -> Safety {
-    problems.sort_by_key(|problem| Reverse(problem.level));
-    Safety { level: problems.first().map_or(Safe, |worst| worst.level), problems }
+    Safety::new(status.safety.problems.iter().cloned().filter_map(adapt).collect())
 }
 
 /// Adds what each member lacks to this node's own count. A member also lacks the blocks that it has not heard of.
@@ -84,7 +101,16 @@ fn quorum(status: &Status, conditions: &Conditions) -> Vec<Problem> {
     found.extend(witness::assess(status, conditions));
     if status.leader.is_none() || !status.quorum.ok {
         let text = format!("{} reaches no leader with a quorum", status.name);
-        found.push(Problem::new(Kind::NoQuorum, "", text));
+        let problem = Problem::new(Kind::NoQuorum, "", text);
+        let is_new = match status.quorum.age_ms {
+            Some(age_ms) => age_ms < ELECTION_MS_MAX,
+            None => status.uptime_seconds < START_SECONDS_MAX,
+        };
+        found.push(if is_new {
+            problem.with_level(AtRisk).with_next_step("wait a few seconds for the election")
+        } else {
+            problem
+        });
     }
     let voters = status.members.iter().filter(|one| one.role != MemberRole::Learner);
     let witnesses = usize::from(witness::votes(status));
@@ -123,10 +149,6 @@ fn files(status: &Status, conditions: &Conditions) -> Vec<Problem> {
     let counts = conditions.all().map(|one| &one.blocks);
     let worst = counts.max_by_key(|one| (one.lost_bytes, one.unreachable_bytes));
     let mut found = Vec::from_iter(worst.and_then(BlockStatus::unreadable));
-    if conditions.all().any(|one| one.has_set_aside) {
-        let text = "lost+found on the mount has writes that did not reach their files";
-        found.push(Problem::new(Kind::LostAndFound, "", text));
-    }
     let has_blocks = conditions.most_bytes(|blocks| blocks.bytes).max(status.blocks.bytes) > 0;
     for name in status.members.iter().map(|member| &member.name) {
         let condition = conditions.of(name).ok();
@@ -148,7 +170,6 @@ fn applications(status: &Status, conditions: &Conditions) -> Vec<Problem> {
         found.extend(application(one, status, conditions));
         found.extend(separation(one, status));
     }
-    found.extend(conditions.all().flat_map(|condition| condition.problems.iter().cloned()));
     found
 }
 
@@ -263,10 +284,6 @@ fn backup(status: &Status, conditions: &Conditions) -> Vec<Problem> {
             found.extend(obstacle.map(|why| Problem::new(Kind::BackupUnusable, name, why)));
         }
     }
-    let differences = status.config_differences.iter().filter(|one| one.key.starts_with("backup"));
-    found.extend(
-        differences.map(|one| Problem::new(Kind::BackupSettingsDiffer, &one.key, one.to_string())),
-    );
     found
 }
 
@@ -279,8 +296,10 @@ fn target(target: &BackupStatus) -> Option<Problem> {
         problem(Kind::TestRestoreFailed, &format!("the last test restore failed: {why}"))
     } else if target.behind_ms > BACKUP_BEHIND_MAX_MS {
         problem(Kind::BackupFailing, &format!("the backup is {} s behind", target.behind_ms / 1000))
-    } else if target.stored_ms.is_none() {
-        problem(Kind::BackupFailing, "nothing is known to be in the backup yet").with_level(Unknown)
+    } else if target.stored_ms.is_none() && target.behind_ms > 0 {
+        // A new leader, or a new target, needs one round. An empty cluster stores nothing in it.
+        let first_round = problem(Kind::BackupFailing, "the leader has not reported on it yet");
+        Problem { is_planned: true, ..first_round }
     } else {
         return None;
     })

@@ -21,13 +21,10 @@ pub struct Condition {
     pub blocks: BlockStatus,
     /// The number of files whose newest content it has failed to publish.
     pub unpublished_files: usize,
-    /// It shows a file in `lost+found`.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub has_set_aside: bool,
     /// What the guards on its machine have found out, by the names of their applications.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub guards: BTreeMap<String, GuardFindings>,
-    /// The problems of applications and programs that only its machine can see.
+    /// The problems that its parts report.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<SafetyProblem>,
     /// Its machine has claimed the turn to be upgraded.

@@ -4,7 +4,7 @@ use super::condition::{Condition, Conditions};
 use super::{clocks, witness};
 use litefs_py_base::QuorumSet;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
-use litefs_py_base::engine::{MemberRole, Status, StopCheck};
+use litefs_py_base::engine::{MemberRole, ProblemKind, SafetyLevel, Status, StopCheck};
 use litefs_py_base::report::size;
 
 /// With `wipe`, the member does not come back with its data.
@@ -48,6 +48,18 @@ pub fn check_stop(status: &Status, conditions: &Conditions, name: &str, wipe: bo
             ));
         }
     }
+    let reported = |member: &str| conditions.of(member).map_or(&[][..], |one| &one.problems);
+    for member in status.members.iter().map(|member| member.name.as_str()) {
+        let blocking = reported(member).iter().filter(|problem| match problem.kind {
+            ProblemKind::SetupBroken => member == name && !wipe,
+            // The connections that keep working with an expired certificate end with the stop.
+            ProblemKind::CertificateExpiring => {
+                member != name && problem.level == SafetyLevel::Failing
+            }
+            _ => false,
+        });
+        reasons.extend(blocking.map(ToString::to_string));
+    }
     let stranded = status.applications.iter().filter(|one| depends_on(one, conditions, name));
     reasons.extend(stranded.map(|ApplicationStatus { name: application, guards, .. }| {
         let drained = status.drained.iter().find(|node| *node != name && guards.contains(node));
@@ -63,7 +75,14 @@ pub fn check_stop(status: &Status, conditions: &Conditions, name: &str, wipe: bo
     let members = status.members.iter().map(|member| member.name.clone());
     let unknown = members.filter(|member| conditions.of(member).is_err()).collect();
     let needs_more_members = voters.contains(&name) && status.members.len() < 3 && !needs_witness;
-    StopCheck { can_stop: reasons.is_empty(), reasons, needs_more_members, upgrades, unknown }
+    StopCheck {
+        can_stop: reasons.is_empty(),
+        reasons,
+        needs_more_members,
+        upgrades,
+        unknown,
+        problems: status.safety.problems.clone(),
+    }
 }
 
 /// Why the backup would not go on without this voter.

@@ -30,7 +30,7 @@ impl Cluster {
             "options": {"directory": "web", "lease_ms": 1, "proxy_protocol": false, "keep_running": false},
         });
         let status = json!({
-            "cluster": "app", "id": 1, "name": "n1", "version": "", "uptime_seconds": 1, "role": "primary",
+            "cluster": "app", "id": 1, "name": "n1", "version": "", "uptime_seconds": 100, "role": "primary",
             "raft_role": "leader", "term": 1, "leader": "n1", "quorum": {"ok": true}, "applied_index": 1,
             "committed_index": 1, "serving": true, "not_ready": [], "indeterminate": [], "blocks": blocks,
             "members": (1..=voters).map(member).collect::<Vec<_>>(), "applications": [application],
@@ -113,7 +113,6 @@ fn each_fault_makes_the_cluster_unsafe() {
     assert_eq!(worst(|c| c.member("n3").blocks.missing_bytes = 1), (AtRisk, Files));
     assert_eq!(worst(|c| c.member("n3").blocks.lost_bytes = 1), (Failing, Files));
     assert_eq!(worst(|c| c.member("n3").unpublished_files = 1), (AtRisk, Files));
-    assert_eq!(worst(|c| c.member("n3").has_set_aside = true), (AtRisk, Files));
     assert_eq!(worst(|c| c.silence("n2", NoCondition::NoAnswer)), (AtRisk, Applications));
     assert_eq!(
         worst(|c| c.status.applications[0].state = ApplicationState::Failed),
@@ -131,7 +130,38 @@ fn each_fault_makes_the_cluster_unsafe() {
     assert_eq!(worst(|c| c.status.backups[0].behind_ms = 61_000), (AtRisk, Backup));
     assert_eq!(worst(|c| c.status.backups[0].failure = Some("403".into())), (AtRisk, Backup));
     assert_eq!(worst(|c| c.status.backups[0].drill_failure = Some("bad".into())), (AtRisk, Backup));
-    assert_eq!(worst(|c| c.status.backups[0].stored_ms = None), (Unknown, Backup));
+}
+
+#[test]
+fn an_empty_backup_is_safe_and_one_that_has_not_reported_is_ordinary_work() {
+    let mut cluster = Cluster::of(3);
+    cluster.status.backups[0].stored_ms = None;
+    assert_eq!(cluster.level(), Safe);
+    cluster.status.backups[0].behind_ms = 1;
+    let problems = assess(&cluster.status, &cluster.conditions).problems;
+    assert_eq!((problems[0].level, problems[0].is_planned), (AtRisk, true));
+}
+
+#[test]
+fn a_lost_quorum_is_failing_once_an_election_should_have_ended() {
+    let mut cluster = Cluster::of(3);
+    cluster.status.quorum = serde_json::from_value(json!({"ok": false, "age_ms": 1000})).unwrap();
+    assert_eq!(cluster.level(), AtRisk);
+    cluster.status.quorum.age_ms = Some(3000);
+    assert_eq!(cluster.level(), Failing);
+}
+
+#[test]
+fn a_member_may_not_stop_if_it_could_not_return() {
+    let mut cluster = Cluster::of(3);
+    let expiring = SafetyProblem::new(ProblemKind::CertificateExpiring, "n2", "it expires");
+    cluster.member("n2").problems = vec![expiring.clone()];
+    assert_eq!(cluster.can_stop("n3"), [true; 2]);
+    cluster.member("n2").problems = vec![expiring.with_level(Failing)];
+    assert_eq!([cluster.can_stop("n2"), cluster.can_stop("n3")], [[true; 2], [false; 2]]);
+    cluster.member("n2").problems =
+        vec![SafetyProblem::new(ProblemKind::SetupBroken, "n2", "no key")];
+    assert_eq!([cluster.can_stop("n2"), cluster.can_stop("n3")], [[false, true], [true; 2]]);
 }
 
 #[test]

@@ -25,6 +25,7 @@ use crate::types::{
     entry_id, log_id,
 };
 use crate::wire::WireMeta;
+use litefs_py_base::jobs::JobStatus;
 use litefs_py_base::{ClusterVersion, EntryId};
 use litefs_py_logic::cluster::{Change, Digests, State};
 
@@ -267,11 +268,13 @@ impl RaftSnapshotBuilder<Types> for Builder {
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         // An error would stop openraft. If only an application keeps a database busy, or the disk
         // is full, the log stays as it is and this tries again.
+        let status = JobStatus::new("purging the log");
         while let Err(error) = self.shared.make_durable(self.now.clone()).await {
             use io::ErrorKind::{ResourceBusy, StorageFull, TimedOut};
             if !matches!(error.kind(), TimedOut | ResourceBusy | StorageFull) {
                 return Err(error);
             }
+            status.note(Some(&error));
             tracing::warn!(%error, "the log cannot be purged yet; trying again");
             tokio::time::sleep(RETRY_DELAY).await;
         }

@@ -271,8 +271,13 @@ impl Reader {
     fn extend(&mut self, config: &mut Config, at: LineAndColumn, change: impl FnOnce(&mut Config)) {
         let mut changed = config.clone();
         change(&mut changed);
-        if self.check(at, changed.check()).is_some() {
-            *config = changed;
+        if self.check(at, changed.check()).is_none() {
+            return;
+        }
+        let misread = changed.url_errors().next();
+        match misread {
+            Some((key, why)) => self.report(Some(at), format!("{key}: {why}")),
+            None => *config = changed,
         }
     }
 

@@ -104,6 +104,7 @@ impl World {
             guard: Guard { version: None, is_preferred: node == 0 },
             revision: None,
             holds_clients: false,
+            left_behind: None,
             instance: match instance {
                 Some((epoch, _)) => InstanceReport::Running { epoch, is_ready: false },
                 None => InstanceReport::Idle { last_epoch, failure: None },

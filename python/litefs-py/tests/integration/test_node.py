@@ -3,10 +3,13 @@
 import json
 import logging
 import os
+import re
 import signal
 import socket
+import sqlite3
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -16,6 +19,7 @@ from litefs_py.node import Node
 from litefs_py.testing import why_not
 
 TOOLS = Path(__file__).parents[3] / "tools"
+KERNEL = tuple(int(part) for part in re.findall(r"\d+", os.uname().release)[:2])
 
 
 @pytest.fixture(autouse=True)
@@ -55,6 +59,13 @@ def test_the_models_match_the_daemons_schema():
     assert made == scope["TARGET"].read_text(), "litefs-py config schema | uv run tools/settings.py"
 
 
+def test_a_receiver_needs_only_its_own_key(config):
+    config.write_text(config.read_text() + "notify: [{ntfy: /run/topic}]\n")
+    loaded = settings.load(config)
+    assert loaded.notify[0].ntfy == "/run/topic"
+    settings.check(loaded)
+
+
 def test_the_daemon_checks_more_than_types(config):
     wrong = settings.load(config)
     wrong.raft.election_timeout_min = "1ms"
@@ -78,6 +89,20 @@ def test_the_daemon_is_restarted_when_it_dies(config, caplog):
         last = node.pid
     assert not Path(f"/proc/{last}").exists()
     assert not os.path.ismount(node.mount.path)
+
+
+@pytest.mark.skipif(KERNEL < (6, 9) or os.geteuid() != 0, reason="needs Linux 6.9 and root")
+def test_a_connection_of_another_library_survives_the_death_of_the_daemon(config):
+    """Unlike ours, it does not open its database again."""
+    with Node(config) as node:
+        path = node.mount.file("app.db")
+        with closing(sqlite3.connect(path, timeout=30, isolation_level=None)) as connection:
+            connection.executescript("PRAGMA journal_mode = wal; CREATE TABLE t(a)")
+            first = node.pid
+            os.kill(first, signal.SIGKILL)
+            wait_for(lambda: node.pid not in (None, first), 30, "another process")
+            connection.execute("INSERT INTO t VALUES (1)")
+            assert connection.execute("SELECT a FROM t").fetchall() == [(1,)]
 
 
 def test_the_daemon_ends_with_its_parent(config, tmp_path):

@@ -95,6 +95,9 @@ pub struct Report {
     /// The guard can keep all clients from an instance that is on trial.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub holds_clients: bool,
+    /// A path outside the mount at which the instance keeps data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub left_behind: Option<String>,
 }
 
 impl Report {
@@ -142,6 +145,8 @@ pub struct Scheduler {
     phases: BTreeMap<String, Phase>,
     /// The epochs whose expiry has been proposed. They are never renewed again.
     expired: BTreeSet<u64>,
+    /// What the last report of each application's holder has said about data outside the mount.
+    left_behind: BTreeMap<String, String>,
     ties: Ties,
     trials: Trials,
 }
@@ -166,6 +171,7 @@ impl Scheduler {
             heard: BTreeMap::new(),
             phases: BTreeMap::new(),
             expired: BTreeSet::new(),
+            left_behind: BTreeMap::new(),
             ties: Ties::default(),
             trials: Trials::default(),
         }
@@ -268,6 +274,10 @@ impl Scheduler {
         };
         self.note(now, report, Standby::Available);
         let name = &report.name;
+        match &report.left_behind {
+            Some(path) => self.left_behind.insert(name.clone(), path.clone()),
+            None => self.left_behind.remove(name),
+        };
         let is_replaced = all.is_outdated(name, report.revision);
         if is_ready == grant.is_ready || application.is_ending() || is_replaced {
             return Decision::Renew(grant.epoch);
@@ -452,7 +462,9 @@ impl Scheduler {
         let has_better_disk = disks == [Some(true), Some(false)];
         // Rule 118: only a fault moves an application to a drained machine.
         let is_drained = |node| all.drained().contains(&node);
-        let is_wanted = !is_drained(to) && (returns || is_drained(grant.node));
+        let is_wanted = !is_drained(to)
+            && (returns || is_drained(grant.node))
+            && self.check_movable(all, name).is_ok();
         (is_wanted || has_better_machine || has_better_disk)
             .then_some(Step::Move(Move { to, is_requested: false }))
     }
@@ -530,6 +542,7 @@ impl Scheduler {
         if to.is_some() && to == application.holder() && !application.is_ending() {
             return Ok(None);
         }
+        self.check_movable(all, name)?;
         let best = || self.choose(now, all, name, None).filter(|to| !all.drained().contains(to));
         let to = to.or_else(best).ok_or(Conflict::NoStandby)?;
         all.check_standby(application, to)?;
@@ -540,6 +553,19 @@ impl Scheduler {
             return Err(Conflict::Partner(partner.clone()));
         }
         Ok(Some(Move { to, is_requested: true }))
+    }
+
+    /// Rule 167: fails if a planned move would leave data behind, of this application or of one that moves with it.
+    pub fn check_movable(&self, all: &Applications, name: &str) -> Result<(), Conflict> {
+        let own = all.get(name).and_then(|application| application.grant).map(|_| name);
+        let partners = self.ties.partners(all, name);
+        let mut group = own.into_iter().chain(partners.settled().map(|(name, ..)| name.as_str()));
+        match group.find_map(|name| self.left_behind.get_key_value(name)) {
+            Some((name, path)) => {
+                Err(Conflict::LeftBehind { name: name.clone(), path: path.clone() })
+            }
+            None => Ok(()),
+        }
     }
 
     /// Whether a move to this node, or to any, lacks only a report that a listed standby is ready. A guard is listed a

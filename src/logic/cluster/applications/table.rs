@@ -166,6 +166,10 @@ pub enum Conflict {
         "it runs together with {0}, which that machine cannot run; litefs-py app list says why"
     )]
     Partner(String),
+    #[error(
+        "{name} keeps data in {path}, which would stay behind; give it --replicate or --local for that, as with litefs-py app update {name} on its machine"
+    )]
+    LeftBehind { name: String, path: String },
     #[error("its guards are still running; stop them first")]
     InUse,
     #[error("this guard has run under another history of the cluster; start it again")]

@@ -45,6 +45,7 @@ fn idle(node: u64) -> Report {
         with: [].into(),
         revision: None,
         holds_clients: false,
+        left_behind: None,
     }
 }
 
@@ -400,6 +401,41 @@ fn an_application_returns_to_the_preferred_node_unless_an_operator_moved_it() {
     assert_eq!(leader.hear(preferred(second)), None);
     let third = leader.hear(ended(1, first, None)).unwrap();
     assert_eq!(run(&mut leader, third, second, 30), ApplicationState::Running);
+}
+
+/// Rule 167: otherwise the uploads that the guard has just reported are gone after a move that nothing has forced.
+#[test]
+fn only_a_fault_moves_an_application_that_would_leave_data_behind() {
+    let mut leader = Leader::new();
+    let epoch = leader.hear(idle(1)).unwrap();
+    let run = |leader: &mut Leader, holder: &Report| {
+        for _ in 0..15 {
+            leader.hear(holder.clone());
+            leader.hear(Report { guard: Guard { version: None, is_preferred: true }, ..idle(2) });
+            leader.pass(1000);
+        }
+        leader.web().state()
+    };
+    let keeping = Report { left_behind: Some("/uploads".into()), ..running(1, epoch) };
+    assert_eq!(run(&mut leader, &keeping), ApplicationState::Running);
+    let plan = |leader: &Leader| {
+        leader.scheduler.plan_move(
+            leader.now,
+            leader.state.applications(),
+            ("web", leader.web()),
+            None,
+        )
+    };
+    assert_eq!(
+        plan(&leader),
+        Err(Conflict::LeftBehind { name: "web".into(), path: "/uploads".into() })
+    );
+    leader.hear(running(1, epoch));
+    assert!(plan(&leader).is_ok());
+    assert_eq!(
+        run(&mut leader, &Report { is_cut_off: true, ..keeping }),
+        ApplicationState::Stopping
+    );
 }
 
 #[test]

@@ -358,7 +358,11 @@ impl EmbeddedEngine {
 
 impl Engine for EmbeddedEngine {
     fn status(&self) -> Status {
-        safety::complete(self.own_status(), &self.services.health.conditions())
+        safety::complete(
+            self.own_status(),
+            &self.services.health.conditions(),
+            &self.leaders.history,
+        )
     }
 
     fn databases(&self) -> Result<Vec<DatabaseStatus>, Unavailable> {

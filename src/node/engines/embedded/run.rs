@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use rustix::process::Signal;
 use tokio::time::timeout;
 
 use super::engine::EmbeddedEngine;
@@ -98,8 +99,10 @@ pub async fn run(
             () = mount_watch.detached() => {}
         }
     };
+    let mut stop_signal = None;
     let outcome = tokio::select! {
         signal = signals.wait() => {
+            stop_signal = Some(signal);
             let is_restart = mount.resumable_connection().is_some()
                 && run_blocking(move || fd_store::is_restart(signal)).await?;
             if is_restart { Ended::Restart } else { Ended::Stopped(Ok(())) }
@@ -122,15 +125,7 @@ pub async fn run(
         databases.shared().work.end(WORK_TIMEOUT);
     }
     if matches!(outcome, Ended::Restart | Ended::Stopped(Ok(()))) {
-        // Applications continue meanwhile. The next daemon replays the log only from this point.
-        let compacted = timeout(DURABLE_TIMEOUT, parts.raft.compact());
-        let (durable, ()) = tokio::join!(compacted, services.incidents.announce_stop());
-        if !matches!(durable, Ok(Ok(()))) {
-            tracing::info!(
-                ?durable,
-                "the log was not compacted; the next start has more to replay"
-            );
-        }
+        prepare_next_start(parts, services, stop_signal).await;
     }
     parts.tasks.announce_stop();
     if matches!(outcome, Ended::Restart) {
@@ -164,6 +159,20 @@ pub async fn run(
         Ended::Stopped(Ok(())) => Ended::Stopped(unmounted.map_err(NodeError::from)),
         outcome => outcome,
     })
+}
+
+/// Compacts the log, so that the next daemon replays it only from this point, and announces the stop if that is planned.
+/// Applications continue meanwhile.
+async fn prepare_next_start(parts: &Parts, services: &Services, signal: Option<Signal>) {
+    let announce = async {
+        if signal.is_some_and(|signal| signal != Signal::USR1) {
+            services.incidents.announce_stop().await;
+        }
+    };
+    let (durable, ()) = tokio::join!(timeout(DURABLE_TIMEOUT, parts.raft.compact()), announce);
+    if !matches!(durable, Ok(Ok(()))) {
+        tracing::info!(?durable, "the log was not compacted; the next start has more to replay");
+    }
 }
 
 /// Starts the backup and the webhooks, and then the API.

@@ -143,8 +143,9 @@ impl Engine for LitefsEngine {
         }
         status.serving = seen.running && mounted && !self.tasks.is_stopping();
         let services = &self.common.services;
-        let status = safety::complete(status, &services.health.conditions());
-        let safety = safety::with_litefs(status.safety, &services.runtime_config.running());
+        let status =
+            safety::complete(status, &services.health.conditions(), &services.incidents.history);
+        let safety = safety::with_litefs(&status, &services.runtime_config.running());
         Status { safety, ..status }
     }
 

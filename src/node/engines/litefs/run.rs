@@ -130,7 +130,9 @@ pub async fn run(
 
     tracing::info!("stopping");
     sd_status::report_stopping();
-    if matches!(outcome, Ended::Stopped(Ok(()))) {
+    if signal == Signal::USR1 {
+        signal = Signal::TERM;
+    } else if matches!(outcome, Ended::Stopped(Ok(()))) {
         services.incidents.announce_stop().await;
     }
     parts.tasks.announce_stop();

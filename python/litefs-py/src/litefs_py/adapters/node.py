@@ -1,7 +1,7 @@
 """Runs a node from Python, for containers that start only the application's process.
 
-The daemon is a child process, and is restarted with backoff if it exits. It is stopped cleanly at the end of the `with`
-block, and gets SIGTERM if this process ends in any other way.
+The child process is `litefs-py node --restart`, which restarts the daemon if it exits, and holds the mount meanwhile. It
+is stopped cleanly at the end of the `with` block, and gets SIGTERM if this process ends in any other way.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ import logging
 import queue
 import subprocess
 import threading
-import time
 from pathlib import Path
 from types import TracebackType
 
@@ -20,19 +19,14 @@ from litefs_py.adapters.config import files
 from litefs_py.adapters.config.models import Config
 from litefs_py.adapters.http.client import Client
 from litefs_py.adapters.mount import Mount
-from litefs_py.adapters.processes import spawn, stop
+from litefs_py.adapters.processes import child_of, spawn, stop
 from litefs_py.domain.errors import ApiError, LitefsError, NodeDown, WaitTimeout
 
 log = logging.getLogger("litefs_py.node")
 
-_FIRST_PAUSE = 0.1
-_LONGEST_PAUSE = 10.0
-# The backoff is reset after the daemon has run for this many seconds.
-_HEALTHY = 60.0
+_POLL_SECONDS = 0.05
 # A clean stop waits for write transactions to end, and hands the leadership over.
 _GRACE = 30.0
-# These sysexits codes (usage, permission, configuration) would recur at the next start.
-_PERMANENT_FAILURES = {64, 77, 78}
 
 
 class Node:
@@ -52,7 +46,9 @@ class Node:
         self.restarts = 0
         self._program = program
         self._timeout = timeout
-        self._process: subprocess.Popen[bytes] | None = None
+        self._supervisor: subprocess.Popen[bytes] | None = None
+        self._last_pid: int | None = None
+        self._finding = threading.Lock()
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None
         self._problem: queue.Queue[LitefsError] = queue.Queue()
@@ -64,7 +60,7 @@ class Node:
         program = Path(self._program or find_program())
         # PR_SET_PDEATHSIG fires when the thread that started the child ends, so that thread must outlive the child.
         self._thread = threading.Thread(
-            target=self._supervise, args=(program,), name="litefs-py node", daemon=True
+            target=self._run, args=(program,), name="litefs-py node", daemon=True
         )
         self._thread.start()
         try:
@@ -84,8 +80,7 @@ class Node:
     @property
     def pid(self) -> int | None:
         """The process ID of the running daemon, or None."""
-        process = self._process
-        return process.pid if process is not None and process.poll() is None else None
+        return self._find_daemon()
 
     def __enter__(self) -> Node:
         return self.start()
@@ -106,34 +101,32 @@ class Node:
         except (NodeDown, WaitTimeout, ApiError):
             return False
 
-    def _supervise(self, program: Path) -> None:
-        pause = _FIRST_PAUSE
-        while not self._stopping.is_set():
-            began = time.monotonic()
-            # The daemon logs to our standard error, or directly to the journal.
-            try:
-                process = self._process = spawn([program, "node", "--config", self.file], 2)
-            except OSError as error:
-                self._problem.put(LitefsError(f"{program}: {error.strerror}"))
-                return
-            while process.poll() is None and not self._stopping.wait(0.05):
-                pass
-            if self._stopping.is_set():
-                code = stop(process, _GRACE)
-                log.info("the node ended with %s", code)
-                return
-            if process.returncode in _PERMANENT_FAILURES:
-                self._problem.put(
-                    LitefsError(
-                        f"the node ended with {process.returncode}; its log gives the reason"
-                    )
-                )
-                return
-            if time.monotonic() - began > _HEALTHY:
-                pause = _FIRST_PAUSE
-            log.warning(
-                "the node ended with %s; restarting it in %.1f s", process.returncode, pause
-            )
-            self.restarts += 1
-            self._stopping.wait(pause)
-            pause = min(pause * 2, _LONGEST_PAUSE)
+    def _run(self, program: Path) -> None:
+        # The daemon logs to our standard error.
+        try:
+            supervisor = spawn([program, "node", "--restart", "--config", self.file], 2)
+        except OSError as error:
+            self._problem.put(LitefsError(f"{program}: {error.strerror}"))
+            return
+        self._supervisor = supervisor
+        while supervisor.poll() is None and not self._stopping.wait(_POLL_SECONDS):
+            self._find_daemon()
+        code = stop(supervisor, _GRACE)
+        if self._stopping.is_set():
+            log.info("the node ended with %s", code)
+            return
+        why = f"the node ended with {code}; its log gives the reason"
+        log.error(why)
+        self._problem.put(LitefsError(why))
+
+    def _find_daemon(self) -> int | None:
+        """Returns the process ID of the running daemon, and counts it if it is a new one."""
+        with self._finding:
+            supervisor = self._supervisor
+            if supervisor is None or supervisor.poll() is not None:
+                return None
+            pid = child_of(supervisor.pid)
+            if pid is not None and pid != self._last_pid:
+                self.restarts += self._last_pid is not None
+                self._last_pid = pid
+            return pid

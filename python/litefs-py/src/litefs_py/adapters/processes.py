@@ -61,6 +61,15 @@ def is_running(pid: int) -> bool:
     return bool(fields) and fields[0] not in "Tt"
 
 
+def child_of(pid: int) -> int | None:
+    """Returns a child of a process's main thread that has not ended, or None (proc_tid_children(5))."""
+    try:
+        children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+    except OSError:
+        return None
+    return next((child for child in map(int, children) if _stat_fields(child)), None)
+
+
 def stop(process: subprocess.Popen[bytes], grace: float) -> int:
     """Sends SIGTERM, and SIGKILL to the process group after `grace` seconds. Returns the exit code."""
     if process.poll() is None:

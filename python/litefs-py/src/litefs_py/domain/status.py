@@ -206,6 +206,7 @@ class GuardFindings:
     trouble: str | None = None
     is_fetching: bool = False
     notes: list[str] = field(default_factory=list)
+    left_behind: list[str] = field(default_factory=list)
 
 
 @dataclass(frozen=True)
@@ -274,6 +275,8 @@ class SafetyProblem:
     kind: str = "other"
     subject: str = ""
     next_step: str = ""
+    node: str | None = None
+    is_planned: bool = False
 
 
 @dataclass(frozen=True)

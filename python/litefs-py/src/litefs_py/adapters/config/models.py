@@ -278,7 +278,7 @@ class Node(Section):
 
 
 class Notify(Section):
-    """A receiver of messages. It has exactly one of `ntfy`, `slack`, `json` and `command`."""
+    """A receiver of messages. It has exactly one URL, or a `command`."""
 
     after: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="30s", description="How long a problem has to last before this receiver is told."
@@ -287,10 +287,22 @@ class Notify(Section):
         default=None,
         description="A program and its arguments, such as `[/usr/sbin/sendmail, me@example.org]`. It gets each message as a mail on its standard input. Only the configuration file can name a command.",
     )
+    discord: str | None = Field(
+        default=None,
+        description="The URL of a webhook of Discord, or the path of a file that holds it.",
+    )
+    gotify: str | None = Field(
+        default=None,
+        description="The URL of Gotify's `/message`, with `token`, or the path of a file that holds it.",
+    )
     json_: str | None = Field(
         default=None,
         alias="json",
         description="A URL to which messages are posted as JSON, or the path of a file that holds it.",
+    )
+    mattermost: str | None = Field(
+        default=None,
+        description="The URL of an incoming webhook of Mattermost, or the path of a file that holds it.",
     )
     ntfy: str | None = Field(
         default=None, description="The URL of a topic of ntfy, or the path of a file that holds it."
@@ -298,6 +310,10 @@ class Notify(Section):
     slack: str | None = Field(
         default=None,
         description="The URL of an incoming webhook in Slack's format, or the path of a file that holds it.",
+    )
+    telegram: str | None = Field(
+        default=None,
+        description="The URL of `sendMessage` of a Telegram bot, with `chat_id`, or the path of a file that holds it.",
     )
 
 
@@ -397,7 +413,7 @@ class Config(Section):
     )
     heartbeat: str | None = Field(
         default=None,
-        description="A URL that is called once a minute while all is safe, or the path of a file that holds it.",
+        description="A URL that is called twice a minute while all is safe, or the path of a file that holds it.",
     )
     journal: Literal["wal", "any"] = Field(
         default="wal", description="The journal mode of new databases."
@@ -415,7 +431,7 @@ class Config(Section):
     node: Node = Field(description="The identity of this node.")
     notify: list[Notify] = Field(
         default_factory=list,
-        description="Who is [told of problems](../operate/monitoring.md#messages). Use the same list on every node.",
+        description="Who is [told of problems](../operate/messages.md). Use the same list on every node.",
     )
     raft: Raft = Field(
         default_factory=Raft, description="Heartbeats, elections and the replicated log."

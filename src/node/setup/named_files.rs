@@ -1,4 +1,4 @@
-//! Opens the secrets that a configuration names, as the node will: for `config check` and `doctor`.
+//! Opens the secrets that a configuration names, as the node will when it needs them.
 
 use std::convert::Infallible;
 use std::fmt::Display;
@@ -9,7 +9,6 @@ use std::path::Path;
 use litefs_py_api::{TokenFileError, read_token_now};
 use litefs_py_backup::{BackupError, Target};
 use litefs_py_base::config::{BackupTarget, Config};
-use litefs_py_base::engine::{BackupStatus, ConfigDifference};
 use litefs_py_base::report::doctor::Check;
 use litefs_py_base::text;
 
@@ -48,10 +47,10 @@ pub fn secrets(config: &Config) -> Vec<Check> {
         checks.push(file("webhooks: secret_file", path, read));
     }
     for (key, url) in config.secret_urls() {
-        checks.extend(
-            url.file().map(|path| file(key, path, || litefs_py_node::read_url(url).map(drop))),
-        );
+        checks.extend(url.file().map(|path| file(key, path, || crate::read_url(url).map(drop))));
     }
+    let misread = config.url_errors();
+    checks.extend(misread.map(|(key, why)| Check::wrong(key, why.to_string(), "correct the URL")));
     checks.extend(config.litefs.binary.iter().map(|path| readable("litefs.binary", path)));
     checks
 }
@@ -87,20 +86,4 @@ fn file<E: Display>(key: &'static str, path: &Path, read: impl FnOnce() -> Resul
             Err(why) => Check::wrong(key, format!("{shown}: {why}"), "correct the file"),
         },
     }
-}
-
-/// What a running node says of the backup, and of settings that differ between the nodes.
-pub fn of_cluster(backups: &[BackupStatus], differences: &[ConfigDifference]) -> Vec<Check> {
-    let backup =
-        |target: &BackupStatus| match target.failure.as_ref().or(target.drill_failure.as_ref()) {
-            Some(why) => Check::wrong(
-                "backup",
-                format!("{} fails: {why}", target.url),
-                "litefs-py backup now tries again",
-            ),
-            None => Check::fine("backup", format!("{} works", target.url)),
-        };
-    let difference =
-        |one: &ConfigDifference| Check::warning("settings", one.to_string(), one.advice());
-    backups.iter().map(backup).chain(differences.iter().map(difference)).collect()
 }

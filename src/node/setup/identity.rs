@@ -49,7 +49,8 @@ fn certificate(name: &'static str, path: &Path) -> Check {
         ..=0 => Check::wrong(
             name,
             format!("{} has ended {} days ago", path.display(), -days),
-            "start the node, which renews it, or says in its log what to do; or this machine's clock is ahead: set it (NTP)",
+            "a node renews it when it runs, or says in its log what to do; with a CA of your own, issue a new one; or this \
+             machine's clock is ahead: set it (NTP)",
         ),
         1..WARNING_SECONDS => Check::warning(
             name,

@@ -1,0 +1,133 @@
+//! Loads programs of BPF, and reads what they report (`bpf(2)`). The numbers and the layouts are those of `linux/bpf.h`.
+#![expect(unsafe_code, reason = "neither std nor rustix has this system call")]
+
+use std::ffi::CStr;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+
+use memmap2::{MmapOptions, MmapRaw};
+use rustix::param::page_size;
+
+use super::assembler::Instruction;
+
+const MAP_CREATE: u32 = 0;
+const PROG_LOAD: u32 = 5;
+const PROG_TEST_RUN: u32 = 10;
+const RAW_TRACEPOINT_OPEN: u32 = 17;
+const MAP_TYPE_RINGBUF: u64 = 27;
+const PROG_TYPE_RAW_TRACEPOINT: u64 = 17;
+
+/// The kernel lets only a program under a licence that is compatible with its own read memory.
+const LICENCE: &CStr = c"Dual MIT/GPL";
+
+const RING_BYTES: usize = 1 << 20;
+
+/// A record in the ring begins with its length, which has these flags.
+const RECORD_HEADER_BYTES: usize = 8;
+const IS_BUSY: u32 = 1 << 31;
+const IS_DISCARDED: u32 = 1 << 30;
+
+/// `attributes` is the beginning of `union bpf_attr`. Of two fields in one word, the first is the lower half.
+///
+/// # Safety
+///
+/// Each address among the attributes has to be valid for what the command does with it.
+unsafe fn bpf(command: u32, attributes: &mut [u64]) -> io::Result<i32> {
+    // SAFETY: the kernel uses no more of the attributes than their size, and the caller vouches for their addresses.
+    let result = unsafe {
+        libc::syscall(libc::SYS_bpf, command, attributes.as_mut_ptr(), size_of_val(attributes))
+    };
+    if result >= 0 {
+        return Ok(result as i32);
+    }
+    Err(io::Error::other(format!("BPF cannot be used: {}", io::Error::last_os_error())))
+}
+
+/// Loads a program for a raw tracepoint, which needs root.
+pub fn load(program: &[Instruction]) -> io::Result<OwnedFd> {
+    let kind_and_length = PROG_TYPE_RAW_TRACEPOINT | (program.len() as u64) << 32;
+    let mut attributes = [kind_and_length, program.as_ptr() as u64, LICENCE.as_ptr() as u64];
+    // SAFETY: the kernel only reads the program and the licence, and returns a new descriptor.
+    unsafe { Ok(OwnedFd::from_raw_fd(bpf(PROG_LOAD, &mut attributes)?)) }
+}
+
+/// Runs a program in the calling thread, and returns its result.
+pub fn run_once(program: BorrowedFd<'_>) -> io::Result<u32> {
+    let mut attributes = [program.as_raw_fd().cast_unsigned().into()];
+    // SAFETY: there is no address.
+    unsafe { bpf(PROG_TEST_RUN, &mut attributes) }?;
+    Ok((attributes[0] >> 32) as u32)
+}
+
+pub fn attach(program: BorrowedFd<'_>, tracepoint: &CStr) -> io::Result<OwnedFd> {
+    let mut attributes = [tracepoint.as_ptr() as u64, program.as_raw_fd().cast_unsigned().into()];
+    // SAFETY: the kernel only reads the name, and returns a new descriptor.
+    unsafe { Ok(OwnedFd::from_raw_fd(bpf(RAW_TRACEPOINT_OPEN, &mut attributes)?)) }
+}
+
+/// A ring buffer, through which a program sends records (the kernel's `Documentation/bpf/ringbuf.rst`).
+pub struct Ring {
+    map: OwnedFd,
+    /// A page that begins with the reader's position.
+    reader: MmapRaw,
+    /// A page that begins with the writers' position. The data follows twice, so that no record wraps around.
+    written: MmapRaw,
+}
+
+impl Ring {
+    pub fn new() -> io::Result<Self> {
+        let mut attributes = [MAP_TYPE_RINGBUF, (RING_BYTES as u64) << 32];
+        // SAFETY: there is no address, and the kernel returns a new descriptor.
+        let map = unsafe { OwnedFd::from_raw_fd(bpf(MAP_CREATE, &mut attributes)?) };
+        let page = page_size();
+        let reader = MmapOptions::new().len(page).map_raw(&map)?;
+        let written = MmapOptions::new()
+            .offset(page as u64)
+            .len(page + 2 * RING_BYTES)
+            .map_raw_read_only(&map)?;
+        Ok(Self { map, reader, written })
+    }
+
+    /// Returns `None` if no record is complete. It follows `ringbuf_process_ring` in libbpf.
+    #[expect(clippy::cast_ptr_alignment, reason = "pages and records are aligned to 8 bytes")]
+    pub fn take(&mut self) -> Option<Vec<u8>> {
+        // SAFETY: both pages are mapped, and the kernel accesses the positions atomically too.
+        let (read, written) = unsafe {
+            (
+                &*self.reader.as_ptr().cast::<AtomicU64>(),
+                &*self.written.as_ptr().cast::<AtomicU64>(),
+            )
+        };
+        loop {
+            let position = read.load(Ordering::Relaxed);
+            if position >= written.load(Ordering::Acquire) {
+                return None;
+            }
+            let start = page_size() + position as usize % RING_BYTES;
+            // SAFETY: a record begins there, within the first copy of the data.
+            let header = unsafe { &*self.written.as_ptr().add(start).cast::<AtomicU32>() };
+            let header = header.load(Ordering::Acquire);
+            if header & IS_BUSY != 0 {
+                return None;
+            }
+            let len = (header & !IS_DISCARDED) as usize;
+            // SAFETY: the record is smaller than the ring, and nobody changes it until the position has passed it.
+            let record = unsafe {
+                let body = self.written.as_ptr().add(start + RECORD_HEADER_BYTES);
+                std::slice::from_raw_parts(body, len).to_vec()
+            };
+            let taken = (RECORD_HEADER_BYTES + len).next_multiple_of(RECORD_HEADER_BYTES);
+            read.store(position + taken as u64, Ordering::SeqCst);
+            if header & IS_DISCARDED == 0 {
+                return Some(record);
+            }
+        }
+    }
+}
+
+impl AsFd for Ring {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.map.as_fd()
+    }
+}

@@ -1,0 +1,158 @@
+//! Finds the fields of the running kernel's structures in its own description of them (`Documentation/bpf/btf.rst`).
+
+use std::fs;
+use std::io;
+
+const DESCRIPTION: &str = "/sys/kernel/btf/vmlinux";
+
+const STRUCT: u32 = 4;
+const UNION: u32 = 5;
+
+/// A type begins with three words, and so many has each member of a structure.
+const ENTRY_BYTES: usize = 12;
+
+/// The offsets in bytes. Each is named after its structure and its field.
+#[derive(Debug)]
+pub struct Layouts {
+    pub task_real_parent: i32,
+    pub task_tgid: i32,
+    pub task_comm: i32,
+    pub task_fs: i32,
+    pub task_files: i32,
+    pub task_cgroups: i32,
+    pub fs_root: i32,
+    pub fs_pwd: i32,
+    pub files_fdt: i32,
+    pub fdtable_fd: i32,
+    pub file_f_path: i32,
+    pub path_mnt: i32,
+    pub path_dentry: i32,
+    pub dentry_d_parent: i32,
+    pub dentry_d_name_name: i32,
+    pub vfsmount_mnt_root: i32,
+    pub mount_mnt: i32,
+    pub mount_mnt_parent: i32,
+    pub mount_mnt_mountpoint: i32,
+    pub css_set_dfl_cgrp: i32,
+    pub cgroup_self_parent: i32,
+    pub cgroup_kn: i32,
+    pub kernfs_node_id: i32,
+    pub kernfs_node_name: i32,
+}
+
+struct Types<'a> {
+    /// The bytes of each type. The first one has the number 1.
+    all: Vec<&'a [u8]>,
+    /// Those of the structures that have a name.
+    named: Vec<(&'a [u8], &'a [u8])>,
+    names: &'a [u8],
+}
+
+fn word(bytes: &[u8], index: usize) -> Option<u32> {
+    bytes.get(index * 4..)?.first_chunk().copied().map(u32::from_ne_bytes)
+}
+
+fn kind_of(entry: &[u8]) -> Option<u32> {
+    Some(word(entry, 1)? >> 24 & 0x7f)
+}
+
+/// Returns `None` for a kind that is unknown.
+fn size_of_type(entry: &[u8]) -> Option<usize> {
+    let count = (word(entry, 1)? & 0xff_ffff) as usize;
+    let rest = match kind_of(entry)? {
+        2 | 7..=12 | 16 | 18 => 0,
+        1 | 14 | 17 => 4,
+        3 => 12,
+        6 | 13 => 8 * count,
+        STRUCT | UNION | 15 | 19 => 12 * count,
+        _ => return None,
+    };
+    Some(ENTRY_BYTES + rest)
+}
+
+impl<'a> Types<'a> {
+    /// It stops at a kind of type that is unknown. The kernel's central structures are among the first.
+    fn parse(file: &'a [u8]) -> Option<Self> {
+        let number = |index| word(file, index).map(|it| it as usize);
+        let section = |index| file.get(number(1)? + number(index)?..)?.get(..number(index + 1)?);
+        let mut types = Self { all: Vec::new(), named: Vec::new(), names: section(4)? };
+        let mut rest = section(2)?;
+        while let Some(entry) = size_of_type(rest).and_then(|size| rest.split_off(..size)) {
+            types.all.push(entry);
+            if kind_of(entry)? == STRUCT {
+                types.named.push((types.name_of(entry)?, entry));
+            }
+        }
+        Some(types)
+    }
+
+    fn name_of(&self, entry: &[u8]) -> Option<&'a [u8]> {
+        self.names.get(word(entry, 0)? as usize..)?.split(|byte| *byte == 0).next()
+    }
+
+    /// It also looks into the members that have no name.
+    fn bits_before(&self, structure: &[u8], field: &str) -> Option<u32> {
+        kind_of(structure).filter(|kind| matches!(*kind, STRUCT | UNION))?;
+        structure.chunks(ENTRY_BYTES).skip(1).find_map(|member| {
+            // The highest byte may have the size of a bit field.
+            let bits = word(member, 2)? & 0xff_ffff;
+            let name = self.name_of(member)?;
+            if name.is_empty() {
+                let inner = self.all.get((word(member, 1)? as usize).checked_sub(1)?)?;
+                return Some(bits + self.bits_before(inner, field)?);
+            }
+            (name == field.as_bytes()).then_some(bits)
+        })
+    }
+
+    fn offset(&self, structure: &str, field: &str) -> io::Result<i32> {
+        let mut named = self.named.iter().filter(|(name, _)| *name == structure.as_bytes());
+        let bits = named.find_map(|(_, entry)| self.bits_before(entry, field));
+        bits.map(|bits| (bits / 8).cast_signed())
+            .ok_or_else(|| io::Error::other(format!("this kernel has no {structure}.{field}")))
+    }
+}
+
+fn unreadable(why: impl std::fmt::Display) -> io::Error {
+    io::Error::other(format!("{DESCRIPTION} cannot be read: {why}"))
+}
+
+/// Fails if the kernel does not describe itself.
+pub fn check() -> io::Result<()> {
+    fs::metadata(DESCRIPTION).map(drop).map_err(unreadable)
+}
+
+impl Layouts {
+    /// Blocks.
+    pub fn of_kernel() -> io::Result<Self> {
+        let file = fs::read(DESCRIPTION).map_err(unreadable)?;
+        let types = Types::parse(&file).ok_or_else(|| unreadable("its format is unknown"))?;
+        let of = |structure, field| types.offset(structure, field);
+        Ok(Self {
+            task_real_parent: of("task_struct", "real_parent")?,
+            task_tgid: of("task_struct", "tgid")?,
+            task_comm: of("task_struct", "comm")?,
+            task_fs: of("task_struct", "fs")?,
+            task_files: of("task_struct", "files")?,
+            task_cgroups: of("task_struct", "cgroups")?,
+            fs_root: of("fs_struct", "root")?,
+            fs_pwd: of("fs_struct", "pwd")?,
+            files_fdt: of("files_struct", "fdt")?,
+            fdtable_fd: of("fdtable", "fd")?,
+            file_f_path: of("file", "f_path")?,
+            path_mnt: of("path", "mnt")?,
+            path_dentry: of("path", "dentry")?,
+            dentry_d_parent: of("dentry", "d_parent")?,
+            dentry_d_name_name: of("dentry", "d_name")? + of("qstr", "name")?,
+            vfsmount_mnt_root: of("vfsmount", "mnt_root")?,
+            mount_mnt: of("mount", "mnt")?,
+            mount_mnt_parent: of("mount", "mnt_parent")?,
+            mount_mnt_mountpoint: of("mount", "mnt_mountpoint")?,
+            css_set_dfl_cgrp: of("css_set", "dfl_cgrp")?,
+            cgroup_self_parent: of("cgroup", "self")? + of("cgroup_subsys_state", "parent")?,
+            cgroup_kn: of("cgroup", "kn")?,
+            kernfs_node_id: of("kernfs_node", "id")?,
+            kernfs_node_name: of("kernfs_node", "name")?,
+        })
+    }
+}

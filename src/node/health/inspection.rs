@@ -1,0 +1,286 @@
+//! Finds the problems of this node that need more than a look at its status: what is about to run out, what its next start
+//! would lack, and what its counters show.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use parking_lot::Mutex;
+use rustix::process::{Resource, getrlimit};
+
+use crate::parts::Parts;
+use crate::runtime_config::RuntimeConfig;
+use crate::scrub::Scrubber;
+use crate::setup;
+use litefs_py_base::clock::signed_unix_ms;
+use litefs_py_base::date::time;
+use litefs_py_base::engine::{
+    BackupStatus, Disk, Engine, Latency, Metrics, ProblemKind as Kind, Role, SafetyLevel,
+    SafetyProblem as Problem, Status,
+};
+use litefs_py_base::history::LeaderChange;
+use litefs_py_base::jobs;
+use litefs_py_base::report::size;
+use litefs_py_blocks::{RESERVE_BYTES, reserve_on};
+use litefs_py_members::Certificates;
+use litefs_py_mesh::certificate_expires;
+use litefs_py_raft::RaftNode;
+
+const INSPECT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// What has happened once stays a problem for this time, which is long enough for a message.
+const AFTERMATH: Duration = Duration::from_mins(1);
+
+/// A disk is low with a tenth of its size above the node's reserve, or with this much if that is less.
+const DISK_MARGIN_BYTES_MAX: u64 = 4 << 30;
+
+/// How early the end of a certificate is reported that the cluster does not renew.
+const CERTIFICATE_NOTICE: Duration = Duration::from_hours(30 * 24);
+
+const WAL_BYTES_MAX: u64 = 1_000_000_000;
+
+/// More elections than this within the period, each after a fault, are a problem.
+const ELECTIONS_MAX: usize = 5;
+const ELECTIONS_PERIOD: Duration = Duration::from_mins(15);
+
+/// Commits are slow if more than one in a hundred takes over a second, between so many inspections of the last minute. One
+/// election does not cause that.
+const SLOW_INTERVALS_MIN: usize = 4;
+
+/// A webhook may be behind for this long.
+const WEBHOOK_DELAY_MAX: Duration = Duration::from_mins(1);
+
+/// How old the last test restore that has passed may be, unless `backup.drill_interval` is over half of that.
+const PROOF_AGE_MAX: Duration = Duration::from_hours(48);
+
+pub struct Inspector {
+    config: Arc<RuntimeConfig>,
+    certificates: Arc<Certificates>,
+    raft: Arc<RaftNode>,
+    scrubber: Scrubber,
+    /// The metrics of the last minute. With this lock, a disk that hangs blocks only one thread.
+    samples: Arc<tokio::sync::Mutex<VecDeque<(Instant, Metrics)>>>,
+    found: Mutex<Vec<Problem>>,
+}
+
+impl Inspector {
+    pub fn new(parts: &Parts, config: &Arc<RuntimeConfig>, scrubber: &Scrubber) -> Arc<Self> {
+        Arc::new(Self {
+            config: Arc::clone(config),
+            certificates: Arc::clone(&parts.membership.certificates),
+            raft: Arc::clone(&parts.raft),
+            scrubber: scrubber.clone(),
+            // The counters begin at zero.
+            samples: Arc::new(VecDeque::from([(Instant::now(), Metrics::default())]).into()),
+            found: Mutex::default(),
+        })
+    }
+
+    /// What the last inspection has found.
+    pub fn problems(&self) -> Vec<Problem> {
+        self.found.lock().clone()
+    }
+
+    /// Runs until the node stops.
+    pub async fn run(self: Arc<Self>, engine: Arc<dyn Engine>) {
+        loop {
+            self.inspect(Arc::clone(&engine)).await;
+            tokio::time::sleep(INSPECT_INTERVAL).await;
+        }
+    }
+
+    pub async fn inspect(self: &Arc<Self>, engine: Arc<dyn Engine>) {
+        let mut samples = Arc::clone(&self.samples).lock_owned().await;
+        let set_aside = engine.diverged().await.map_or(0, |all| all.len());
+        let this = Arc::clone(self);
+        let inspect = move || {
+            samples.push_back((Instant::now(), engine.metrics()));
+            while samples.get(1).is_some_and(|(at, _)| at.elapsed() > AFTERMATH) {
+                samples.pop_front();
+            }
+            let samples: Vec<_> = samples.iter().map(|(_, metrics)| metrics).collect();
+            *this.found.lock() = this.find(&*engine, &samples, set_aside);
+        };
+        // It fails only when the node stops.
+        let _ = tokio::task::spawn_blocking(inspect).await;
+    }
+
+    fn find(&self, engine: &dyn Engine, samples: &[&Metrics], set_aside: usize) -> Vec<Problem> {
+        let (config, status, now_ms) = (self.config.running(), engine.status(), signed_unix_ms());
+        let name = &status.name;
+        let mut found = setup::problems(&config, &status);
+        found.extend(self.expiring_certificates(name));
+        let mut add =
+            |kind, what: String| found.push(Problem::new(kind, name, format!("{name}: {what}")));
+        for what in jobs::failing() {
+            add(Kind::JobFailing, what);
+        }
+        if let Some(disk) = samples.last().and_then(|it| it.machine.disk).filter(|it| is_low(*it)) {
+            // A number that keeps changing would be news for the other members each time.
+            add(Kind::DiskLow, format!("its disk has less than {} free", size(low_bytes(disk))));
+        }
+        if let Some(limit) = exhausted_descriptors() {
+            add(
+                Kind::DescriptorsLow,
+                format!("over 80% of its {limit} file descriptors are in use"),
+            );
+        }
+        let databases = engine.databases().unwrap_or_default();
+        if let Some(database) = databases.iter().find(|it| it.wal_bytes > WAL_BYTES_MAX) {
+            add(Kind::WalGrowing, format!("the WAL of {} has grown beyond 1 GB", database.name));
+        }
+        if set_aside > 0 {
+            add(
+                Kind::DataSetAside,
+                "it has set data aside that would have been replaced".to_owned(),
+            );
+        }
+        if let Some(database) = self.scrubber.damaged_database() {
+            add(Kind::PagesDamaged, format!("a damaged page of {database} could not be repaired"));
+        } else if samples.first().map(|it| it.rotten) < samples.last().map(|it| it.rotten) {
+            add(Kind::PagesDamaged, "its disk has changed pages of a database".to_owned());
+        }
+        let is_slow =
+            |[one, next]: &&[&Metrics; 2]| are_slow(&one.commit_latency, &next.commit_latency);
+        if samples.array_windows().filter(is_slow).count() >= SLOW_INTERVALS_MIN {
+            add(
+                Kind::CommitsSlow,
+                "more than one commit in a hundred takes over a second".to_owned(),
+            );
+        }
+        if status.indeterminate.last().is_some_and(|it| age(it.answered_ms, now_ms) < AFTERMATH) {
+            add(
+                Kind::CommitsInDoubt,
+                "a COMMIT got an error while its outcome was open".to_owned(),
+            );
+        }
+        found.extend(failing_webhooks(&status));
+        if status.role == Role::Primary {
+            found.extend(unstable_leader(&engine.history(), now_ms));
+            let interval = config.backup.drill_interval;
+            if !interval.is_zero() && !databases.is_empty() {
+                found.extend(status.backups.iter().filter_map(|it| unproven(it, interval, now_ms)));
+            }
+        }
+        found
+    }
+
+    /// The certificates that the node uses, which need not be those in its files.
+    fn expiring_certificates(&self, name: &str) -> impl Iterator<Item = Problem> {
+        // The node renews its own when a third of the time is left.
+        let is_renewed = self.raft.state().registry().authority().is_some();
+        let own_notice =
+            if is_renewed { self.certificates.validity() / 6 } else { CERTIFICATE_NOTICE };
+        let certificates = [
+            ("its certificate", self.certificates.identity().chain_pem, own_notice),
+            ("the certificate of its CA", self.certificates.ca_pem(), CERTIFICATE_NOTICE),
+        ];
+        certificates.into_iter().filter_map(move |(which, pem, notice)| {
+            let problem = |what: &str| {
+                Problem::new(Kind::CertificateExpiring, name, format!("{name}: {which} {what}"))
+            };
+            match certificate_expires(&pem).ok()?.duration_since(SystemTime::now()) {
+                Ok(left) if left >= notice => None,
+                Ok(left) => {
+                    Some(problem(&format!("expires within {} h", left.as_secs().div_ceil(3600))))
+                }
+                Err(_) => Some(problem("has expired").with_level(SafetyLevel::Failing)),
+            }
+        })
+    }
+}
+
+fn age(time_ms: i64, now_ms: i64) -> Duration {
+    Duration::from_millis(now_ms.abs_diff(time_ms))
+}
+
+fn low_bytes(disk: Disk) -> u64 {
+    reserve_on(disk.bytes, RESERVE_BYTES) + (disk.bytes / 10).min(DISK_MARGIN_BYTES_MAX)
+}
+
+fn is_low(disk: Disk) -> bool {
+    disk.free < low_bytes(disk)
+}
+
+/// The limit of this process, if most of it is used. At the limit, even the directory cannot be opened.
+fn exhausted_descriptors() -> Option<u64> {
+    let limit = getrlimit(Resource::Nofile).current?;
+    let open = match std::fs::read_dir("/proc/self/fd") {
+        Ok(all) => all.count() as u64,
+        Err(error) if error.raw_os_error() == Some(libc::EMFILE) => limit,
+        Err(_) => 0,
+    };
+    (open > limit / 5 * 4).then_some(limit)
+}
+
+/// Whether more than one in a hundred of the commits between two samples has taken over a second.
+fn are_slow(before: &Latency, after: &Latency) -> bool {
+    let slow = |latency: &Latency| {
+        let quick = latency.buckets.iter().filter(|(bound_seconds, _)| *bound_seconds <= 1.0);
+        latency.count.saturating_sub(quick.map(|(_, count)| count).sum())
+    };
+    slow(after).saturating_sub(slow(before)) * 100 > after.count.saturating_sub(before.count)
+}
+
+fn failing_webhooks(status: &Status) -> impl Iterator<Item = Problem> {
+    status.webhooks.iter().filter_map(|webhook| {
+        let is_behind = Duration::from_millis(webhook.behind_ms) > WEBHOOK_DELAY_MAX;
+        let why =
+            webhook.failure.as_deref().or(is_behind.then_some("it is over a minute behind"))?;
+        let text = format!("the webhook {} takes no events: {why}", webhook.url);
+        Some(Problem::new(Kind::WebhookFailing, &webhook.url, text))
+    })
+}
+
+/// It ends when a leader has stayed for a minute.
+fn unstable_leader(changes: &[LeaderChange], now_ms: i64) -> Option<Problem> {
+    let ages = changes.iter().filter(|it| it.cause.is_fault()).map(|it| age(it.since_ms, now_ms));
+    let ages: Vec<_> = ages.filter(|age| *age < ELECTIONS_PERIOD).collect();
+    (ages.len() > ELECTIONS_MAX && ages.iter().any(|age| *age < AFTERMATH)).then(|| {
+        let text = format!("the leader has been lost {} times in 15 minutes", ages.len());
+        Problem::new(Kind::LeaderUnstable, "", text)
+    })
+}
+
+/// A test restore that hangs reports no failure.
+fn unproven(target: &BackupStatus, interval: Duration, now_ms: i64) -> Option<Problem> {
+    let age_max = interval.saturating_mul(2).max(PROOF_AGE_MAX);
+    (target.drill_failure.is_none() && age(target.proven_ms?, now_ms) > age_max).then(|| {
+        let text =
+            format!("{}: no test restore has passed for {}", target.url, time(age_max.as_secs()));
+        Problem::new(Kind::TestRestoreFailed, &target.url, text)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_is_low_before_it_reaches_the_reserve_but_not_with_hundreds_of_gigabytes() {
+        let low = |gib: u64, free_mib: u64| is_low(Disk { bytes: gib << 30, free: free_mib << 20 });
+        assert!(low(4, 1000) && !low(4, 1100));
+        assert!(low(4000, 4000) && !low(4000, 300_000));
+    }
+
+    #[test]
+    fn only_the_commits_between_two_samples_count_as_slow() {
+        let latency = |quick, slow| Latency {
+            count: quick + slow,
+            sum_seconds: 0.0,
+            buckets: vec![(1.0, quick), (15.0, slow)],
+        };
+        assert!(are_slow(&Latency::default(), &latency(98, 2)));
+        assert!(!are_slow(&latency(0, 50), &latency(99, 51)));
+        assert!(!are_slow(&latency(0, 50), &latency(0, 50)));
+    }
+
+    #[test]
+    fn a_backup_is_unproven_after_two_days_or_two_intervals() {
+        let target = BackupStatus { proven_ms: Some(0), ..BackupStatus::default() };
+        let is_unproven = |interval_hours, hours: i64| {
+            unproven(&target, Duration::from_hours(interval_hours), hours * 3_600_000).is_some()
+        };
+        assert!(!is_unproven(1, 47) && is_unproven(1, 49) && !is_unproven(168, 300));
+    }
+}

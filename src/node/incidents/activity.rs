@@ -1,0 +1,57 @@
+//! Remembers when an application last ran on this machine. After a power cut of all machines, that is the only record of
+//! when its outage began.
+
+use std::fs::File;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use parking_lot::Mutex;
+
+use litefs_py_base::engine::Status;
+
+const STORE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The time is the modification time of an empty file, which is never synced. A node without applications writes nothing.
+pub struct Activity {
+    path: PathBuf,
+    last: Mutex<Option<SystemTime>>,
+    is_active: AtomicBool,
+}
+
+impl Activity {
+    pub fn open(path: PathBuf) -> Arc<Self> {
+        let last = path.metadata().and_then(|file| file.modified()).ok();
+        Arc::new(Self { path, last: Mutex::new(last), is_active: AtomicBool::new(false) })
+    }
+
+    /// When an application last ran here, in milliseconds since 1970.
+    pub fn last_ms(&self) -> Option<i64> {
+        let last = (*self.last.lock())?;
+        i64::try_from(last.duration_since(UNIX_EPOCH).ok()?.as_millis()).ok()
+    }
+
+    /// After a start, the log still names this node as an application's machine. Only its guard knows whether that is so.
+    pub fn observe(&self, status: &Status) {
+        let is_active = status.applications.iter().any(|application| {
+            let steady_epoch = application.active_findings().and_then(|it| it.steady_epoch);
+            application.node.as_ref() == Some(&status.name) && steady_epoch == application.epoch
+        });
+        self.is_active.store(is_active, Ordering::Relaxed);
+    }
+
+    /// Runs until the node stops.
+    pub async fn store(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(STORE_INTERVAL).await;
+            if self.is_active.load(Ordering::Relaxed) {
+                let (path, now) = (self.path.clone(), SystemTime::now());
+                *self.last.lock() = Some(now);
+                // If this fails, an outage is dated too early.
+                let _ = tokio::task::spawn_blocking(move || File::create(path)?.set_modified(now))
+                    .await;
+            }
+        }
+    }
+}
