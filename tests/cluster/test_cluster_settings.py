@@ -2,7 +2,6 @@
 
 import json
 import re
-import shutil
 
 from harness import LOG_SCHEMA, PROGRAM, DevCluster, run, wait_for
 from harness.backups import TABLE, Target, back_up, backing_up
@@ -94,12 +93,12 @@ def test_a_failing_backup_is_reported(cluster, db, tmp_path):
     before = [len(one.log()) for one in cluster.nodes]
     with backing_up(cluster.nodes, target):
         back_up(node)
-        shutil.rmtree(target.directory)
+        target.remove()
         (tmp_path / "key").unlink()
         node.sql(db, TABLE)
         assert back_up(node, check=False).returncode
         doctor = cluster.command("doctor", "--config", node.config, check=False)
-        assert doctor.returncode and re.search(r"WRONG +backup +file://\S+ fails", doctor.stdout)
+        assert doctor.returncode and re.search(r"WRONG +backup +file://\S+: ", doctor.stdout)
         assert re.search(r"WRONG +backup.targets: key_file", doctor.stdout)
         assert "the backup fails" in cluster.command("config", "check", node.config).stdout
     for one, known in zip(cluster.nodes, before, strict=True):

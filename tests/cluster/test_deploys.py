@@ -3,7 +3,9 @@
 import json
 import os
 import signal
+import socket
 import subprocess
+import tempfile
 import time
 
 import pytest
@@ -152,6 +154,21 @@ def test_rule_158_an_order_that_a_failing_release_has_fetched_stays(shop, cluste
         if dies:
             cluster.kill(active)
         wait_for(lambda: phase(shop) is None, 120, "the end of the update")
+    assert outcomes(shop)[1] == "update failed" and Queue.ORDER in shop.column("orders")
+
+
+def test_rule_158_an_order_that_has_come_through_a_unix_socket_stays(shop, cluster):
+    with tempfile.TemporaryDirectory() as directory, socket.socket(socket.AF_UNIX) as queue:
+        queue.bind(f"{directory}/queue")
+        queue.listen()
+        queue.settimeout(120)
+        update = shop.add().words("update", *shop.version("bad", "unix", f"{directory}/queue"))
+        with running(cluster, update):
+            with queue.accept()[0] as worker:
+                worker.send(b"%d" % Queue.ORDER)
+                assert worker.recv(100) == b"done"
+                wait_for(lambda: "has connected to" in shop.ask("logs").stdout, 60, "the guard")
+            wait_for(lambda: phase(shop) is None, 120, "the end of the update")
     assert outcomes(shop)[1] == "update failed" and Queue.ORDER in shop.column("orders")
 
 

@@ -17,6 +17,7 @@ from harness.images import (
     take_witness_image,
 )
 from harness.site import Site
+from harness.witness import wait_until_vote_is_free
 
 DB = "app.db"
 ROWS = "SELECT x FROM t"
@@ -30,8 +31,11 @@ def halted_node(directory, witness):
         intact, *restored = site.start().nodes
         intact.sql(DB, "CREATE TABLE t(x)")
         site.wait_caught_up()
+        # The witness comes first. While a machine is paused for its image, the other one may borrow the vote.
+        if witness:
+            wait_until_vote_is_free(site.nodes)
+            witness_image = take_witness_image(site.witness)
         images = {machine: take_image(machine) for machine in restored}
-        witness_image = witness and take_witness_image(site.witness)
         intact.sql(DB, *(f"INSERT INTO t VALUES ({value})" for value in range(1, 6)))
         cut_power(*restored)
         term = intact.term()

@@ -2,7 +2,6 @@
 
 import json
 import os
-import shutil
 import sqlite3
 import sys
 import time
@@ -272,7 +271,7 @@ def test_one_working_target_is_enough(cluster, node, db, tmp_path):
         drilled = cluster.command("backup", "drill", "--config", node.config).stdout
         assert [line.split(": ")[0] for line in drilled.splitlines()] == [gone.url, good.url]
         at = moment()
-        shutil.rmtree(gone.directory)
+        gone.remove()
         node.sql(db, "DELETE FROM t")
         said = cluster.command("restore", db, "--in-place", "--at", at, "--config", node.config)
         assert "To take it back" in said.stdout and node.sql(db, COUNT) == [[40]]

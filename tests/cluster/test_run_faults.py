@@ -146,14 +146,22 @@ def test_a_frozen_guard_loses_its_instance(site, name):
     check_counts(site.leader(), name, [before, site.answer("/count", other_than=holder)])
 
 
-def test_an_orphan_loses_its_locks_and_the_next_guard_kills_it(site, name):
-    """Rule 55, Rule 56. Its node lives, and would renew its file lock and keep its write lock for ever."""
+@pytest.mark.parametrize("has_file_lock", [True, False])
+def test_an_orphan_loses_its_locks_and_the_next_guard_kills_it(site, name, has_file_lock):
+    """Rule 55, Rule 56. Its node lives, and would renew its file lock and keep its write lock for ever. The holder of a
+    lost file lock is killed by that node, so only an orphan without one is left for the guard."""
     holder = site.followers()[0]
-    guard, before = start(site, name, holder, extra=["--child"])
+    guard, before = start(
+        site, name, holder, extra=["--child"] + ["--no-lock"] * (not has_file_lock)
+    )
     site.answer("/hold")
     guard.kill(with_watchdog=True)
     after = site.answer("/count", other_than=holder)
-    assert after["count"] == 2 and is_alive(before["pid"])
+    assert after["count"] == 2
+    if has_file_lock:
+        wait_for(lambda: not is_alive(before["pid"]), LONG, "the end of the orphan")
+    else:
+        assert is_alive(before["pid"])
     guard.start()
     assert not is_alive(before["pid"])
     wait_for(

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import sqlite3
 import sys
 import time
@@ -36,6 +37,11 @@ class Target:
 
     def restore(self, db, file, *options):
         return json.loads(self.command("restore", db, file, "--force", "--json", *options).stdout)
+
+    def remove(self):
+        """The directory vanishes at once, although the leader may be writing to it."""
+        away = self.directory.rename(self.directory.with_suffix(".removed"))
+        shutil.rmtree(away, ignore_errors=True)
 
     def lines(self, db):
         return json.loads(self.command("backup", "list", db, "--json").stdout)

@@ -9,6 +9,7 @@ migration would. The flaws are:
 - `fails`: like `unhealthy`, but it exits when FILE exists;
 - `late`: it works until FILE exists, and exits from then on;
 - `tcp` and `udp`: it fetches one order from a `Queue` on the port FILE, acknowledges it, and exits;
+- `unix`: it fetches one order from the Unix socket FILE, acknowledges it, and exits when that connection ends;
 - `alone`: like `broken`, after it has talked to itself, and has found the port FILE closed.
 """
 
@@ -64,9 +65,16 @@ def serve(port, version, flaw="", file=""):
     signal.signal(signal.SIGTERM, lambda *_: stopping.set())
     if flaw in SOCKET_TYPES:
         fetch_order(database, SOCKET_TYPES[flaw], int(file))
+    if flaw == "unix":
+        with socket.socket(socket.AF_UNIX) as queue:
+            queue.connect(file)
+            with database:
+                database.execute("insert into orders values (?)", (int(queue.recv(100)),))
+            queue.send(b"done")
+            queue.recv(1)
     if flaw == "alone":
         talk_to_itself(int(file))
-    if flaw in ("broken", "alone", *SOCKET_TYPES):
+    if flaw in ("broken", "alone", "unix", *SOCKET_TYPES):
         sys.exit("the migration has failed")
     with socket.create_server(("127.0.0.1", int(port))) as server:
         server.settimeout(0.02)

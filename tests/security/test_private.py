@@ -26,7 +26,7 @@ def as_user(user, *command):
 
 
 def create(path, user=0, umask="022"):
-    script = f"umask {umask}; exec sqlite3 \"$0\" 'CREATE TABLE t(x); INSERT INTO t VALUES (1)'"
+    script = f"umask {umask}; exec sqlite3 -cmd '.timeout 60000' \"$0\" 'CREATE TABLE t(x); INSERT INTO t VALUES (1)'"
     done = as_user(user, "sh", "-c", script, path)
     assert done.returncode == 0, done.stderr
 

@@ -118,7 +118,8 @@ with subtest("no client reaches an update whose health check does not pass"):
     put(n1, "/root/shop/compose.yaml", PROJECT.replace("counter:1", f"counter:2\n    {check}"))
     put(n1, "/root/shop/web.env", "VERSION=bad")
     make_s6_image(n1, "counter:2", "python3 /usr/local/share/counter.py /data")
-    told = n1.fail("litefs-py app update shop --start-timeout 5s --yes 2>&1", timeout=240)
+    # The containers have to be up within the timeout, so that the health check is what fails.
+    told = n1.fail("litefs-py app update shop --start-timeout 25s --yes 2>&1", timeout=240)
     t.assertRegex(told, "(?s)shop runs again as it did before.*taken back.*has no verdict")
     t.assertEqual(versions_counted(n3, "direct", f"{ADDRESS}:8080"), {"secret$1"})
     n3.succeed("systemctl stop counting-direct")

@@ -621,8 +621,10 @@ impl Adoption {
     /// Why this machine could not make all clients wait until a new release has passed its first check.
     pub fn obstacle_to_holding(&self) -> Option<&'static str> {
         let of_socket = |_| "other users can reach its Unix socket";
+        let of_connection = |_| "it is connected to the Unix socket of another program";
         holding::obstacle(&self.settings, &self.payload, Some(&self.seen.observed))
             .or_else(|| holding::shared_socket(&self.payload).map(of_socket))
+            .or_else(|| holding::outside_socket(&self.payload.processes()).map(of_connection))
     }
 
     /// How the instance that runs on this machine now differs from the original.

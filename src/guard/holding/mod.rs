@@ -7,7 +7,8 @@
 //!
 //! An instance can also fetch work by itself, through a tunnel or from a queue. Many cannot start without their own
 //! connections, so the firewall holds the answers to those only until the log says that the release is exposed. The [`starts`]
-//! of services wait for the firewall, so that it misses none.
+//! of services wait for the firewall, so that it misses none. Connections over [`unix_sockets`] cannot be held, so the guard looks
+//! for them.
 //!
 //! Whenever [`ClosedPorts`] cannot be sure that it has kept all clients away, it returns an error. The guard then tells
 //! the leader, and no automatic step takes the data back.
@@ -17,29 +18,25 @@ mod firewall;
 mod networks;
 mod rules;
 mod starts;
+mod unix_sockets;
 mod watch;
 
 use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-
-use procfs::net::UnixState;
-use procfs::process::Process;
 
 use super::blocking;
 use super::compose::config::Published;
 use super::health::Probe;
-use super::observation::{Observed, Port, Protocol, listening_ports, sockets_of};
+use super::observation::{Observed, Port, Protocol, listening_ports};
 use super::payload::Payload;
 use super::settings::Settings;
 use firewall::Firewall;
 pub use firewall::{Hold, remove as remove_firewall};
-use litefs_py_base::applications::EXEC_SOCKET;
 pub use starts::await_firewall;
+pub use unix_sockets::{outside_socket, shared_socket};
 use watch::Watch;
 
 /// How often the closed ports follow an instance that is on trial.
@@ -86,29 +83,6 @@ fn obstacle_to_closing(settings: &Settings, payload: &Payload) -> Option<&'stati
         return None;
     }
     firewall::obstacle().or_else(|| networks::obstacle(&payload.plan.as_deref()?.0.config))
-}
-
-/// A Unix socket on which the instance takes connections of other users. No firewall covers that. Blocks.
-pub fn shared_socket(payload: &Payload) -> Option<PathBuf> {
-    // The sockets of a container are in its own file system.
-    if payload.project().is_some() {
-        return None;
-    }
-    payload.processes().into_iter().find_map(|pid| {
-        let process = Process::new(pid.cast_signed()).ok()?;
-        let own: BTreeSet<_> = sockets_of(&process).collect();
-        let listening = process.unix().ok()?.into_iter().filter(|socket| {
-            own.contains(&socket.inode)
-                && i32::from(socket.socket_type) == libc::SOCK_STREAM
-                && socket.state == UnixState::UNCONNECTED
-        });
-        let root = PathBuf::from(format!("/proc/{pid}/root"));
-        let is_writable =
-            |path: &Path| root.join(path).metadata().is_ok_and(|it| it.mode() & 0o022 != 0);
-        listening.filter_map(|socket| socket.path).find(|path| {
-            !path.ends_with(EXEC_SOCKET) && path.strip_prefix("/").is_ok_and(is_writable)
-        })
-    })
 }
 
 enum Means {
@@ -173,10 +147,16 @@ impl ClosedPorts {
             Means::Watch(watch) => watch.look(checks)?,
         }
         let payload = Arc::clone(&self.payload);
-        match blocking::run(move || Ok(shared_socket(&payload))).await? {
-            Some(path) => Err(io::Error::other(format!("it listens on {}", path.display()))),
-            None => Ok(()),
-        }
+        blocking::run(move || {
+            if let Some(path) = shared_socket(&payload) {
+                Err(io::Error::other(format!("it listens on {}", path.display())))
+            } else if let Some(path) = outside_socket(&payload.processes()) {
+                Err(io::Error::other(format!("it has connected to {}", path.display())))
+            } else {
+                Ok(())
+            }
+        })
+        .await
     }
 
     /// Lets the instance's own connections through. Call it only when the log says that the release is exposed.

@@ -148,9 +148,7 @@ impl<'a> Survey<'a> {
                 self.visit(top, 0, &mut undecided);
             }
         }
-        let has_root = self.identity.uids.is_empty() || self.processes.iter().any(|it| it.uid == 0);
-        let hints = hints.iter().filter(|_| has_root);
-        let named = self.named_by_root().chain(hints.map(PathBuf::as_path));
+        let named = self.named_by_root().chain(hints.iter().map(PathBuf::as_path));
         // The first test goes by the name, so that it asks no mount.
         let real = named.filter(|it| self.is_open(it)).filter_map(|it| it.canonicalize().ok());
         for directory in real.collect::<BTreeSet<_>>() {
@@ -163,7 +161,8 @@ impl<'a> Survey<'a> {
                 && is_wanted(&directory)
                 && self.is_open(&directory)
                 && let Some(found) = directory.metadata().ok().filter(Metadata::is_dir)
-                && self.is_mounted_writable(&directory)
+                // A directory with the application's name may have data that others write, such as the songs of a media server.
+                && (hints.contains(&directory) || self.is_mounted_writable(&directory))
             {
                 self.judge(&directory, &found, &mut undecided);
             }
@@ -210,6 +209,10 @@ impl<'a> Survey<'a> {
             return;
         }
         let is_home = self.homes.iter().any(|home| home == directory);
+        if is_home && self.works_in(directory) {
+            undecided.with_data.insert(directory.to_owned());
+            return;
+        }
         if LASTING.iter().any(|top| Path::new(top) == directory) || is_home {
             let is_kept = |file: &Path, found: &Metadata| {
                 self.identity.owns(found) && (!is_home || is_database(file))
@@ -225,6 +228,17 @@ impl<'a> Survey<'a> {
         for (inner, _) in entries(directory).filter(|(_, kind)| kind.is_dir()) {
             self.visit(&inner, depth + 1, undecided);
         }
+    }
+
+    /// Whether a home is the working directory of a process, and has a visible file that has changed since the start.
+    fn works_in(&self, home: &Path) -> bool {
+        let is_recent = |file: &Path, found: &Metadata| {
+            let is_hidden =
+                file.file_name().is_some_and(|it| it.as_encoded_bytes().starts_with(b"."));
+            !is_hidden && self.identity.owns(found) && is_changed_after(found, self.started)
+        };
+        self.processes.iter().any(|process| process.working_directory == home)
+            && !self.files_in(home, &is_recent).is_empty()
     }
 
     /// Adds a writable directory to the findings. Returns false if the directories in it have to be judged by themselves.

@@ -118,3 +118,35 @@ fn no_directory_above_a_derived_place_is_offered() {
     let found = survey.search(&[top], &[], &|_| true);
     assert_eq!(names(top, &found.with_data), ["wiki/key", "wiki/uploads"]);
 }
+
+#[test]
+fn a_directory_with_the_name_of_the_application_counts_although_only_others_write_there() {
+    let top = tree(&[("player/", 0, 0, 0o755), ("player/song", 0, 0, 0o644)]);
+    let (top, processes) = (top.path(), [process(OWN)]);
+    let survey = Survey::within(&processes, &[], Vec::new());
+    assert_eq!(survey.search(&[top], &[], &|_| true), Undecided::default());
+    let found = survey.search(&[top], &[top.join("player")], &|_| true);
+    assert_eq!(names(top, &found.with_data), ["player"]);
+}
+
+#[test]
+fn a_home_is_a_place_if_a_process_works_there_and_has_saved_a_file() {
+    let top = tree(&[
+        ("ada/", OWN, OWN, 0o700),
+        ("ada/.history", OWN, OWN, 0o600),
+        ("ada/note", OWN, OWN, 0o600),
+    ]);
+    let (top, home) = (top.path(), top.path().join("ada"));
+    let found = |working_directory: &Path| {
+        let started = Some(SystemTime::UNIX_EPOCH);
+        let processes =
+            [Process { working_directory: working_directory.into(), started, ..process(OWN) }];
+        let mut survey = Survey::within(&processes, &[], Vec::new());
+        survey.homes = vec![home.clone()];
+        names(top, &survey.search(&[top], &[], &|_| true).with_data)
+    };
+    assert_eq!(found(&home), ["ada"]);
+    assert!(found(Path::new("/")).is_empty());
+    fs::remove_file(home.join("note")).unwrap();
+    assert!(found(&home).is_empty());
+}

@@ -1,0 +1,84 @@
+//! Finds the Unix sockets through which an instance can get work. No firewall covers those. All calls block.
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use procfs::net::UnixState;
+use procfs::process::{FDTarget, Process};
+use rustix::net::sockopt::{socket_acceptconn, socket_type};
+use rustix::net::{SocketAddrAny, SocketAddrUnix, SocketType, getpeername, getsockname};
+use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
+
+use crate::observation::sockets_of;
+use crate::payload::Payload;
+use crate::systemd::PERMITS;
+use litefs_py_base::applications::EXEC_SOCKET;
+
+/// These sockets bring no work: those of the journal, the system bus, the lookup of names, the node and the guard.
+const OF_THE_MACHINE: [&str; 7] = [
+    "/run/systemd",
+    "/run/dbus",
+    "/var/run/dbus",
+    "/var/run/nscd",
+    "/var/lib/sss",
+    "/run/litefs-py",
+    PERMITS,
+];
+
+/// A Unix socket on which the instance takes connections of other users.
+pub fn shared_socket(payload: &Payload) -> Option<PathBuf> {
+    // The sockets of a container are in its own file system.
+    if payload.project().is_some() {
+        return None;
+    }
+    payload.processes().into_iter().find_map(|pid| {
+        let process = Process::new(pid.cast_signed()).ok()?;
+        let own: BTreeSet<_> = sockets_of(&process).collect();
+        let listening = process.unix().ok()?.into_iter().filter(|socket| {
+            own.contains(&socket.inode)
+                && i32::from(socket.socket_type) == libc::SOCK_STREAM
+                && socket.state == UnixState::UNCONNECTED
+        });
+        let root = PathBuf::from(format!("/proc/{pid}/root"));
+        let is_writable =
+            |path: &Path| root.join(path).metadata().is_ok_and(|it| it.mode() & 0o022 != 0);
+        listening.filter_map(|socket| socket.path).find(|path| {
+            !path.ends_with(EXEC_SOCKET) && path.strip_prefix("/").is_ok_and(is_writable)
+        })
+    })
+}
+
+/// Copies of the sockets that a process has open (`pidfd_getfd(2)`).
+fn copy_sockets(pid: u32) -> Option<impl Iterator<Item = OwnedFd>> {
+    let process = pidfd_open(Pid::from_raw(pid.cast_signed())?, PidfdFlags::empty()).ok()?;
+    let all = Process::new(pid.cast_signed()).ok()?.fd().ok()?.flatten();
+    let sockets = all.filter(|open| matches!(open.target, FDTarget::Socket(_)));
+    Some(sockets.filter_map(move |it| pidfd_getfd(&process, it.fd, PidfdGetfdFlags::empty()).ok()))
+}
+
+/// The path of a Unix socket, or its abstract name. Returns `None` for an unnamed socket, and for another family.
+fn name_of(address: SocketAddrAny) -> Option<PathBuf> {
+    let address = SocketAddrUnix::try_from(address).ok()?;
+    let name = address.path_bytes().or(address.abstract_name())?;
+    Some(OsStr::from_bytes(name).into())
+}
+
+/// The Unix socket of another program to which these processes have a connection, such as that of a queue.
+pub fn outside_socket(pids: &[u32]) -> Option<PathBuf> {
+    let (mut listening, mut connected) = (BTreeSet::new(), BTreeSet::new());
+    for socket in pids.iter().copied().filter_map(copy_sockets).flatten() {
+        if socket_acceptconn(&socket) == Ok(true) {
+            listening.extend(getsockname(&socket).ok().and_then(name_of));
+        } else if socket_type(&socket) != Ok(SocketType::DGRAM)
+            && let Some(name) = getpeername(&socket).ok().flatten().and_then(name_of)
+            && !OF_THE_MACHINE.iter().any(|directory| name.starts_with(directory))
+        {
+            connected.insert(name);
+        }
+    }
+    connected.difference(&listening).next().cloned()
+}
