@@ -67,7 +67,7 @@ test: ## the tests that need only Rust, a C compiler and Python
 	@python3 tests/scripts/steps.py test $(STEPS)
 
 verify: ## the other tests and lints that CI runs; needs root, /dev/fuse and apt
-	@tests/scripts/setup.sh verify system rust lints web restic go litefs s3 ntfy packages nixpkgs
+	@tests/scripts/setup.sh verify system rust lints
 	@python3 tests/scripts/steps.py verify $(STEPS)
 
 torture: ## a fresh sample of the grids and long runs, for two hours; PART=nemesis-3 for one part, PART=--all for all

@@ -33,6 +33,8 @@ pub struct Certificates {
     name: String,
     cluster: String,
     current: Mutex<Loaded>,
+    /// A certificate, and the CA that is known to have signed it.
+    verified: Mutex<Option<[String; 2]>>,
 }
 
 #[derive(Clone)]
@@ -63,7 +65,7 @@ impl Certificates {
         let current = Mutex::new(Loaded { identity, ca_pem, interim: Interim::Unused });
         let name = config.node.name.clone();
         let cluster = config.cluster.clone();
-        Ok(Self { settings, name, cluster, current })
+        Ok(Self { settings, name, cluster, current, verified: Mutex::default() })
     }
 
     fn current(&self) -> Loaded {
@@ -107,7 +109,17 @@ impl Certificates {
         let time = SystemTime::now();
         !dates.contains(&time)
             || dates.end < time + self.settings.validity / 3
-            || !self.is_signed_by(&now, signing_ca)
+            || !self.is_known_to_be_signed_by(&now, signing_ca)
+    }
+
+    /// A signature is verified only once, because that would be a tenth of the work of an idle node.
+    fn is_known_to_be_signed_by(&self, loaded: &Loaded, ca_pem: &str) -> bool {
+        let pair = Some([loaded.identity.chain_pem.clone(), ca_pem.to_owned()]);
+        let mut verified = self.verified.lock();
+        if *verified != pair && self.is_signed_by(loaded, ca_pem) {
+            verified.clone_from(&pair);
+        }
+        *verified == pair
     }
 
     fn is_signed_by(&self, loaded: &Loaded, ca_pem: &str) -> bool {

@@ -130,10 +130,10 @@ def write_times(results: list[Result], path: Path) -> None:
 
 
 def report(results: list[Result]) -> int:
-    """Prints the table, the skips, the failures and the closing line. Returns the exit code."""
+    """Prints the table with the dearest steps first, the skips, the failures and the closing line. Returns the exit code."""
     columns = "{:<16} {:>7} {:>7} {:>8} {:>8} {:>12}"
     print("\n" + columns.format("step", "passed", "failed", "skipped", "seconds", "cpu seconds"))
-    for result in results:
+    for result in sorted(results, key=lambda result: -result.cpu_seconds):
         counts, times = result.counts, (round(result.seconds), round(result.cpu_seconds))
         print(columns.format(result.name, counts.passed, counts.failed, counts.skipped, *times))
     every = [result.counts for result in results]

@@ -26,7 +26,7 @@ from reports import (
     report,
     write_times,
 )
-from runner import LOGS, ROOT, SLOTS, Step, log_of, run_all
+from runner import CORE_PAIRS, LOGS, ROOT, SLOTS, SLOTS_PER_PAIR, Step, log_of, run_all
 
 VENV = ROOT / ".venv" / "bin"
 TOOLS = ROOT / "target" / "tools" / "bin"
@@ -41,7 +41,7 @@ PROGRAM = str(ROOT / "target" / "debug" / "litefs-py")
 TEST_ENVIRONMENT = {
     "LITEFS_PY": PROGRAM,
     # The tests share the processors, so their deadlines are longer (tests/harness/processes.py).
-    "LITEFS_PY_TIMEOUT_FACTOR": str(SLOTS),
+    "LITEFS_PY_TIMEOUT_FACTOR": str(SLOTS_PER_PAIR),
 }
 
 # Runs Django's own tests on a mount: those about databases, or all of them with --all.
@@ -111,7 +111,8 @@ def downloads_step() -> Step:
         ["cargo", "fetch", "--locked"],
         [sys.executable, "tests/sqlite_programs/source.py", "--download"],
     ]
-    return Step("downloads", commands, count_nothing, {"PYTHONPATH": str(ROOT / "tests")}, slots=0)
+    environment = {"PYTHONPATH": str(ROOT / "tests")}
+    return Step("downloads", commands, count_nothing, environment, needs=("tools",), slots=0)
 
 
 # Lints
@@ -266,7 +267,7 @@ def package_steps() -> list[Step]:
         pytest_step("packages", "tests/packaging"),
     ]
     return [
-        Step("pack", pack, count_nothing, environment, needs=("build",), slots=0),
+        Step("pack", pack, count_nothing, environment, needs=("build", "tools"), slots=0),
         *(replace(step, environment=environment, needs=("pack", "tools")) for step in users),
     ]
 
@@ -310,9 +311,10 @@ def verify_steps() -> list[Step]:
         # After `make test` there is nothing left to compile for this step.
         build_step("unit build", *UNIT_TESTS),
         build_step("build", "--profile=dev", *optimised),
-        tools_step("nextest"),
+        # These are installed while the compiler works.
+        tools_step("nextest", "web", "restic", "go", "litefs", "s3", "ntfy", "packages", "nixpkgs"),
         downloads_step(),
-        pytest_step("cluster", "tests/cluster", slots=3),
+        pytest_step("cluster", "tests/cluster", slots=3 * CORE_PAIRS),
         nextest_step("write path", QUICK_TARGETS),
         nextest_step("power loss", LONG_TARGETS),
         replace(root_units, needs=(*root_units.needs, "unit build")),

@@ -27,7 +27,7 @@ pub fn check(problem: &SafetyProblem, node: &str) -> Check {
     let SafetyProblem { kind, level, subject, text, next_step, is_planned, .. } = problem;
     let (name, is_wrong) = match kind {
         ProblemKind::BackupFailing | ProblemKind::TestRestoreFailed => ("backup", !is_planned),
-        ProblemKind::ProgramsUnseen => ("programs", subject == node),
+        ProblemKind::ProgramsUnseen if subject == node => ("programs", true),
         ProblemKind::CertificateExpiring => ("problem", *level == SafetyLevel::Failing),
         ProblemKind::SettingsDiffer | ProblemKind::BackupSettingsDiffer => ("settings", false),
         ProblemKind::NotifyFailing => ("notify", false),

@@ -19,8 +19,9 @@ const EXPIRY_DELAY_MS: i64 = 10_000;
 pub struct Instances(BTreeMap<String, Last>);
 
 enum Last {
-    /// It has been ready, and is not now.
-    Unready(SafetyLevel),
+    /// It has been ready, and is not now. That is also how an orderly stop of its guard begins, so people see this outage
+    /// only if the same instance comes back.
+    Unready(Box<Entry>),
     /// A release or a restore has stopped it. The next start belongs to that.
     Replaced,
     Stopped(NodeId),
@@ -46,6 +47,10 @@ impl Applying<'_> {
     fn incident(&self, kind: IncidentKind, application: &str, what: &str) -> Incident {
         let text = format!("{application} {what}");
         Incident::new(kind, application, &text, self.now_ms, self.name).momentary()
+    }
+
+    fn note(&self, incident: Incident) -> Entry {
+        Entry { index: Some(self.index), ..incident.into() }
     }
 
     /// An instance has ended at this time.
@@ -123,6 +128,7 @@ impl Instances {
         list: &List,
     ) -> Vec<Entry> {
         self.0.retain(|name, _| after.get(name).is_some());
+        let mut revised = Vec::new();
         let changed = after.all().filter_map(|(name, now)| {
             let earlier = before.get(name).filter(|earlier| earlier.index != now.index);
             // A release is one incident, with its stops, starts and failures.
@@ -135,21 +141,24 @@ impl Instances {
                     }
                     None
                 } else {
-                    earlier.and_then(|it| self.describe(name, (it, now), entry, list))
+                    earlier.and_then(|it| self.describe(name, (it, now), entry, list, &mut revised))
                 };
             let known = last_release(before, name).map(|release| release.number);
             let ended = last_release(after, name).filter(|release| Some(release.number) > known);
             ended.and_then(|release| entry.release(name, release)).or(change)
         });
-        changed.map(|incident| Entry { index: Some(entry.index), ..incident.into() }).collect()
+        let changed: Vec<_> = changed.map(|incident| entry.note(incident)).collect();
+        [changed, revised].concat()
     }
 
+    /// Returns the incident of this entry, and adds to `outages` what has changed about an instance that is not ready.
     fn describe(
         &mut self,
         name: &str,
         (before, after): (&Application, &Application),
         entry: &Applying<'_>,
         list: &List,
+        outages: &mut Vec<Entry>,
     ) -> Option<Incident> {
         if before.goal != Goal::Stop && after.goal == Goal::Stop {
             self.0.remove(name);
@@ -164,19 +173,28 @@ impl Instances {
                 let node = (entry.name_of)(new.node);
                 if old.is_ready && !new.is_ready {
                     let level = entry.level_of_loss(&node, list);
-                    self.0.insert(name.to_owned(), Last::Unready(level));
                     let what = format!("stopped serving on {node}");
-                    return Some(entry.outage(name, &what, level, entry.now_ms));
+                    let outage = entry.note(entry.outage(name, &what, level, entry.now_ms));
+                    outages.push(Entry { is_brief: true, ..outage.clone() });
+                    self.0.insert(name.to_owned(), Last::Unready(Box::new(outage)));
                 }
                 if old.is_ready || !new.is_ready {
                     return None;
                 }
-                let Last::Unready(level) = self.0.remove(name)? else { return None };
+                let Last::Unready(outage) = self.0.remove(name)? else { return None };
+                let level = outage.incident.level;
+                outages.push(*outage);
                 Some(entry.failover(name, &format!("restarted on {node}"), level))
             }
             (_, Some(new)) => self.begun(name, new, entry),
             (Some(old), None) if after.goal != Goal::Stop => {
-                self.ended(name, old.node, (before, after), entry, list)
+                let mut unready_ms = entry.now_ms;
+                if let Some(Last::Unready(outage)) = self.0.remove(name) {
+                    unready_ms = outage.incident.since_ms;
+                    outages.push(Entry { is_brief: true, ..with_end(&outage, entry.now_ms) });
+                }
+                let outage = self.ended(name, old.node, (before, after), entry, list)?;
+                Some(Incident { since_ms: outage.since_ms.min(unready_ms), ..outage })
             }
             (_, None) => None,
         }
@@ -236,6 +254,11 @@ impl Instances {
     }
 }
 
+fn with_end(entry: &Entry, now_ms: i64) -> Entry {
+    let until_ms = Some(now_ms.max(entry.incident.since_ms.saturating_add(1)));
+    Entry { incident: Incident { until_ms, ..entry.incident.clone() }, ..entry.clone() }
+}
+
 /// Ends the outage of each application that runs again, or is no longer meant to.
 pub fn end_outages(list: &mut List, status: &Status, now_ms: i64) {
     let is_over = |Entry { incident, index, .. }: &&Entry| {
@@ -248,11 +271,8 @@ pub fn end_outages(list: &mut List, status: &Status, now_ms: i64) {
                     && matches!(one.state, ApplicationState::Running | ApplicationState::Stopped)
             })
     };
-    let end = |entry: &Entry| {
-        let until_ms = Some(now_ms.max(entry.incident.since_ms.saturating_add(1)));
-        Entry { incident: Incident { until_ms, ..entry.incident.clone() }, ..entry.clone() }
-    };
-    let ended: Vec<_> = list.entries().iter().filter(is_over).map(end).collect();
+    let ended: Vec<_> =
+        list.entries().iter().filter(is_over).map(|it| with_end(it, now_ms)).collect();
     if !ended.is_empty() {
         list.merge(ended);
     }
