@@ -14,7 +14,9 @@ def job(node, number):
     # It watches its directory only after its first scan.
     node.wait_until_succeeds("grep -s ^inotify /proc/$(pidof -s minidlnad)/fdinfo/*", timeout=120)
     make_song(node, f"/var/lib/minidlna/song{number}.wav")
-    node.wait_until_succeeds(f"{BROWSE} | grep song{number}", timeout=60)
+    # After a start it finds the earlier songs in the background, in any order.
+    for song in up_to(number, "song{}"):
+        node.wait_until_succeeds(f"{BROWSE} | grep {song}", timeout=60)
     listed = node.succeed(BROWSE)
     t.assertEqual(sorted(re.findall(r"song\d", listed)), up_to(number, "song{}"))
     for item in re.findall(r"/MediaItems/\d+\.wav", listed):

@@ -390,7 +390,7 @@ impl Adoption {
     }
 
     /// What stays on each machine by itself.
-    fn local(&self) -> Vec<PathBuf> {
+    fn local(&self) -> BTreeSet<PathBuf> {
         let Some(((_, layout), capture)) = self.payload.plan.as_deref().zip(self.capture.as_ref())
         else {
             return self.settings.choices.local.iter().chain(&self.seen.local).cloned().collect();

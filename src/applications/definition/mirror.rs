@@ -404,7 +404,8 @@ impl Mirror {
         self.finish(within, found).map(|()| Some(hashes))
     }
 
-    /// Writes only the blocks that differ from the last pass. New blocks of zeros become holes.
+    /// Writes only the blocks that differ from the last pass. If the original has holes, new blocks of zeros become holes.
+    /// Other files get none, because a program may take a file with holes for unfinished (MiniDLNA, `monitor.c`).
     fn copy_blocks(
         &self,
         source: &File,
@@ -421,6 +422,8 @@ impl Mirror {
                 .open(join(&self.to, within))
         };
         let mut target = if last.is_none() { Some(open()?) } else { None };
+        // stat(2) counts in units of 512 bytes.
+        let has_holes = found.blocks() * 512 < found.len();
         let mut hashes = Vec::new();
         let mut buffer = Vec::with_capacity(BUFFER_BYTES.min(found.len() as usize + 1));
         let mut len = 0;
@@ -429,7 +432,7 @@ impl Mirror {
                 let hash = self.hasher.hash_one(block);
                 let is_there = match last.and_then(|last| last.get(hashes.len())) {
                     Some(known) => *known == hash,
-                    None => block.iter().all(|byte| *byte == 0),
+                    None => has_holes && block.iter().all(|byte| *byte == 0),
                 };
                 if !is_there {
                     let file = target.take().map_or_else(open, Ok)?;
@@ -522,6 +525,23 @@ mod tests {
             shell(script);
             mirror.pass(&|_, _, _| {}).unwrap();
             assert!(listing(&to) == listing(&from), "after {script}");
+        }
+    }
+
+    #[test]
+    fn a_copy_has_holes_only_if_its_original_has_some() {
+        let top = tempfile::tempdir().unwrap();
+        let [from, to] = ["from", "to"].map(|name| top.path().join(name));
+        fs::create_dir(&from).unwrap();
+        fs::write(from.join("silence"), vec![0; 4 * BLOCK_BYTES]).unwrap();
+        File::create(from.join("sparse")).unwrap().set_len(4 * BLOCK_BYTES as u64).unwrap();
+        copy_all("from", &from, &to, &|_, _, _| {}).unwrap();
+        for name in ["silence", "sparse"] {
+            let [original, copy] = [&from, &to].map(|directory| {
+                let found = directory.join(name).metadata().unwrap();
+                found.blocks() * 512 < found.len()
+            });
+            assert_eq!(copy, original, "{name}");
         }
     }
 
