@@ -17,6 +17,11 @@ static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
 
 /// Starts the log.
 pub fn init(settings: &LogSettings) -> Result<(), Failure> {
+    init_as("litefs-py", settings)
+}
+
+/// Starts a log whose lines have this identifier in the journal. The unit's `SyslogIdentifier` does not apply to them.
+pub fn init_as(identifier: &str, settings: &LogSettings) -> Result<(), Failure> {
     let (filter, handle) = reload::Layer::new(targets(settings.level));
     let registry = tracing_subscriber::registry().with(filter);
     let _ = FILTER.set(handle);
@@ -30,7 +35,9 @@ pub fn init(settings: &LogSettings) -> Result<(), Failure> {
         _ => None,
     };
     let begun = match (journal, settings.format) {
-        (Some(journal), _) => registry.with(journal).try_init(),
+        (Some(journal), _) => {
+            registry.with(journal.with_syslog_identifier(identifier.to_owned())).try_init()
+        }
         (None, LogFormat::Json) => registry.with(text.json()).try_init(),
         (None, _) => registry.with(text).try_init(),
     };

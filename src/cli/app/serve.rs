@@ -252,7 +252,7 @@ pub fn run_guard(GuardArgs { name, target }: &GuardArgs) -> Result<(), Failure> 
     if dev.is_some() {
         logging::init_plain(config.log.level)?;
     } else {
-        logging::init(&config.log)?;
+        logging::init_as(name, &config.log)?;
     }
     block_on(async {
         let mut station = run::open_station(target, name).await?;
