@@ -167,7 +167,8 @@ def test_rule_158_an_order_that_has_come_through_a_unix_socket_stays(shop, clust
             with queue.accept()[0] as worker:
                 worker.send(b"%d" % Queue.ORDER)
                 assert worker.recv(100) == b"done"
-                wait_for(lambda: "has connected to" in shop.ask("logs").stdout, 60, "the guard")
+                noticed = f"has connected to {directory}/queue"
+                wait_for(lambda: noticed in shop.ask("logs").stdout, 60, "the guard")
             wait_for(lambda: phase(shop) is None, 120, "the end of the update")
     assert outcomes(shop)[1] == "update failed" and Queue.ORDER in shop.column("orders")
 

@@ -63,7 +63,8 @@ fn copy_sockets(pid: u32) -> Option<impl Iterator<Item = OwnedFd>> {
 /// The path of a Unix socket, or its abstract name. Returns `None` for an unnamed socket, and for another family.
 fn name_of(address: SocketAddrAny) -> Option<PathBuf> {
     let address = SocketAddrUnix::try_from(address).ok()?;
-    let name = address.path_bytes().or(address.abstract_name())?;
+    // rustix gives an unnamed socket, such as one of a pair, an empty abstract name (`read_sockaddr_unix`).
+    let name = address.path_bytes().or(address.abstract_name()).filter(|name| !name.is_empty())?;
     Some(OsStr::from_bytes(name).into())
 }
 
@@ -81,4 +82,40 @@ pub fn outside_socket(pids: &[u32]) -> Option<PathBuf> {
         }
     }
     connected.difference(&listening).next().cloned()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::{UnixListener, UnixStream};
+    use std::process::Command;
+
+    use super::*;
+
+    /// What is found in a process that has these two sockets.
+    fn found_with(first: impl Into<OwnedFd>, second: impl Into<OwnedFd>) -> Option<PathBuf> {
+        let mut command = Command::new("sleep");
+        let mut child =
+            command.arg("60").stdin(first.into()).stdout(second.into()).spawn().unwrap();
+        let found = outside_socket(&[child.id()]);
+        child.kill().unwrap();
+        child.wait().unwrap();
+        found
+    }
+
+    #[test]
+    fn a_pair_of_sockets_leads_to_no_other_program() {
+        let (first, second) = UnixStream::pair().unwrap();
+        assert_eq!(name_of(getpeername(&first).unwrap().unwrap()), None);
+        assert_eq!(found_with(first, second), None);
+    }
+
+    #[test]
+    fn a_connection_to_its_own_socket_leads_to_no_other_program() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("own");
+        let listener = UnixListener::bind(&path).unwrap();
+        let connection = UnixStream::connect(&path).unwrap();
+        assert_eq!(name_of(getpeername(&connection).unwrap().unwrap()), Some(path));
+        assert_eq!(found_with(listener, connection), None);
+    }
 }
