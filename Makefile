@@ -2,7 +2,7 @@
 # `make help` lists them.
 
 .DEFAULT_GOAL := help
-.PHONY: help build dist wheels static deb oci qcow2 release fmt lint test verify torture bench demo setup
+.PHONY: help build dist wheels static deb oci qcow2 release generate fmt lint test verify torture bench demo setup
 
 # The parts of `make torture` (tests/scripts/torture_parts.py lists them); empty: a sample; --all: all of them.
 # The parts of `make bench` (tests/bench/bench.py lists them), and its options: PART='writes reads --quick'.
@@ -51,6 +51,11 @@ qcow2: deb ## the disk of a machine, for BIOS and UEFI: target/packages/litefs-p
 release: ## all that a user would download, for x86-64 and aarch64, into target/download; as root; about 45 minutes
 	@tests/scripts/setup.sh rust uv litefs static packages images aarch64
 	python3 images/packaging/release.py
+
+generate: ## renews the generated files: reference pages, Python's models and its async client
+	@tests/scripts/setup.sh rust uv nixpkgs
+	$(CACHED) debug cargo build-for-tests
+	tests/scripts/generate.sh
 
 fmt: ## formats all code
 	@tests/scripts/setup.sh rust lints python uv

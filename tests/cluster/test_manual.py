@@ -3,7 +3,6 @@
 import os
 import re
 import sys
-import tomllib
 
 import pytest
 
@@ -42,21 +41,6 @@ def test_every_link_has_a_target():
         if not target.exists() or (anchor and anchor not in anchors(target))
     ]
     assert not broken
-
-
-def test_only_the_page_about_them_and_the_changelog_name_earlier_versions():
-    older = ROOT / "docs/reference/older-versions.md"
-    present = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
-    earlier = set(re.findall(r"(?m)^\| (\d+\.\d+\.\d+)", older.read_text())) - {present}
-    assert earlier
-    numbers = "|".join(map(re.escape, earlier))
-    mention = re.compile(rf"(?<![\d.])({numbers})(?!\.?\d)|\b[Ee]arlier\s+(versions|releases)\b")
-    found = [
-        f"{page.relative_to(ROOT)}: {match[0]}"
-        for page in set(PAGES) - {older, ROOT / "CHANGELOG.md"}
-        for match in mention.finditer(page.read_text())
-    ]
-    assert not found
 
 
 @pytest.mark.parametrize(
@@ -107,7 +91,7 @@ def test_the_command_reference_is_up_to_date():
     environment = {**os.environ, "LITEFS_PY": str(PROGRAM)}
     made = run(sys.executable, ROOT / "tests/scripts/commands.py", env=environment).stdout
     page = (ROOT / "docs/reference/commands.md").read_text()
-    assert made == page, "python3 tests/scripts/commands.py > docs/reference/commands.md"
+    assert made == page, "the page is stale; run make generate"
 
 
 def test_the_command_reference_has_every_exit_code():

@@ -56,7 +56,7 @@ def test_the_models_match_the_daemons_schema():
     scope = {"__name__": "tool", "__file__": str(TOOLS / "settings.py")}
     exec((TOOLS / "settings.py").read_text(), scope)
     made = scope["models"](json.loads(said.stdout))
-    assert made == scope["TARGET"].read_text(), "litefs-py config schema | uv run tools/settings.py"
+    assert made == scope["TARGET"].read_text(), "the models are stale; run make generate"
 
 
 def test_a_receiver_needs_only_its_own_key(config):

@@ -11,5 +11,5 @@ def test_the_settings_page_is_up_to_date():
         "document"
     ]()
     assert made == (ROOT / "docs/reference/python-settings.md").read_text(), (
-        "uv run tools/settings_docs.py"
+        "the page is stale; run make generate"
     )
