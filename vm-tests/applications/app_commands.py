@@ -162,7 +162,7 @@ with subtest("a definition comes back from the backup, and runs only when root a
     again = f"litefs-py app add shop --definition {approved} --address {ADDRESS}"
     t.assertIn(REGISTRY, n2.fail(f"{again} 2>&1"))
     said(n2, f"{again} --yes", timeout=240)
-    t.assertEqual(count(n3)[::3], (5, "1"))
+    t.assertEqual(count(n3)[::3], (6, "1"))
 
 with subtest("a database outside the directory and an empty directory are reported"):
     said(n1, "litefs-py app remove shop --yes")
