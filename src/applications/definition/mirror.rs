@@ -405,7 +405,7 @@ impl Mirror {
     }
 
     /// Writes only the blocks that differ from the last pass. If the original has holes, new blocks of zeros become holes.
-    /// Other files get none, because a program may take a file with holes for unfinished (MiniDLNA, `monitor.c`).
+    /// Other files get none, because a program may take a file with holes for unfinished (`monitor.c` of `minidlna`).
     fn copy_blocks(
         &self,
         source: &File,
