@@ -83,7 +83,9 @@ impl Applying<'_> {
         });
         let own_ms = self.active_ms.filter(|_| node == self.name);
         let earliest_ms = absences.map(|one| one.since_ms).chain(own_ms).fold(renewed_ms, i64::min);
-        let changes = list.entries().iter().filter(|entry| entry.index.is_some());
+        // Another node's note of this entry, or of a later one, may have arrived already.
+        let is_earlier = |entry: &&Entry| entry.index.is_some_and(|index| index < self.index);
+        let changes = list.entries().iter().filter(is_earlier);
         let changes = changes.map(|entry| &entry.incident).filter(|one| one.subject == application);
         changes.map(|one| one.since_ms).fold(earliest_ms, i64::max).min(self.now_ms)
     }
@@ -275,5 +277,32 @@ pub fn end_outages(list: &mut List, status: &Status, now_ms: i64) {
         list.entries().iter().filter(is_over).map(|it| with_end(it, now_ms)).collect();
     if !ended.is_empty() {
         list.merge(ended);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_faster_node_does_not_make_an_outage_begin_later() {
+        let name_of = |_| String::new();
+        let on = |name, active_ms| Applying {
+            index: 21,
+            now_ms: 60_000,
+            name,
+            name_of: &name_of,
+            active_ms,
+        };
+        let mut list = List::default();
+        for (node, since_ms) in [(on("n2", None), 55_000), (on("n1", Some(1000)), 1000)] {
+            assert_eq!(node.last_running_ms("shop", "n1", 5000, &list), since_ms);
+            list.merge([node.note(node.outage(
+                "shop",
+                "went down",
+                SafetyLevel::AtRisk,
+                since_ms,
+            ))]);
+        }
     }
 }
