@@ -31,7 +31,7 @@ def answer(database, line):
 
 def serve(port, synchronous="NORMAL"):
     os.chdir(os.environ["LITEFS_PY_APP_DATA"])
-    database = sqlite3.connect("rows.db", 20, isolation_level=None)
+    database = sqlite3.connect("rows.db", timeout=20, isolation_level=None)
     database.executescript(f"""
         PRAGMA journal_mode = wal; PRAGMA synchronous = {synchronous};
         CREATE TABLE IF NOT EXISTS t(id INTEGER PRIMARY KEY, x TEXT)""")

@@ -30,7 +30,8 @@ fn busiest(before: &Sample, after: &Sample) -> Option<NodeId> {
     (count >= COMMITS_MIN && count * 3 >= total * 2).then_some(node)
 }
 
-/// Runs until the node stops. A node has to be the busiest in two samples in a row.
+/// Runs until the node stops. A node has to be the busiest in two samples in a row, with the same application, so that a
+/// new application does not get the leadership for the commits of an earlier one.
 pub async fn follow_writes(leader: Arc<Leader>) {
     let mut sample = Sample::new();
     let mut last_busiest = None;
@@ -46,14 +47,16 @@ pub async fn follow_writes(leader: Arc<Leader>) {
         let known = leader.peers.known();
         let last = |node: &NodeId| Some((*node, state.last_transaction_of(*node)?));
         let before = std::mem::replace(&mut sample, known.voters.iter().filter_map(last).collect());
-        let now = busiest(&before, &sample);
-        let is_steady = std::mem::replace(&mut last_busiest, now) == now;
-        let Some(node) = now.filter(|node| is_steady && *node != leader.peers.me()) else {
-            continue;
-        };
         let all = leader.applications();
-        let held = all.all().find(|(_, one)| one.holder() == Some(node) && !one.is_ending());
-        let Some((name, _)) = held.filter(|_| !all.drained().contains(&node)) else { continue };
+        let now = busiest(&before, &sample).and_then(|node| {
+            let held = all.all().find(|(_, one)| one.holder() == Some(node) && !one.is_ending());
+            held.map(|(name, _)| (node, name.to_owned()))
+        });
+        let is_steady = std::mem::replace(&mut last_busiest, now.clone()) == now;
+        let Some((node, name)) = now else { continue };
+        if !is_steady || node == leader.peers.me() || all.drained().contains(&node) {
+            continue;
+        }
         drop(state);
         // An election needs both disks, and a leader with a faulty one hands over by itself.
         let has_fault = |node| leader.health.disk_of(node).is_some_and(|disk| disk.fault.is_some());
