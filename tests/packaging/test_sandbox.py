@@ -1,11 +1,13 @@
-"""Builds the flake's checks and wheels in Nix's sandbox, with this machine's compilers (sandbox/). It compiles the crates
+"""Builds the flake's checks, wheels and container image in Nix's sandbox, with this machine's compilers (sandbox/). It compiles the crates
 four times. `make torture PART=nix` runs it."""
 
 import os
+import shutil
 import subprocess
+import sys
 
 import pytest
-from conftest import copy_checkout, named_nixpkgs, need
+from conftest import ROOT, copy_checkout, named_nixpkgs, need
 from sandbox import Sandbox
 from sandbox.lent import TOOLS
 
@@ -75,3 +77,15 @@ def test_a_cluster_runs_from_the_wheels(sandbox, tmp_path):
         timeout=600,
     )
     assert (done.returncode, done.stdout) == (0, "3\n"), done.stderr
+
+
+def test_the_container_image_fails_over_under_docker(sandbox, tmp_path):
+    """The scenario takes the newest image and package of a directory. It does not start the package's node."""
+    shutil.copy(sandbox.build("packages.container"), tmp_path / "litefs-py_nix.oci.tar")
+    program = sandbox.build("packages.static") / "bin/litefs-py"
+    paths = {"LITEFS_PY_PACKAGES": str(tmp_path), "LITEFS_PY_STATIC": str(program)}
+    environment = os.environ | paths | {"LITEFS_PY_PACKED": "1"}
+    run(sys.executable, ROOT / "images/packaging/deb.py", env=environment, deadline=120)
+    scenario = [ROOT / "tests/scripts/isolated", sys.executable, ROOT / "vm-tests/run"]
+    done = run(*scenario, "node_in_compose", env=environment, deadline=900)
+    assert "1 passed, 0 failed" in done.stdout

@@ -479,6 +479,8 @@ setup_sandbox() {
     has mmdebstrap || optional mmdebstrap
     has patchelf || optional patchelf
     has file || optional file
+    has jq || optional jq
+    has pigz || optional pigz
     cached nix debian-13 unpack_nix
     has micromamba || fail "no micromamba, which installs the version of Python that nixpkgs has"
     cached nix-python "$NIX_PYTHON" conda_into "python=$NIX_PYTHON"

@@ -124,7 +124,9 @@ def nix_sandbox() -> Part:
     files = [f"tests/packaging/test_{name}.py" for name in ("nixos_install", "sandbox")]
     step = Step("", [[str(VENV / "pytest"), "-q", "-ra", *files]], count_junit)
     inputs = (*MACHINES, "flake.nix", "nixos", "python", "tests")
-    return Part(step, inputs, 25).after([SETUP, "nix", "sandbox"], ["cargo", "fetch", "--locked"])
+    debian = [sys.executable, "vm-tests/run", "node_in_compose", "--prepare"]
+    fetch = ["cargo", "fetch", "--locked"]
+    return Part(step, inputs, 35).after([SETUP, "nix", "sandbox"], fetch, debian)
 
 
 def machines(minutes: int, *options: str, before: tuple[list[str], ...] = ()) -> Part:

@@ -69,6 +69,8 @@ class Lent:
                 "clippy": {
                     name: f"{rust}/bin/{name}" for name in ("cargo-clippy", "clippy-driver")
                 },
+                "jq": self.programs("jq"),
+                "pigz": self.programs("pigz"),
                 "deadnix": self.programs(TOOLS / "bin/deadnix"),
                 "nixfmt": self.programs(TOOLS / "bin/nixfmt"),
                 "shellcheck": self.programs(ROOT / ".venv/bin/shellcheck"),
@@ -79,6 +81,8 @@ class Lent:
                 "rust": output("rustc", "--version").split()[1],
             },
             "cargo": f"{rust}/bin/cargo",
+            "certificates": self.path("/etc/ssl/certs/ca-certificates.crt"),
+            "fusermount": self.path("/usr/bin/fusermount3"),
             "gcc": self.path("/usr/bin/gcc"),
             "perl": self.path("/usr/bin/perl"),
             "perlLibraries": ":".join(

@@ -4,7 +4,7 @@
   machine,
   shell,
 }:
-final: _:
+final: prev:
 
 let
   inherit (final) lib runCommand;
@@ -69,6 +69,16 @@ in
   shellcheck = linked "shellcheck";
   deadnix = linked "deadnix";
   nixfmt = linked "nixfmt";
+
+  # These are for dockerTools. It packs its layers with tar under fakeroot, and would check its own script with flake8.
+  jq = linked "jq";
+  pigz = linked "pigz";
+  fakeroot = final.writeShellScriptBin "fakeroot" ''TAR_OPTIONS="--owner=0 --group=0" exec "$@"'';
+  writers = prev.writers // {
+    writePython3 = name: options: prev.writers.writePython3 name (options // { doCheck = false; });
+  };
+  cacert = forBuild "cacert" { } "install -D ${machine.certificates} $out/etc/ssl/certs/ca-bundle.crt";
+  fuse3 = forBuild "fuse3" { } "install -D ${machine.fusermount} $out/bin/fusermount3";
 
   binutils = bintools;
   gcc = final.wrapCCWith (
