@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::parts::Parts;
 use crate::runtime_config::RuntimeConfig;
-use litefs_py_base::config::{ChangeError, LIVE, Receiver, flat, is_shared, patch_of};
+use litefs_py_base::config::{ChangeError, Receiver, flat, is_shared, live_keys, patch_of};
 use litefs_py_base::{ClusterVersion, NodeId, durable};
 use litefs_py_logic::cluster::Change;
 use litefs_py_members::{ChangeFailure, Peers};
@@ -167,5 +167,5 @@ fn shared_values(patch: &Value) -> BTreeMap<String, String> {
         let section = key.split_once('.').and_then(|(section, _)| given.get(section));
         Some((key.to_owned(), given.get(key).or(section)?.to_string()))
     };
-    LIVE.into_iter().filter(|key| is_shared(key)).filter_map(value).collect()
+    live_keys().filter(|key| is_shared(key)).filter_map(value).collect()
 }

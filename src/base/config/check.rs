@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::parse::{ConfigError, Problem};
+use super::settings::engine_of;
 use super::{BackupTarget, Config, EngineKind, Format, UrlError, flat};
 use crate::report::members::MemberRefusal;
 
@@ -35,18 +36,6 @@ pub const LITEFS_TTL_MIN: Duration = Duration::from_secs(1);
 
 /// After a primary fails, nobody can write for this long.
 pub const LITEFS_TTL_MAX: Duration = Duration::from_mins(1);
-
-/// The settings and sections that only the embedded engine uses.
-const EMBEDDED_ONLY: [&str; 8] = [
-    "backup",
-    "mount.exec",
-    "mount.passthrough",
-    "raft.staged_above",
-    "scrub_interval",
-    "wal_warn_bytes",
-    "webhooks",
-    "write",
-];
 
 impl Config {
     /// Checks that the settings fit together.
@@ -353,16 +342,12 @@ fn check_notify(config: &Config, problems: &mut Problems) {
 
 /// Checks that the settings of the other engine have their defaults.
 fn check_engine(config: &Config, problems: &mut Problems) {
-    let (other, its_keys) = match config.engine {
-        EngineKind::Embedded => (EngineKind::Litefs, &["litefs"][..]),
-        EngineKind::Litefs => (EngineKind::Embedded, &EMBEDDED_ONLY[..]),
-    };
     let values = |config: &Config| flat(&serde_json::to_value(config).unwrap_or_default());
     let defaults = values(&Config::new("", 0, Vec::new()));
     for (key, value) in values(config) {
-        let section = key.split('.').next().unwrap_or_default();
-        let is_unused = its_keys.contains(&key.as_str()) || its_keys.contains(&section);
-        if is_unused && defaults.get(&key) != Some(&value) {
+        if let Some(other) = engine_of(&key).filter(|engine| *engine != config.engine)
+            && defaults.get(&key) != Some(&value)
+        {
             let engine = config.engine;
             problems.add(format!(
                 "{key} needs engine: {other}, and has no effect with engine: {engine}; remove it"

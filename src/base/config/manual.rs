@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use serde_json::Value;
 
 use super::units::{DURATION_PATTERN, MODE_PATTERN, SIZE_PATTERN, TIMEOUT_PATTERN};
-use super::{Config, LIVE, Member, show};
+use super::{Config, Member, live_keys, show};
 
 /// The sections of the file in their order; the empty name is the top.
 const SECTIONS: [&str; 15] = [
@@ -50,7 +50,7 @@ pub fn example() -> Config {
 #[must_use]
 pub fn manual() -> String {
     let schema = schema();
-    let live = LIVE.map(|key| format!("`{key}`")).join(", ");
+    let live = live_keys().map(|key| format!("`{key}`")).collect::<Vec<_>>().join(", ");
     let mut page = "# Configuration\n\n\
          <!-- Made by `litefs-py config docs` from the doc comments in src/base/config/types.rs. \
          Do not edit. -->\n\n\

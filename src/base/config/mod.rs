@@ -13,6 +13,7 @@ mod notify;
 mod overlay;
 mod parse;
 mod secret_url;
+mod settings;
 mod shared;
 mod types;
 mod units;
@@ -20,13 +21,14 @@ mod units;
 pub use check::{LITEFS_TTL_MAX, LITEFS_TTL_MIN, Reach, check_address, check_member};
 pub use manual::{example, manual, schema};
 pub use notify::{Channel, Format, Receiver};
-pub use overlay::{ChangeError, ConfigView, LIVE, Overlay, flat};
+pub use overlay::{ChangeError, ConfigView, Overlay, flat};
 pub use parse::{
     ConfigError, Problem, parse, parse_documents, parse_unchecked, parse_value, parse_yaml, show,
     show_changed,
 };
 pub use secret_url::{SecretUrl, UrlError};
-pub use shared::{hide_tokens, is_shared, patch_of, shared_digests, without_tokens};
+pub use settings::{is_shared, live_keys};
+pub use shared::{hide_tokens, patch_of, shared_digests, without_tokens};
 pub use types::{
     ApiSettings, BackupSettings, BackupTarget, Config, EngineKind, Immutable, JournalPolicy,
     LogFormat, LogLevel, LogSettings, Member, Passthrough, StartCommand, TlsSettings,

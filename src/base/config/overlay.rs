@@ -13,30 +13,8 @@ use serde_json::{Map, Value};
 
 use super::Config;
 use super::parse::{ConfigError, nearest, parse_unchecked};
+use super::settings::{is_live, live_keys};
 use super::shared::hide_tokens;
-
-/// The settings that can be changed while the node runs. The others are read only at the start.
-pub const LIVE: [&str; 19] = [
-    "api.expose_metrics",
-    "backup.drill_changed_interval",
-    "backup.drill_interval",
-    "backup.exclude",
-    "backup.interval",
-    "backup.keep",
-    "backup.keep_daily",
-    "backup.keep_monthly",
-    "backup.keep_weekly",
-    "backup.targets",
-    "heartbeat",
-    "log.level",
-    "notify",
-    "raft.log_purge_bytes",
-    "wal_warn_bytes",
-    "webhooks",
-    "write.commit_timeout",
-    "write.lock_wait",
-    "write.unlink_timeout",
-];
 
 /// The changed settings by key, such as `write.lock_wait` → `20ms`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -112,7 +90,7 @@ impl Overlay {
         let mut problems = Vec::new();
         for (key, value) in &self.0 {
             match set(&config, key, value.clone()) {
-                Ok(changed) if LIVE.contains(&key.as_str()) => config = changed,
+                Ok(changed) if is_live(key) => config = changed,
                 Ok(_) => problems.push(format!("{key} cannot be changed while the node runs")),
                 Err(why) => problems.push(why.to_string()),
             }
@@ -152,7 +130,7 @@ impl Overlay {
             }
             match set(&running, &key, value.clone()) {
                 Err(why) => leaves.problems.push(why.to_string()),
-                Ok(_) if LIVE.contains(&key.as_str()) => _ = overlay.0.insert(key, value),
+                Ok(_) if is_live(&key) => _ = overlay.0.insert(key, value),
                 // A client may send back the whole configuration. Equal values are no change.
                 Ok(same) if same == running => {}
                 Ok(_) => restart.push(key),
@@ -181,7 +159,7 @@ impl Overlay {
             file: Value::Object(tree(file)?),
             changed: self.clone(),
             running: Value::Object(tree(running)?),
-            live: LIVE.map(str::to_owned).to_vec(),
+            live: live_keys().map(str::to_owned).collect(),
         })
     }
 
@@ -209,7 +187,7 @@ pub fn flat(tree: &Value) -> BTreeMap<String, Value> {
     values
 }
 
-fn join(name: &str, key: &str) -> String {
+pub(super) fn join(name: &str, key: &str) -> String {
     if name.is_empty() { key.to_owned() } else { format!("{name}.{key}") }
 }
 
@@ -344,7 +322,7 @@ mod tests {
             "write": {"commit_timeout": "3s", "lock_wait": "1ms", "unlink_timeout": "1s"},
         });
         let (overlay, running) = patched(&values).unwrap();
-        for key in LIVE {
+        for key in live_keys() {
             assert!(overlay.has(key), "{key}");
             let value = flat(&overlay.view(&example(), &running).unwrap().running);
             assert_ne!(value[key], flat(&json!(example()))[key], "{key}");

@@ -11,11 +11,6 @@ use crate::hex;
 /// A part of a URL's path that is at least this long is taken for a token.
 const TOKEN_BYTES_MIN: usize = 16;
 
-/// Whether the leader acts on this setting or section for the whole cluster.
-pub fn is_shared(key: &str) -> bool {
-    matches!(key.split('.').next(), Some("backup" | "webhooks" | "notify" | "heartbeat"))
-}
-
 /// A digest of each setting that has to be equal on all nodes. The paths of secrets may differ.
 pub fn shared_digests(config: &Config) -> BTreeMap<String, String> {
     let backup = &config.backup;

@@ -42,13 +42,13 @@ pub struct Config {
     pub data_dir: PathBuf,
     /// The node logs a warning when a reader keeps a database's WAL above this size.
     #[serde(default = "default_wal_warn_bytes", with = "units::size")]
-    #[schemars(with = "SizeText")]
+    #[schemars(with = "SizeText", extend("x-live" = true, "x-engine" = EngineKind::Embedded))]
     pub wal_warn_bytes: u64,
     /// How often the node reads all its databases and large files to find damage, which it repairs from the other
     /// nodes. Large files are read at 4 MB a second, so a pass over many of them can take up to 30 days. `0s` turns the
     /// scrub off.
     #[serde(default = "default_scrub_interval", with = "units::duration")]
-    #[schemars(with = "DurationText")]
+    #[schemars(with = "DurationText", extend("x-engine" = EngineKind::Embedded))]
     pub scrub_interval: Duration,
     /// The mount, where applications find the databases. By default only root can open them, so set `group` to a group
     /// that your application belongs to, such as `www-data`.
@@ -65,21 +65,27 @@ pub struct Config {
     pub raft: RaftSettings,
     /// The timeouts of write locks and commits.
     #[serde(default, deserialize_with = "section")]
+    #[schemars(extend("x-live" = true, "x-engine" = EngineKind::Embedded))]
     pub write: WriteSettings,
     /// The settings for `engine: litefs`.
     #[serde(default, deserialize_with = "section")]
+    #[schemars(extend("x-engine" = EngineKind::Litefs))]
     pub litefs: LitefsSettings,
     /// Continuous backup of all databases.
     #[serde(default, deserialize_with = "section")]
+    #[schemars(extend("x-live" = true, "x-shared" = true, "x-engine" = EngineKind::Embedded))]
     pub backup: BackupSettings,
     /// The URLs to which the leader posts [events](events.md#webhooks). Use the same list on every node.
     #[serde(default, deserialize_with = "section")]
+    #[schemars(extend("x-live" = true, "x-shared" = true, "x-engine" = EngineKind::Embedded))]
     pub webhooks: Vec<WebhookSettings>,
     /// Who is [told of problems](../operate/messages.md). Use the same list on every node.
     #[serde(default, deserialize_with = "section")]
+    #[schemars(extend("x-live" = true, "x-shared" = true))]
     pub notify: Vec<Receiver>,
     /// A URL that is called twice a minute while all is safe, or the path of a file that holds it.
     #[serde(default)]
+    #[schemars(extend("x-live" = true, "x-shared" = true))]
     pub heartbeat: Option<SecretUrl>,
     /// The node's log messages.
     #[serde(default, deserialize_with = "section")]
@@ -157,6 +163,7 @@ pub struct MountSettings {
     pub allow_other: bool,
     /// Whether the kernel may read shared memory files by itself (FUSE passthrough, Linux 6.9 and
     /// later).
+    #[schemars(extend("x-engine" = EngineKind::Embedded))]
     pub passthrough: Passthrough,
     /// Whether the directory under the mount is made immutable (`chattr +i`), so that no program creates a database in
     /// it while nothing is mounted. Run `chattr -i` before you remove the directory.
@@ -165,6 +172,7 @@ pub struct MountSettings {
     /// ordinary files.
     pub files: Option<bool>,
     /// Whether programs and libraries on the mount can be executed. Set-user-ID bits never take effect.
+    #[schemars(extend("x-engine" = EngineKind::Embedded))]
     pub exec: bool,
 }
 
@@ -239,6 +247,7 @@ pub struct ApiSettings {
     /// login`.
     pub token_file: Option<PathBuf>,
     /// Whether `/metrics` answers without a token on addresses other than loopback.
+    #[schemars(extend("x-live" = true))]
     pub expose_metrics: bool,
 }
 
@@ -262,11 +271,11 @@ pub struct RaftSettings {
     /// The Raft log is purged when it exceeds this size. A node that needs purged entries gets a snapshot of the
     /// databases instead.
     #[serde(with = "units::size")]
-    #[schemars(with = "SizeText")]
+    #[schemars(with = "SizeText", extend("x-live" = true))]
     pub log_purge_bytes: u64,
     /// Transactions above this size are sent as separate files instead of in the Raft log. The maximum is 8MiB.
     #[serde(with = "units::size")]
-    #[schemars(with = "SizeText")]
+    #[schemars(with = "SizeText", extend("x-engine" = EngineKind::Embedded))]
     pub staged_above: u64,
 }
 
@@ -450,6 +459,7 @@ pub struct WebhookSettings {
 #[serde(default, deny_unknown_fields)]
 pub struct LogSettings {
     /// The lowest level of messages that are logged.
+    #[schemars(extend("x-live" = true))]
     pub level: LogLevel,
     /// The destination and format of the messages.
     pub format: LogFormat,
