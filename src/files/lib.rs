@@ -116,7 +116,9 @@ pub use tables::{Entry, Expected, FileId, Locker, NewAttributes, Permissions, RO
 pub use to_database::{Caller, ToDatabase};
 pub use to_file::{CLOSE_TIMEOUT, ToFile};
 pub use tree_copy::{BlockSource, TreeCopy};
-pub use unpack::{remove_other_xattrs, set_attributes, set_permissions, set_xattrs, unpack};
+pub use unpack::{
+    can_set_owner, remove_other_xattrs, set_attributes, set_permissions, set_xattrs, unpack,
+};
 pub use verdict_wait::on_behalf_of;
 pub use writeback::Writeback;
 pub use xattrs::{ExtendedAttributes, is_stored_xattr};

@@ -13,6 +13,7 @@ use rustix::fs::{
     utimensat,
 };
 use rustix::io::Errno;
+use rustix::process::{Gid, getegid, geteuid, getgroups};
 
 use super::error::Result;
 use super::tables::{Entry, Permissions};
@@ -127,11 +128,20 @@ pub fn set_attributes(entry: &Entry, path: &Path) -> io::Result<()> {
     Ok(utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?)
 }
 
-/// Changes only what differs. Only root sets the owner.
-pub fn set_permissions(Permissions { mode, uid, gid }: Permissions, path: &Path) -> io::Result<()> {
+/// Whether this process can give a file of its own this owner and group (chown(2)).
+pub fn can_set_owner(Permissions { uid, gid, .. }: Permissions) -> bool {
+    let is_member = || {
+        let groups = getgroups().unwrap_or_default().into_iter().chain([getegid()]);
+        groups.map(Gid::as_raw).any(|own| own == gid)
+    };
+    geteuid().is_root() || (geteuid().as_raw() == uid && is_member())
+}
+
+/// Changes only what differs. It leaves an owner and a group that this process cannot set.
+pub fn set_permissions(permissions: Permissions, path: &Path) -> io::Result<()> {
+    let Permissions { mode, uid, gid } = permissions;
     let found = path.symlink_metadata()?;
-    let changes_owner =
-        (found.uid(), found.gid()) != (uid, gid) && rustix::process::geteuid().is_root();
+    let changes_owner = (found.uid(), found.gid()) != (uid, gid) && can_set_owner(permissions);
     if changes_owner {
         lchown(path, Some(uid), Some(gid))?;
     }

@@ -43,6 +43,11 @@ pub enum RestoreError {
     NotEmpty(PathBuf),
     #[error("{} is not a directory any more; move it away, or restore it as a whole", .0.display())]
     NoDirectory(PathBuf),
+    #[error(
+        "nothing was changed, because only root can give {} back to its owner and its group; restore it as root",
+        .0.display()
+    )]
+    NotOwner(PathBuf),
     #[error("another restore to the same place is using {}; wait for it", .0.display())]
     UnderWay(PathBuf),
     #[error("{} cannot be backed up first ({source}), and stays; --force replaces it for good", path.display())]

@@ -5,6 +5,7 @@ import shutil
 import stat
 import tempfile
 from contextlib import contextmanager
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -108,6 +109,32 @@ def test_the_group_of_the_socket_restores_from_files_that_it_cannot_read(node, t
         done = ask(MEMBER, "restore", "shop/app.db", "--as", "shop/before.db")
     assert done.returncode == 0, done.stderr
     assert node.sql("shop/before.db", "SELECT length(x) FROM t") == [[5000000]]
+
+
+def test_a_restore_in_place_keeps_the_owner_and_the_group_or_changes_nothing(node, top, copies):
+    team = node.mount / "team"
+    team.mkdir()
+    team.chmod(0o777)
+    for name, owner in (("own", MEMBER), ("other", STRANGER)):
+        (team / name).write_text("before")
+        os.chown(team / name, owner, GROUP)
+        (team / name).chmod(0o660)
+    back_up(node)
+    moment = datetime.now(UTC).isoformat()
+
+    def restore(name):
+        (team / name).write_text("after")
+        words = ["restore", f"team/{name}", "--in-place", "--at", moment, "--config", node.config]
+        with open_to_all(node.mount):
+            done = as_user(MEMBER, "env", f"TMPDIR={copies}", top / "litefs-py", *words)
+        found = (team / name).stat()
+        return done, ((team / name).read_text(), found.st_uid, found.st_gid)
+
+    done, found = restore("own")
+    assert found == ("before", MEMBER, GROUP), done.stderr
+    done, found = restore("other")
+    assert found == ("after", STRANGER, GROUP)
+    assert done.returncode != 0 and "only root can give" in done.stderr
 
 
 def test_the_node_shows_only_the_backup_in_its_own_targets(node, top):

@@ -43,6 +43,7 @@ impl From<RestoreError> for Failure {
             E::Absent { .. } => Exit::NoInput,
             E::PositionOfFiles => Exit::Usage,
             E::File { .. } => Exit::Io,
+            E::NotOwner(_) => Exit::NoPermission,
             E::Taken(_) | E::NotEmpty(_) | E::NoDirectory(_) => Exit::CannotCreate,
             E::UnderWay(_) | E::Replace(_) => Exit::TryAgain,
         };

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::compare::Comparison;
@@ -15,7 +16,7 @@ use crate::error::{RestoreError, Result, cannot};
 use crate::source::Source;
 use crate::workspace::{Workspace, name_for, remove};
 use litefs_py_backup::check_room;
-use litefs_py_files::{set_attributes, set_xattrs};
+use litefs_py_files::{can_set_owner, set_attributes, set_xattrs};
 use litefs_py_store::{PageWriter, SqliteFile, beside};
 
 pub struct InPlace<'a> {
@@ -59,6 +60,9 @@ impl<'a> InPlace<'a> {
         let contents = self.contents;
         let observer = self.source.observer;
         let work = self.work(mount, &changed)?;
+        if !options.is_new {
+            self.check_owners(mount, &work)?;
+        }
         self.written.clone_from(&work.databases);
         self.absorbed.clone_from(&work.absorbed);
         let mut staging = Staging::new(mount, &contents.root, contents.is_directory())?;
@@ -169,6 +173,22 @@ impl<'a> InPlace<'a> {
             }
         }
         Ok(work)
+    }
+
+    /// Fails if a path would come back as this user's although it was another's, who could then no longer use it. All files
+    /// are this user's on a mount that it owns, such as that of `litefs-py dev`, whoever has made the backup.
+    fn check_owners(&self, mount: &Mount, work: &Work<'a>) -> Result<()> {
+        let top = mount.path.metadata().map_err(cannot("read", &mount.path))?;
+        if !mount.config.has_files() || top.uid() == rustix::process::geteuid().as_raw() {
+            return Ok(());
+        }
+        let replaced: BTreeSet<_> = work.file_paths().collect();
+        let foreign = self.contents.items.iter().find(|(path, item)| {
+            item.entry().is_some_and(|entry| !can_set_owner(entry.permissions))
+                && !self.downloads.damage.contains_key(*path)
+                && (replaced.contains(path.as_path()) || mount.found(path).is_none())
+        });
+        foreign.map_or(Ok(()), |(path, _)| Err(RestoreError::NotOwner(mount.place(path))))
     }
 
     fn copy_with_journals(&self, path: &Path) -> Result<PathBuf> {

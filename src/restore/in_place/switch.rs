@@ -46,7 +46,7 @@ pub struct Work<'a> {
 }
 
 impl Work<'_> {
-    fn file_paths(&self) -> impl Iterator<Item = &Path> {
+    pub fn file_paths(&self) -> impl Iterator<Item = &Path> {
         self.files.iter().flat_map(|(_, names)| names).copied()
     }
 }
