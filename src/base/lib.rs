@@ -3,6 +3,7 @@
 //! crate calls a higher one.
 #![forbid(unsafe_code)]
 
+pub mod accounts;
 pub mod app_version;
 pub mod approvals;
 mod backoff;

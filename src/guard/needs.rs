@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::accounts::Accounts;
 use super::blocking;
 use super::compose::Docker;
 use super::error::GuardError;
 use super::observation::{Port, ports_of_machine};
 use super::tool::is_installed;
+use litefs_py_base::accounts::Accounts;
 use litefs_py_mesh::http::percent_encode_path;
 
 /// What makes Docker offer the cards of NVIDIA (`daemon/nvidia_linux.go` in moby, and its directories for CDI).

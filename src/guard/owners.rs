@@ -13,9 +13,9 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::accounts::Accounts;
 use super::observation::Observed;
 use super::tree::{MOUNT_THREADS, walk};
+use litefs_py_base::accounts::Accounts;
 use litefs_py_base::durable;
 use litefs_py_base::parallel::in_parallel;
 

@@ -1,7 +1,7 @@
 //! Why a node does not start, or ends.
 
-use super::accounts::UnknownAccount;
 use super::data_directory::DataDirectoryError;
+use litefs_py_base::accounts::UnknownAccount;
 use litefs_py_members::{DuplicateNode, OtherEngine, TlsFileError};
 
 /// An error that keeps a node from starting, or stops it. Each message says what failed, on what, and what to do.

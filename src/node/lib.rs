@@ -12,7 +12,6 @@
 //! It decides nothing about data.
 #![forbid(unsafe_code)]
 
-mod accounts;
 mod applications;
 mod approvals;
 mod backup;

@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 
 use super::Code;
 use super::containers_data::ContainersData;
+use litefs_py_base::accounts::Accounts;
 use litefs_py_base::hex;
 use litefs_py_base::procfs::Stat;
-use litefs_py_guard::accounts::{Accounts, User};
+use litefs_py_guard::accounts::User;
 use litefs_py_guard::compose::{
     Docker, Layout, Model, Project, Started, choose_written_files, observe_needs, shows,
 };

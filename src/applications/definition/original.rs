@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use super::Installation;
 use super::kept_container::KeptContainer;
+use litefs_py_base::accounts::Accounts;
 use litefs_py_base::durable;
-use litefs_py_guard::accounts::Accounts;
 use litefs_py_guard::compose::images::Image;
 use litefs_py_guard::compose::layer::{Layer, START_TIME};
 use litefs_py_guard::compose::{Docker, Invocation, Started};

@@ -1,8 +1,7 @@
 //! Where the machine's `sendmail` writes. It runs within the confinement of its caller, and hands the mail over in files.
 
+use litefs_py_base::accounts::Accounts;
 use std::path::{Path, PathBuf};
-
-use crate::accounts::Accounts;
 
 /// Each mail system with its queue, on Debian and on other distributions. Those that hand over by a socket need none.
 const QUEUES: [(&str, &[&str]); 5] = [

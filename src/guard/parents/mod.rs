@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::accounts::Accounts;
 use super::error::{GuardError, failed};
+use litefs_py_base::accounts::Accounts;
 
 /// With this bit of its mode, anybody can reach what is in a directory.
 const OPEN_TO_OTHERS: u32 = 0o001;

@@ -16,7 +16,7 @@ use std::time::{Duration, SystemTime};
 
 use rustix::fs::{StatVfsMountFlags, statvfs};
 
-use super::accounts::{Accounts, FIRST_PERSON, User};
+use super::accounts::User;
 use super::gaps::is_database;
 use super::observation::Process;
 use super::payload::Payload;
@@ -24,6 +24,7 @@ use super::places::{belongs_to_the_machine, is_of_a_run, is_of_the_system};
 use super::settings::Settings;
 use super::usual_paths::ASIDE_SUFFIX;
 use identity::{Identity, SEARCH, WRITE};
+use litefs_py_base::accounts::{Accounts, FIRST_PERSON};
 use litefs_py_base::procfs::mounts;
 
 /// Each instance can write to these, and their files outlast a boot (`file-hierarchy(7)`). So programs keep data there.

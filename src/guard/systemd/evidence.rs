@@ -5,12 +5,12 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use crate::accounts::{Accounts, FIRST_PERSON, OF_ONE_PACKAGE};
 use crate::gaps::is_database;
 use crate::observation::Process;
 use crate::places::{Choices, belongs_to_the_machine, is_of_a_run, is_of_the_system};
 use crate::survey::identity::{Identity, WRITE};
 use crate::usual_paths::{ASIDE_SUFFIX, PRIVATE_STATE};
+use litefs_py_base::accounts::{Accounts, FIRST_PERSON, OF_ONE_PACKAGE};
 
 /// Each directory in one of these belongs to one application (`file-hierarchy(7)`).
 const DATA_ROOTS: [&str; 6] =

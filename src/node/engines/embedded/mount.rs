@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::accounts;
 use crate::data_directory::DataDirectory;
 use crate::error::{NodeError, run_blocking};
 use crate::fd_store;
 use crate::parts::Parts;
 use crate::restart::{KILL_VISIBLE_TIMEOUT, RETRY_DELAY};
+use litefs_py_base::accounts;
 use litefs_py_base::config::{Config, Immutable, Passthrough};
 use litefs_py_blocks::Blocks;
 use litefs_py_commit::AllDatabases;

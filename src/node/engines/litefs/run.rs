@@ -7,7 +7,6 @@ use std::time::Duration;
 use rustix::process::Signal;
 
 use super::engine::LitefsEngine;
-use crate::accounts;
 use crate::console::NodeConsole;
 use crate::data_directory::DataDirectory;
 use crate::engines::Ended;
@@ -19,6 +18,7 @@ use crate::settings::compaction;
 use crate::signals::StopSignals;
 use litefs_py_api as api;
 use litefs_py_base::NodeId;
+use litefs_py_base::accounts;
 use litefs_py_base::config::{Config, EngineKind, Immutable, LogLevel};
 use litefs_py_commit::before_stopping;
 use litefs_py_litefs::{Access, Application, Litefs, Parts as LitefsParts, Settings};
