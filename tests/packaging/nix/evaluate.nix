@@ -74,6 +74,7 @@ let
       inherit (environment) source checked;
       outPath = "/nix/store/${name}";
     };
+    nftables = "/nix/store/nftables";
     sqlite = "/nix/store/sqlite";
     writeTextDir = path: text: { inherit path text; };
     stdenv = {

@@ -77,7 +77,9 @@ in
   writers = prev.writers // {
     writePython3 = name: options: prev.writers.writePython3 name (options // { doCheck = false; });
   };
-  cacert = forBuild "cacert" { } "install -D ${machine.certificates} $out/etc/ssl/certs/ca-bundle.crt";
+  cacert =
+    forBuild "cacert" { }
+      "install -D ${machine.certificates} $out/etc/ssl/certs/ca-bundle.crt";
   fuse3 = forBuild "fuse3" { } "install -D ${machine.fusermount} $out/bin/fusermount3";
 
   binutils = bintools;
