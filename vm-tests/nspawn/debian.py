@@ -2,6 +2,7 @@
 upon it a layer with the package, made anew for each package.
 """
 
+import fcntl
 import hashlib
 import os
 import shutil
@@ -104,21 +105,28 @@ def base(release):
     directory = base_directory(release)
     if not directory.exists():
         KEPT.mkdir(parents=True, exist_ok=True)
-        where = directory.relative_to(ROOT)
-        print(f"making a Debian {release} in {where}, once; some minutes", flush=True)
-        new = directory.with_suffix(".new")
-        shutil.rmtree(new, ignore_errors=True)
-        with open(KEPT / "debian.log", "w") as log:
-            suite, packages = contents(release)
-            options = ["--variant=minbase", f"--include={','.join(packages)}", *hooks(release)]
-            command = [maker(), *options, suite, new]
-            done = subprocess.run(command, stdout=log, stderr=log)
-        if done.returncode:
-            shutil.rmtree(new, ignore_errors=True)
-            raise SystemExit(f"{maker()} could not make a Debian: see {KEPT / 'debian.log'}")
-        settle(new)
-        new.rename(directory)
+        # Steps that run at the same time may need the same Debian, and all write one log.
+        with open(KEPT / "lock", "w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            if not directory.exists():
+                make(release, directory)
     return directory
+
+
+def make(release: str, directory: Path) -> None:
+    where = directory.relative_to(ROOT)
+    print(f"making a Debian {release} in {where}, once; some minutes", flush=True)
+    new = directory.with_suffix(".new")
+    shutil.rmtree(new, ignore_errors=True)
+    with open(KEPT / "debian.log", "w") as log:
+        suite, packages = contents(release)
+        options = ["--variant=minbase", f"--include={','.join(packages)}", *hooks(release)]
+        done = subprocess.run([maker(), *options, suite, new], stdout=log, stderr=log)
+    if done.returncode:
+        shutil.rmtree(new, ignore_errors=True)
+        raise SystemExit(f"{maker()} could not make a Debian: see {KEPT / 'debian.log'}")
+    settle(new)
+    new.rename(directory)
 
 
 def settle(directory):
