@@ -25,6 +25,7 @@ from harness.backups import (
     refusal_to_set,
     rows,
     status,
+    until_uploads_end,
 )
 from harness.fixtures import SCALED_UNLINK_TIMEOUT
 from harness.tiers import slow
@@ -243,6 +244,7 @@ def test_an_encrypted_backup_is_restored(cluster, db, tmp_path, file):
         cluster.command("switchover", "--dir", cluster.directory)
         cluster.leader().sql(db, ROWS)
         back_up(cluster.leader())
+    until_uploads_end(cluster.nodes)
     stored = b"".join(target.files().values())
     assert b"confidential" not in stored and b"SQLite format" not in stored
     key.write_text("k" * 44 + "\r\n", encoding="utf-16")
@@ -296,6 +298,7 @@ def test_backup_and_restore_report_a_full_disk(cluster, db, tmp_path):
             assert "No space left" in refusal(back_up(cluster.leader(), check=False))
             run("mount", "-o", "remount,size=100m", small.directory)
             wait_for(lambda: back_up(cluster.leader(), check=False).returncode == 0, 30, "room")
+        until_uploads_end(cluster.nodes)
         size = shutil.disk_usage(small.directory).used + 100_000
         run("mount", "-o", f"remount,size={size}", small.directory)
         before = small.files()

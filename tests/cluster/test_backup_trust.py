@@ -9,7 +9,16 @@ import pytest
 from test_restore_exact import describe, rot, sh
 
 from harness import PROGRAM, run, wait_for
-from harness.backups import TABLE, Target, back_up, backing_up, moment, refusal, refusal_to_set
+from harness.backups import (
+    TABLE,
+    Target,
+    back_up,
+    backing_up,
+    moment,
+    refusal,
+    refusal_to_set,
+    until_uploads_end,
+)
 from harness.exit_codes import DATA
 
 
@@ -57,6 +66,7 @@ def test_each_object_is_damaged_removed_and_truncated_in_turn(node, shop, target
     with backing_up([node], target, interval="1h"):
         change(node, shop)
         newest, _ = change(node, shop)
+    until_uploads_end([node])
     copy, failures = tmp_path / "copy", 0
     for path, content in target.files().items():
         for harm in (rot, cut, os.unlink):
@@ -78,6 +88,7 @@ def test_an_older_state_is_restored_only_by_its_own_time(node, shop, target):
     with backing_up([node], target, interval="1h"):
         older, at = change(node, shop)
         newest, _ = change(node, shop)
+    until_uploads_end([node])
     older_ms = json.loads(target.command("backup", "list", "--at", at, "--json").stdout)["time_ms"]
     for path in target.directory.glob(".catalog/moments/*/*"):
         if json.loads(path.read_text())["time_ms"] > older_ms:

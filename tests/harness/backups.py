@@ -6,11 +6,12 @@ import shutil
 import sqlite3
 import sys
 import time
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime
+from pathlib import Path
 
 from harness.isolation import installing
-from harness.processes import run, wait_for
+from harness.processes import LONG, run, wait_for
 from harness.programs import PROGRAM, ROOT
 
 # The oldest available version of 0.5, and the newest.
@@ -74,6 +75,19 @@ def backing_up(nodes, *targets, **settings):
         yield
     finally:
         configure([node for node in nodes if not node.killed and not node.paused])
+
+
+def until_uploads_end(nodes):
+    """A node does not wait for its uploads when it loses a target (src/backup/upload/uploader.rs), so they can still change that."""
+
+    def is_uploading(node):
+        with suppress(FileNotFoundError, ProcessLookupError):
+            names = Path(f"/proc/{node.pid}/task").glob("*/comm")
+            return any(name.read_text() == "backup\n" for name in names)
+        # A thread has just ended, so the others have not been seen.
+        return True
+
+    wait_for(lambda: not any(map(is_uploading, nodes)), LONG, "the end of the uploads")
 
 
 def back_up(node, *options, check=True):
