@@ -16,6 +16,10 @@ def commits(node):
     return int(float(re.search(r"^litefs_py_applied_index (\S+)", metrics, re.M)[1]))
 
 
+def tree_transactions(node):
+    return int(node.position(TREE)[:16], 16)
+
+
 def tree_bytes(node):
     """The size of the tree when it has all records, for which an export waits."""
 

@@ -5,7 +5,7 @@ import signal
 import time
 
 import pytest
-from guarded import SHORT_LEASE, commits, tree_bytes
+from guarded import SHORT_LEASE, commits, tree_bytes, tree_transactions
 
 from harness import LONG, wait_for
 from harness.guards import LONG_LEASE, Guard, wait_for_state
@@ -17,14 +17,15 @@ def test_a_new_file_takes_one_commit(programs, guard_on, settle):
     a, b, _ = programs
     guard_on(a.node)
     a("write('first', '')")
-    before = commits(a.node)
+    before, folds_before = commits(a.node), tree_transactions(a.node)
     a("""
         for n in range(20):
             with open(f'f{n}', 'x') as f:
                 f.write(str(n)); f.flush(); os.fchmod(f.fileno(), 0o600)
                 assert f'f{n}' in os.listdir() and read(f'f{n}') == str(n)""")
-    # The writeback may publish a file early, and the records are folded now and then.
-    assert 20 <= commits(a.node) - before < 30
+    folds, entries = tree_transactions(a.node) - folds_before, commits(a.node) - before
+    # The records are folded every second, by a transaction and a note of it. The writeback may publish a file early.
+    assert 20 + folds <= entries < 28 + 2 * folds
     assert b("[read(f'f{n}') for n in range(20)]") == [str(n) for n in range(20)]
     settle()
     assert b("listing(times=True)") == a("listing(times=True)")

@@ -4,8 +4,8 @@ import os
 import signal
 
 import pytest
+from guarded import tree_transactions
 
-TREE = ".litefs-files"
 # It keeps the kernel's cache of names and attributes filled, as a file manager does.
 KEEP_LISTING = """
     import contextlib, threading
@@ -27,10 +27,6 @@ def bytes_read(node):
     """What the daemon has read from any file, pipe or socket."""
     with open(f"/proc/{node.pid}/io") as counters:
         return int(counters.readline().split()[1])
-
-
-def commits(node):
-    return int(node.position(TREE)[:16], 16)
 
 
 def test_content_is_read_once_for_each_version(programs, settle):
@@ -105,8 +101,8 @@ def test_a_small_file_is_copied_with_two_commits(programs, settle, tmp_path, cop
         (path := tmp_path / str(number)).write_text(f"file {number}")
         path.chmod(0o640)
         os.utime(path, (number, number))
-    before = commits(a.node)
+    before = tree_transactions(a.node)
     a.sh("mkdir d; " + copy.format(tmp_path))
-    assert commits(a.node) - before <= 2 * 30 + 10
+    assert tree_transactions(a.node) - before <= 2 * 30 + 10
     settle()
     assert b("listing('d', True)") == b(f"listing('{tmp_path}', True)")
