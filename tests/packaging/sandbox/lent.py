@@ -77,7 +77,7 @@ class Lent:
             },
             "versions": {
                 "binutils": output("ld", "--version").splitlines()[0].split()[-1],
-                "gcc": output("gcc", "-dumpfullversion"),
+                "gcc": output("/usr/bin/gcc", "-dumpfullversion"),
                 "rust": output("rustc", "--version").split()[1],
             },
             "cargo": f"{rust}/bin/cargo",
