@@ -168,6 +168,17 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_shell_is_no_code_of_the_application() {
+        let top = tempfile::tempdir().unwrap();
+        let paths = ["sh", "busybox", "shop"].map(|name| top.path().join(name));
+        for path in &paths {
+            fs::write(path, "").unwrap();
+        }
+        let words = paths.each_ref().map(|path| path.to_str().unwrap()).join(" ");
+        assert_eq!(named_in(&words, &|_| false), [top.path().join("shop")].into());
+    }
+
+    #[test]
     fn a_turned_link_an_edit_a_commit_and_a_new_file_each_replace_the_code() {
         let top = tempfile::tempdir().unwrap();
         let path = |name: &str| top.path().join(name);

@@ -16,9 +16,12 @@ use litefs_py_base::procfs::{Stat, pids, program_of, status_of};
 const INTERPRETERS: [&str; 9] =
     ["python", "node", "perl", "ruby", "java", "php", "bash", "dash", "sleep"];
 
+/// What /bin/sh is on other systems. Only the whole name counts, because many others begin with `sh`.
+const SHELLS: [&str; 2] = ["sh", "busybox"];
+
 pub fn is_interpreter(program: &Path) -> bool {
     let name = program.file_name().unwrap_or_default().to_string_lossy();
-    INTERPRETERS.iter().any(|interpreter| name.starts_with(interpreter))
+    INTERPRETERS.iter().any(|interpreter| name.starts_with(interpreter)) || SHELLS.contains(&&*name)
 }
 
 pub(super) fn start_time(pid: u32) -> Option<SystemTime> {

@@ -70,6 +70,11 @@ in
   deadnix = linked "deadnix";
   nixfmt = linked "nixfmt";
 
+  # The `env` of Debian 12 lacks `--argv0`, which is the second argument in hook.sh.
+  versionCheckHook = prev.versionCheckHook.override {
+    coreutils = final.pkgsBuildBuild.writeShellScriptBin "env" ''exec ${shell}/bin/env "$1" "''${@:3}"'';
+  };
+
   # These are for dockerTools. It packs its layers with tar under fakeroot, and would check its own script with flake8.
   jq = linked "jq";
   pigz = linked "pigz";
