@@ -168,14 +168,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shell_is_no_code_of_the_application() {
+    fn an_interpreter_is_no_code_but_a_program_whose_name_begins_like_one_is() {
         let top = tempfile::tempdir().unwrap();
-        let paths = ["sh", "busybox", "shop"].map(|name| top.path().join(name));
-        for path in &paths {
-            fs::write(path, "").unwrap();
+        let file = |name: &str| {
+            let path = top.path().join(name);
+            fs::write(&path, "").unwrap();
+            path
+        };
+        let interpreters =
+            ["sh", "busybox", "python3.13", "php-fpm8.4", "perl5.40-x86_64-linux-gnu"];
+        let interpreters = interpreters.map(|name| file(name).display().to_string()).join(" ");
+        for program in ["shop", "dashboard.py", "node_exporter", "phpbb.php"].map(file) {
+            let words = format!("{interpreters} {}", program.display());
+            assert_eq!(named_in(&words, &|_| false), [program].into());
         }
-        let words = paths.each_ref().map(|path| path.to_str().unwrap()).join(" ");
-        assert_eq!(named_in(&words, &|_| false), [top.path().join("shop")].into());
     }
 
     #[test]

@@ -13,15 +13,15 @@ use litefs_py_base::clock::since_boot;
 use litefs_py_base::procfs::{Stat, pids, program_of, status_of};
 
 /// Such a program says nothing about the format of an application's data.
-const INTERPRETERS: [&str; 9] =
-    ["python", "node", "perl", "ruby", "java", "php", "bash", "dash", "sleep"];
+const INTERPRETERS: [&str; 14] = [
+    "python", "node", "nodejs", "perl", "ruby", "java", "php", "php-cgi", "php-fpm", "bash",
+    "dash", "sh", "busybox", "sleep",
+];
 
-/// What /bin/sh is on other systems. Only the whole name counts, because many others begin with `sh`.
-const SHELLS: [&str; 2] = ["sh", "busybox"];
-
+/// Whether a program has the name of an interpreter, alone or followed by a version, such as `python3.13`.
 pub fn is_interpreter(program: &Path) -> bool {
     let name = program.file_name().unwrap_or_default().to_string_lossy();
-    INTERPRETERS.iter().any(|interpreter| name.starts_with(interpreter)) || SHELLS.contains(&&*name)
+    name.split(char::is_numeric).next().is_some_and(|stem| INTERPRETERS.contains(&stem))
 }
 
 pub(super) fn start_time(pid: u32) -> Option<SystemTime> {
