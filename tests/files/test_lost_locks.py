@@ -134,6 +134,8 @@ def test_the_holder_of_a_lost_lock_changes_nothing(cluster, programs, program_on
     bystander(f"os.mkdir('own'); calls.sql('closed.db', 'rw', '{INSERT}')")
     a("flock(lock, LOCK_UN); os.mkdir('after')")
     for name in DATABASES:
+        # Without a busy timeout, a write lock that takes longer than `write.lock_wait` is SQLITE_BUSY too.
+        a(f"calls.connect('{name}', 'rw', 'PRAGMA busy_timeout = 10000')")
         assert a(f"calls.connect('{name}', 'rw', '{INSERT}')") == []
     in_directory("flock(lock, LOCK_UN)")
     wait_for(lambda: not in_directory.errno("os.rmdir('folder')"), LONG, "the end of the lock")
