@@ -124,9 +124,8 @@ impl<F: Filesystem> Worker<F> {
         uring.claim()?;
         let handle =
             |slot, message: &[u8]| _ = self.take(message, Origin::Ring { queue: core, slot });
-        let is_prodding = Arc::new(AtomicBool::new(false));
         Queue::new(rings, core, device.as_fd(), uring)
-            .run(handle, || self.prod(core, path, &is_prodding))
+            .run(handle, |is_prodding| self.prod(core, path, is_prodding))
     }
 
     /// Causes a request on a core, unless one is on its way. The helper makes it, so that a killed daemon never waits

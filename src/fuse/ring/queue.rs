@@ -8,7 +8,8 @@
 use std::collections::HashMap;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use io_uring::opcode;
 use io_uring::types::Fd;
@@ -37,6 +38,9 @@ pub(crate) struct Queue<'a> {
     /// It includes the slots whose commands have only been pushed.
     available: usize,
     may_have_backlog: bool,
+    /// Whether a request is on its way that was caused after the last registration. An earlier one may have found no
+    /// slot, and then waits in the backlog itself.
+    is_prodding: Arc<AtomicBool>,
     /// The slots that were answered since the last completions, and after the last registration.
     answered: Vec<usize>,
 }
@@ -56,13 +60,18 @@ impl<'a> Queue<'a> {
             slots: HashMap::new(),
             available: 0,
             may_have_backlog: false,
+            is_prodding: Arc::default(),
             answered: Vec::new(),
         }
     }
 
     /// Serves until the mount ends or the rings are stopped. `handle` gets each request with the number of its slot.
-    /// `prod` has to cause a request on this core without waiting for it, unless one is on its way.
-    pub fn run(&mut self, handle: impl Fn(usize, &[u8]), prod: impl Fn()) -> io::Result<()> {
+    /// `prod` has to cause a request on this core without waiting for it, unless its flag says that one is on its way.
+    pub fn run(
+        &mut self,
+        handle: impl Fn(usize, &[u8]),
+        prod: impl Fn(&Arc<AtomicBool>),
+    ) -> io::Result<()> {
         let mailbox = &self.rings.mailboxes[self.core];
         self.uring.poll(self.uring.anchor.as_raw_fd(), ANCHOR)?;
         self.uring.poll(mailbox.wake.as_raw_fd(), WOKEN)?;
@@ -80,7 +89,7 @@ impl<'a> Queue<'a> {
             if self.may_have_backlog && self.answered.is_empty() {
                 // The new slots have to be there when the request comes.
                 self.uring.enter(0)?;
-                prod();
+                prod(&self.is_prodding);
             }
             let is_testing = self.may_have_backlog && !self.answered.is_empty();
             self.uring.enter((!is_testing).into())?;
@@ -174,6 +183,7 @@ impl<'a> Queue<'a> {
 
     fn register(&mut self, number: usize) -> io::Result<()> {
         self.may_have_backlog = true;
+        self.is_prodding = Arc::default();
         self.submit(REGISTER, number, 0)
     }
 
