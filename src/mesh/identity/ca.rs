@@ -8,8 +8,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
-    DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ED25519,
-    PublicKeyData, date_time_ymd,
+    DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
+    PKCS_ECDSA_P256_SHA256, PKCS_ED25519, PublicKeyData, date_time_ymd,
 };
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::{self, PemObject};
@@ -70,7 +70,7 @@ impl Ca {
     /// # Errors
     /// The name of the cluster is not a DNS label, or no key can be created.
     pub fn create(cluster: &str) -> Result<Ca, CaError> {
-        Self::with_key(cluster, KeyPair::generate())
+        Self::with_key(cluster, new_key())
     }
 
     /// Creates a CA whose key is the same wherever these bytes are given, so that each copy accepts what another has signed.
@@ -110,7 +110,7 @@ impl Ca {
         let name = names::node(node_name, &self.cluster)?;
         let make = |source| CaError::Make { name: name.clone(), source };
         let params = node_params(&name, NODE_VALIDITY).map_err(make)?;
-        let key = KeyPair::generate().map_err(make)?;
+        let key = new_key().map_err(make)?;
         let certificate = params.signed_by(&key, &self.issuer).map_err(make)?;
         Ok(Identity { chain_pem: certificate.pem(), key_pem: key.serialize_pem() })
     }
@@ -223,13 +223,19 @@ impl Identity {
     }
 }
 
+/// Creates a key on the curve P-256, which is as strong as the key exchange of a connection (X25519). rcgen's default is
+/// P-384, for which ring has no fast code, and each handshake signs once and verifies twice on both sides.
+fn new_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
+}
+
 /// Creates a key and a request for its certificate, both PEM.
 ///
 /// # Errors
 /// No key can be created.
 pub fn request_certificate() -> Result<(String, String), CaError> {
     let make = |source| CaError::Make { name: "a request".into(), source };
-    let key = KeyPair::generate().map_err(make)?;
+    let key = new_key().map_err(make)?;
     let request = CertificateParams::default().serialize_request(&key).map_err(make)?;
     Ok((key.serialize_pem(), request.pem().map_err(make)?))
 }
