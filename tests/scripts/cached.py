@@ -23,6 +23,12 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 # The cache keeps the dependencies of so many versions of Cargo.lock.
 GENERATIONS = 3
+# The allocators of rustc (jemalloc) and of the C compiler (glibc) ask for huge pages. In a virtual machine, that saves about a
+# fifth of the compiler's time.
+HUGE_PAGES = {
+    "MALLOC_CONF": "thp:always,metadata_thp:always",
+    "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1",
+}
 
 
 @contextmanager
@@ -79,7 +85,7 @@ def main() -> int:
         shutil.rmtree(old, ignore_errors=True)
     crates = {name for name, _ in versions}
     synchronize(profile, kept, crates, is_saving=False)
-    code = subprocess.call(command)
+    code = subprocess.call(command, env={**HUGE_PAGES, **os.environ})
     if code == 0:
         synchronize(profile, kept, crates, is_saving=True)
     return code
