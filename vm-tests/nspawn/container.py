@@ -17,7 +17,7 @@ DISK_WITH_DOCKER = "4g"
 class Container:
     # Its systemd has to answer within this many seconds.
     BOOT = 60
-    # The pause between two tries. The NixOS driver waits a second, but a container answers at once.
+    # The shortest pause between two tries. The NixOS driver waits a second, but a container answers at once.
     PAUSE = 0.1
 
     def __init__(self, name, directory, lower, cable, hosts, group, log):

@@ -21,12 +21,14 @@ TIMEOUT_FACTOR = float(os.environ.get("LITEFS_PY_TIMEOUT_FACTOR", "1"))
 
 
 def retry(fn, timeout_seconds=900, pause=Container.PAUSE):
-    """Calls `fn` until it returns true. Its argument says whether this is the last try."""
-    end = time.monotonic() + timeout_seconds * TIMEOUT_FACTOR
-    while time.monotonic() < end:
+    """Calls `fn` until it returns true. Its argument says whether this is the last try.
+
+    Each try starts several processes, so the pause grows with the wait, up to the second of the NixOS driver."""
+    began = time.monotonic()
+    while (waited := time.monotonic() - began) < timeout_seconds * TIMEOUT_FACTOR:
         if fn(False):
             return
-        time.sleep(pause)
+        time.sleep(max(pause, min(waited / 5, 1)))
     if not fn(True):
         raise RequestedAssertionFailed(f"not within {timeout_seconds} s")
 
