@@ -42,7 +42,8 @@ def recovers(node, target, db, file):
     assert target.restore(db, file)["position"] == node.position(db)
 
 
-@pytest.mark.parametrize("version", [*map(slow, LITESTREAMS[:-1]), LITESTREAMS[-1]])
+@pytest.mark.slow
+@pytest.mark.parametrize("version", LITESTREAMS)
 def test_litestream_restores_the_backup(cluster, db, s3, tmp_path, version):
     program = litestream(version)
     target = s3.target(f"backups/{db}")
@@ -303,6 +304,7 @@ def test_a_restore_does_not_wait_for_a_wrong_target(s3, relay, tmp_path):
         assert "keeps trying" not in refusal(done)
 
 
+@pytest.mark.slow
 def test_the_cluster_starts_the_application_that_a_killed_restore_has_stopped(
     photos, s3, relay, tmp_path
 ):
@@ -369,6 +371,7 @@ def test_an_interrupted_restore_resumes(node, db, s3, relay, tmp_path, is_encryp
     assert rows(file) == 41 and list(tmp_path.glob("restored*")) == [file]
 
 
+@pytest.mark.slow
 def test_a_large_database_is_sent_and_copied_in_parts(node, db, s3, relay, tmp_path):
     target, file = s3.target(f"backups/{db}", relay.server_port), tmp_path / "restored.db"
     node.sql(db, WAL, TABLE)

@@ -209,6 +209,7 @@ def test_without_a_backup_a_broken_update_goes_back_from_a_copy(shop):
     assert not list(shop.cluster.directory.glob(f"n*/apps/.undo/{shop.name}"))
 
 
+@pytest.mark.slow
 def test_a_rollback_to_a_time_brings_the_release_of_that_time(shop):
     with Customer(shop.add().port) as customer:
         until_served(customer, "v1")

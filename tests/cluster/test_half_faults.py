@@ -277,6 +277,7 @@ def test_a_distant_node_can_lead_and_complete_a_quorum(site, name):
     check_counts(near, name, [before, with_far_leader, after, again])
 
 
+@pytest.mark.slow
 def test_a_copy_through_a_router_with_long_queues_restarts_nothing(site, name, tmp_path):
     holder, leader, _ = site.nodes
     site.lead(leader)

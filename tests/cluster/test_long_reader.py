@@ -65,6 +65,7 @@ def test_readers_see_whole_transactions_in_order(cluster, db, commits):
     cluster.check_log(db, writers)
 
 
+@pytest.mark.slow
 def test_a_reader_that_makes_the_wal_grow_is_reported(make_cluster):
     """readers-go-on lets the WAL grow. A periodic log line names the reader, and a metric shows it. Both end with
     the reader."""

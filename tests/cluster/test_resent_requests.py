@@ -20,7 +20,7 @@ def settings():
     return {"journal: wal": "journal: any"}
 
 
-@pytest.mark.parametrize("mode", ["wal", "delete", slow("truncate"), slow("persist")])
+@pytest.mark.parametrize("mode", ["wal", slow("delete"), slow("truncate"), slow("persist")])
 def test_a_commit_has_its_true_outcome(cluster, db, mode):
     cluster.create(db, f"PRAGMA journal_mode = {mode}", "CREATE TABLE t(x)")
     node = cluster.followers()[0]

@@ -35,6 +35,7 @@ def test_requests_are_signed_and_filtered(cluster, db, tmp_path):
         assert headers["webhook-signature"] == f"v1,{standard}"
 
 
+@pytest.mark.slow
 def test_a_backlog_is_split_into_requests_of_limited_size(cluster, db):
     with Receiver(cluster.nodes, answer=lambda: 503, databases=[db]) as receiver:
         cluster.leader().sql(db, TABLE, *[ROW] * 600)

@@ -181,6 +181,7 @@ def check_waiters(programs, program_on, count):
     a("f.write('still held'); f.close()")
 
 
+@pytest.mark.slow
 def test_500_waiters_cost_no_threads_and_get_the_lock_in_turn(programs, program_on):
     """lock-protects: the load does not end the node's lease either."""
     check_waiters(programs, program_on, 500)

@@ -43,6 +43,7 @@ def kept_listings(node):
     return list(node.data.glob("files/listings/*"))
 
 
+@pytest.mark.slow
 def test_open_listings_take_little_memory_and_leave_nothing(lister):
     node, handles = lister.node, 300
     before = node.memory_field("RssAnon")

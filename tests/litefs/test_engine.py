@@ -111,7 +111,7 @@ def switched_over(leader, refused=None):
     return wait_for(asked, 30, "a switchover")
 
 
-@pytest.mark.parametrize("mode", ["wal", "delete"])
+@pytest.mark.parametrize("mode", ["wal", slow("delete")])
 def test_switchovers_under_load_lose_nothing(cluster, db, tmp_path, mode, measured):
     """no-lost-ack for a planned switchover. LiteFS never exits with 99."""
     if mode == "delete":

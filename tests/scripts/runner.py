@@ -20,8 +20,9 @@ LOGS = ROOT / "target" / "test-logs"
 # What `tests/scripts/setup.sh litefs` installs.
 LITEFS = ROOT / "target" / "tools" / "bin" / "litefs"
 
-# So many tests run at the same time on each pair of cores. Most tests of real nodes wait more than they compute.
-SLOTS_PER_PAIR = 5
+# So many tests run at the same time on each pair of cores. Most tests of real nodes wait more than they compute, but an idle
+# cluster also uses a processor, so more tests at once would take longer.
+SLOTS_PER_PAIR = 4
 CORE_PAIRS = max(len(os.sched_getaffinity(0)) // 2, 1)
 SLOTS = SLOTS_PER_PAIR * CORE_PAIRS
 # So many steps compute in the background at the same time.

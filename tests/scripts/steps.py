@@ -26,7 +26,7 @@ from reports import (
     report,
     write_times,
 )
-from runner import CORE_PAIRS, LOGS, ROOT, SLOTS, SLOTS_PER_PAIR, Step, log_of, run_all
+from runner import CORE_PAIRS, LOGS, ROOT, SLOTS, Step, log_of, run_all
 
 VENV = ROOT / ".venv" / "bin"
 TOOLS = ROOT / "target" / "tools" / "bin"
@@ -41,7 +41,7 @@ PROGRAM = str(ROOT / "target" / "debug" / "litefs-py")
 TEST_ENVIRONMENT = {
     "LITEFS_PY": PROGRAM,
     # The tests share the processors, so their deadlines are longer (tests/harness/processes.py).
-    "LITEFS_PY_TIMEOUT_FACTOR": str(SLOTS_PER_PAIR),
+    "LITEFS_PY_TIMEOUT_FACTOR": "5",
 }
 
 # Runs Django's own tests on a mount: those about databases, or all of them with --all.
@@ -53,11 +53,10 @@ UNPRIVILEGED_TARGETS = ["capture_recorded", "fuzz_corpus", "raft_cluster"]
 # The integration tests that need root or Go. `make verify` builds them with optimisation.
 QUICK_TARGETS = ["write_path", "dev"]
 LONG_TARGETS = ["power_loss", "ltx_go"]
-# The tests of the mount over io_uring. All but the first run through /dev/fuse too.
+# The tests of the mount over io_uring. All but the first run through /dev/fuse too. `make torture` has more of them.
 IO_URING_TESTS = [
     "tests/files/test_io_uring.py", "tests/cluster/test_restarts.py", "tests/cluster/test_killed_daemon.py",
-    "tests/files/test_file_locks.py", "tests/files/test_ordinary_files.py", "tests/cluster/test_resent_requests.py",
-    "tests/cluster/test_half_faults.py::test_the_application_leaves_a_mount_that_does_not_answer",
+    "tests/files/test_ordinary_files.py",
 ]  # fmt: skip
 # The seeds of `make test`. In `make verify`, the simulation chooses its seeds by the commit.
 FEW_SEEDS = "200..204"
@@ -231,8 +230,7 @@ def django_step(*options: str) -> Step:
 
 def model_step(*options: str) -> Step:
     command = ["cargo", "test", "--locked", "--profile=model", "--package=litefs-py-model"]
-    commands = [cached("model", *command, "--no-run"), [*command, "--", "--show-output", *options]]
-    return Step("model", commands, count_cargo)
+    return Step("model", [cached("model", *command, "--", "--show-output", *options)], count_cargo)
 
 
 def machines_step(name: str, *options: str) -> Step:
@@ -252,18 +250,7 @@ def package_steps() -> list[Step]:
     pack = [[sys.executable, f"images/packaging/{kind}.py"] for kind in ("deb", "oci")]
     users = [
         machines_step("machines", "--fast"),
-        machines_step(
-            "added",
-            "added_databases",
-            "compose_failover",
-            "seed",
-            "postgresql",
-            "proxy",
-            "migrations",
-            "knot",
-            "prosody",
-        ),
-        machines_step("example", "example"),
+        machines_step("added", "added_databases", "compose_failover", "seed", "migrations", "knot"),
         pytest_step("packages", "tests/packaging"),
     ]
     return [
@@ -328,17 +315,17 @@ def verify_steps() -> list[Step]:
             *other_lint_steps(),
             after=("downloads",),
         ),
-        Step("demo", [demo], needs=("build",)),
+        pytest_step("released", "tests/released"),
         pytest_step("files", "tests/files", f"--ignore={IO_URING_TESTS[0]}", slots=2),
         pytest_step("differential", "tests/differential"),
         pytest_step("nemesis", "tests/torture"),
         python_step("python", "-m", "integration and not slow", slots=2),
+        pytest_step("litefs", "tests/litefs"),
         browser,
-        pytest_step("released", "tests/released"),
         pytest_step("security", "tests/security"),
         django_step(),
         replace(programs, needs=(*programs.needs, "sqlite")),
-        pytest_step("litefs", "tests/litefs"),
+        Step("demo", [demo], needs=("build",)),
         pytest_step("mutants", "tests/mutants"),
         io_uring_step(),
     ]

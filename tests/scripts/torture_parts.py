@@ -26,6 +26,12 @@ PREVIOUS_RELEASE = "861368cf"
 REFUSED_RELEASE = "9a6b12a0"
 # The simulation's seeds with a witness begin here.
 WITNESS_SEED = 1_000_000
+# The tests of a daemon that dies or hangs, which also run over io_uring.
+IO_URING_FAULTS = (
+    "tests/cluster/test_resent_requests.py",
+    "tests/cluster/test_restarts.py",
+    "tests/cluster/test_half_faults.py::test_the_application_leaves_a_mount_that_does_not_answer",
+)
 
 # An edit of one of these paths discards the results of the parts that name it.
 CARGO = ("Cargo.toml", "Cargo.lock", ".cargo", "rust-toolchain.toml")
@@ -169,9 +175,10 @@ def parts(seed: int, scale: int = 1) -> dict[str, Part]:
         "half-faults": nemesis(10, *half_faults),
         "half-faults-witness": nemesis(10, *half_faults, "--witness"),
         "soak": nemesis(30, "soak", "--seconds=1800"),
-        "cluster": pytest(20, "tests/cluster", *(f"--ignore={path}" for path in upgrades)),
+        "cluster": pytest(30, "tests/cluster", *(f"--ignore={path}" for path in upgrades)),
         "files": pytest(15, "tests/files"),
         "files-io-uring": over_io_uring(suite(25, "tests/files")),
+        "cluster-io-uring": over_io_uring(suite(10, *IO_URING_FAULTS)),
         "differential": suite(15, "tests/differential").after(LITEFS_PY_SEEDS=plans),
         "security": pytest(2, "tests/security"),
         "rounds": pytest(5, "tests/torture"),
@@ -193,7 +200,7 @@ def parts(seed: int, scale: int = 1) -> dict[str, Part]:
         "fuzz": script(25, "tests/scripts/fuzz.py", chosen, inputs=(*PROGRAM, "tests/fuzz")),
         "mutants": script(240, "tests/scripts/mutants.py", inputs=everything),
         "mutants-sample": script(15, "tests/scripts/mutants.py", "--sample=10", inputs=everything),
-        "python": python(15, "-m", "integration", "-k", "not test_sdist"),
+        "python": python(20, "-m", "integration", "-k", "not test_sdist"),
         "pythons": script(15, "tests/scripts/pythons.py", inputs=("python",)),
         "wheels": wheels(),
         "packages": replace(
@@ -236,7 +243,8 @@ def parts(seed: int, scale: int = 1) -> dict[str, Part]:
         "old-kernel": machines(20, "old_kernel", before=([*image, "--debian=12"],)),
         "site": with_site(10, "12"),
         "example": replace(
-            machines(10, "example_deploys", "example_hosts"), inputs=(*MACHINES, "python")
+            machines(15, "example", "example_deploys", "example_hosts"),
+            inputs=(*MACHINES, "python"),
         ),
     }
     for number in range(1, 5):

@@ -177,6 +177,7 @@ def half_open(address):
     return stream
 
 
+@pytest.mark.slow
 def test_thousands_of_silent_connections_use_bounded_memory(fenced, attack, target):
     """Each connection uses the memory of a handshake for two seconds, and there are at most 512 at once."""
     streams = [fenced.connect(target, MESH) for _ in range(3000)]

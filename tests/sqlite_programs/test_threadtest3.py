@@ -30,9 +30,11 @@ TESTS = {
 }
 
 CASES = [(test,) for test in TESTS]
+# walthread5 first writes a WAL of a fixed size, so PERCENT cannot shorten it.
+QUICK = [case for case in CASES if case != ("walthread5",)]
 
 
-@pytest.mark.parametrize("test,version,is_long", tiers(CASES, CASES))
+@pytest.mark.parametrize("test,version,is_long", tiers(QUICK, CASES))
 def test_threadtest3_reports_no_errors(cluster_for, versions, test, version, is_long, tmp_path):
     cluster = cluster_for("wal")
     program = versions[version].program("threadtest3")

@@ -25,12 +25,11 @@ MEMBERS_AND_DISKS = "guest,demoted,removed,wiped,rot-while-stopped,rot-while-run
 @pytest.mark.parametrize(
     ("which", "first", "least"),
     [
-        (["--without", MEMBERS_AND_DISKS], "cut-in-close,lease-ends", 5),
-        (["--faults", MEMBERS_AND_DISKS], "machine-lost", 3),
-        (["--without", MEMBERS_AND_DISKS, "--write-behind"], "machine-lost", 5),
+        pytest.param(["--without", MEMBERS_AND_DISKS], "cut-in-close,lease-ends", 5, id="processes-and-network"),
+        slow(["--faults", MEMBERS_AND_DISKS], "machine-lost", 3, id="members-and-disks"),
+        slow(["--without", MEMBERS_AND_DISKS, "--write-behind"], "machine-lost", 5, id="write-behind"),
     ],
-    ids=["processes-and-network", "members-and-disks", "write-behind"],
-)
+)  # fmt: skip
 def test_the_promises_hold_under_a_nemesis(tmp_path, seconds, which, first, least):
     """no-lost-ack, one-history, invisible-until-committed, caught-up, bounded-answer, readers-go-on,
     converges, newest-wins, written-back, lock-protects: what the clients recorded is judged by the checker."""

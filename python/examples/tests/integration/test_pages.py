@@ -12,6 +12,7 @@ from litefs_py.adapters.binary import find_program
 from litefs_py.testing import why_not
 
 from harness.processes import TIMEOUT_FACTOR
+from harness.tiers import slow
 
 REPOSITORY = Path(__file__).parents[4]
 DOCS = REPOSITORY / "docs" / "applications"
@@ -266,7 +267,7 @@ def test_pip_finds_the_wheels_for_each_system(checkout, tmp_path, system, has_pr
     assert (tmp_path / "bin/litefs-py").exists() == has_program
 
 
-@pytest.mark.parametrize("source", ["./python/{}", "git+$REPOSITORY#subdirectory=python/{}"])
+@pytest.mark.parametrize("source", ["./python/{}", slow("git+$REPOSITORY#subdirectory=python/{}")])
 def test_pip_builds_the_packages_from_their_sources(source, checkout, tmp_path):
     packages = " ".join(source.format(module.replace("_", "-")) for module in MODULES)
     assert installed(checkout, f"LITEFS_PY_BINARY=none pip install {packages}", tmp_path) == MODULES

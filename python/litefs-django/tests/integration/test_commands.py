@@ -7,6 +7,7 @@ import sqlite3
 import subprocess
 from contextlib import closing
 
+import pytest
 from litefs_py import find_program
 
 from harness.processes import TIMEOUT_FACTOR, wait_for
@@ -45,6 +46,7 @@ class Migration(migrations.Migration):
 """
 
 
+@pytest.mark.slow
 def test_a_migration_whose_node_crashes_is_applied_once(migrated):
     (migrated.folder / "bank/migrations").mkdir(parents=True)
     (migrated.folder / "bank/migrations/__init__.py").touch()

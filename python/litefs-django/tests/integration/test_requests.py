@@ -9,6 +9,7 @@ from contextlib import closing
 from pathlib import Path
 
 import httpx
+import pytest
 from litefs_py import QuorumLost, Token
 from litefs_py.domain import cookie
 
@@ -149,6 +150,7 @@ def test_workers_that_are_forked_after_the_first_query(migrated):
         assert httpx.get(f"{url}/health/primary", timeout=TIMEOUT).status_code in (200, 503)
 
 
+@pytest.mark.slow
 def test_a_server_leaks_no_file_descriptors(migrated):
     node = migrated.cluster.nodes[0]
     pid_file = migrated.folder / "pid"
