@@ -60,7 +60,6 @@ def pair(tmp_path_factory):
         yield first, second
 
 
-@pytest.mark.slow
 def test_the_transfer_to_a_new_node_shows_progress_and_resumes(pair, tmp_path):
     """converges: what arrived before the node was killed is not sent again, and no writer waits meanwhile."""
     first, second = pair

@@ -175,10 +175,18 @@ mod tests {
             fs::write(&path, "").unwrap();
             path
         };
-        let interpreters =
-            ["sh", "busybox", "python3.13", "php-fpm8.4", "perl5.40-x86_64-linux-gnu"];
+        let interpreters = [
+            "sh",
+            "busybox",
+            "python3.13",
+            "python3.14t",
+            "php-fpm8.4",
+            "perl5.40-x86_64-linux-gnu",
+        ];
         let interpreters = interpreters.map(|name| file(name).display().to_string()).join(" ");
-        for program in ["shop", "dashboard.py", "node_exporter", "phpbb.php"].map(file) {
+        let programs =
+            ["shop", "dashboard.py", "node_exporter", "phpbb.php", "node2.js", "php2html"];
+        for program in programs.map(file) {
             let words = format!("{interpreters} {}", program.display());
             assert_eq!(named_in(&words, &|_| false), [program].into());
         }

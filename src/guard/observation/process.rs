@@ -19,9 +19,12 @@ const INTERPRETERS: [&str; 14] = [
 ];
 
 /// Whether a program has the name of an interpreter, alone or followed by a version, such as `python3.13`.
+/// Python marks its free-threaded and its debug build with a letter, and Debian adds the architecture to Perl's version.
 pub fn is_interpreter(program: &Path) -> bool {
     let name = program.file_name().unwrap_or_default().to_string_lossy();
-    name.split(char::is_numeric).next().is_some_and(|stem| INTERPRETERS.contains(&stem))
+    let (stem, version) = name.split_at(name.find(char::is_numeric).unwrap_or(name.len()));
+    let suffix = version.trim_start_matches(|it: char| it.is_numeric() || it == '.');
+    INTERPRETERS.contains(&stem) && (matches!(suffix, "" | "t" | "d") || suffix.contains("-linux-"))
 }
 
 pub(super) fn start_time(pid: u32) -> Option<SystemTime> {
