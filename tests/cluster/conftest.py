@@ -9,6 +9,9 @@ after it. No mount or process is left behind, however a test ends.
 """
 
 import itertools
+import os
+import tempfile
+from pathlib import Path
 
 import pytest
 
@@ -36,6 +39,14 @@ def s3(tmp_path_factory):
         yield server.create()
     finally:
         server.kill()
+
+
+@pytest.fixture
+def outside():
+    """A directory of the machine that is not one for temporary files."""
+    with tempfile.TemporaryDirectory(dir="/var/lib", prefix="litefs-py-test-") as directory:
+        os.chmod(directory, 0o755)
+        yield Path(directory)
 
 
 @pytest.fixture

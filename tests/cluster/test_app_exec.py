@@ -75,10 +75,8 @@ def test_a_command_that_cannot_run_or_is_killed_has_the_exit_code_of_a_shell(web
     assert outcome("--service", "db", "--", "true")[0] == 126
 
 
-def test_a_command_can_write_only_where_the_application_can(web):
-    outside = Path(__file__).with_name("written-by-app-exec")
-    done = run(*web("exec", "n2", "--", "touch", outside), check=False)
-    outside.unlink(missing_ok=True)
+def test_a_command_can_write_only_where_the_application_can(web, outside):
+    done = run(*web("exec", "n2", "--", "touch", outside / "file"), check=False)
     assert "Permission denied" in done.stderr
     run(*web("exec", "n2", "--", "touch", "inside"))
 

@@ -5,9 +5,7 @@ import json
 import os
 import socket
 import sys
-import tempfile
 from contextlib import ExitStack, contextmanager
-from pathlib import Path
 
 import pytest
 
@@ -42,14 +40,6 @@ os.execv(sys.argv[1], sys.argv[1:])
 @pytest.fixture
 def name(request):
     return application_name(request.node.name)
-
-
-@pytest.fixture
-def outside():
-    """A directory of the machine that is not one for temporary files."""
-    with tempfile.TemporaryDirectory(dir="/var/lib", prefix="litefs-py-test-") as directory:
-        os.chmod(directory, 0o755)
-        yield Path(directory)
 
 
 @contextmanager
