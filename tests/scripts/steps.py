@@ -291,7 +291,7 @@ def verify_steps() -> list[Step]:
     sqlite = [[sys.executable, "tests/sqlite_programs/source.py"]]
     programs = pytest_step("programs", "tests/sqlite_programs", slots=2)
     demo = [ISOLATED, sys.executable, "tests/demo/demo.py", "--program", PROGRAM]
-    root_units = rust_step("root units", "privileged", *UNIT_TESTS, slots=2)
+    root_units = rust_step("root units", "privileged", *UNIT_TESTS)
     # Playwright is among the tools of python/.
     browser = replace(python_step("browser", "tests/browser"), directory=ROOT)
     return [
