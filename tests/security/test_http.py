@@ -151,6 +151,7 @@ def files(node):
     return len(os.listdir(f"/proc/{node.pid}/fd"))
 
 
+@pytest.mark.slow
 def test_connections_cannot_use_up_the_file_descriptors(fenced, attack, measured, target):
     """Strangers take all connections that the API and the mesh allow, on a node with many databases and systemd's
     default limit of open files. The node keeps working, and can still open its own files."""
