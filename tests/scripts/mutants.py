@@ -28,8 +28,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from xml.etree import ElementTree
 
-from runner import ROOT
-from steps import git_files
+from runner import ROOT, git_files
 
 PATCHES = ROOT / "tests" / "mutants"
 PLACE = ROOT / "target" / "mutants"

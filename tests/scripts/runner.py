@@ -48,6 +48,19 @@ class Step:
     slots: int = 1
     # It only computes and downloads nothing, so no timeout can fail it. It gets the processor time that the others leave.
     is_background: bool = False
+    # The paths that alone decide its result, if they are known. reuse.py then keeps that result.
+    inputs: tuple[str, ...] = ()
+
+
+def git_files(*patterns: str) -> list[str]:
+    listed = subprocess.run(
+        ["git", "ls-files", "--cached", "--others", "--exclude-standard", "--", *patterns],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        check=True,
+    )
+    return listed.stdout.split()
 
 
 def log_of(name: str, logs: Path = LOGS) -> Path:
@@ -140,7 +153,9 @@ def has_room(step: Step, running: list[Step]) -> bool:
     return sum(other.slots for other in running if not other.is_background) + step.slots <= SLOTS
 
 
-def run_all(steps: list[Step], logs: Path = LOGS) -> list[Result]:
+def run_all(
+    steps: list[Step], logs: Path = LOGS, run: Callable[[Step, Path], Result] = run_step
+) -> list[Result]:
     """Begins each step as soon as it can; earlier steps come first. A step may only need earlier ones."""
     waiting = list(steps)
     running: dict[Future[Result], Step] = {}
@@ -155,7 +170,7 @@ def run_all(steps: list[Step], logs: Path = LOGS) -> list[Result]:
                     results[step.name] = Result(step.name, Counts(failed=1, failures=[failure]))
                     waiting.remove(step)
                 elif has_room(step, list(running.values())):
-                    running[threads.submit(run_step, step, logs)] = step
+                    running[threads.submit(run, step, logs)] = step
                     waiting.remove(step)
             if waiting and not running:
                 raise ValueError(f"the step {waiting[0].name} can never begin")

@@ -43,8 +43,8 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 
 CACHE=${XDG_CACHE_HOME:-~/.cache}/litefs-py
-# The scripts that fill these directories of target put versions or hashes into the names of their entries.
-KEPT=(debian dependencies django earlier litestream pythons sqlite-programs tools/litefs)
+# The scripts that fill these directories of target store each entry with its version or a hash of its inputs.
+KEPT=(debian dependencies django earlier litestream pythons results sqlite-programs tools/litefs)
 
 UV=0.14.1
 CARGO_DENY=0.19.0

@@ -12,10 +12,10 @@ It uses only the standard library, because it runs before anything is installed.
 from __future__ import annotations
 
 import os
-import subprocess
 import sys
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 
 from reports import (
     count_cargo,
@@ -26,7 +26,8 @@ from reports import (
     report,
     write_times,
 )
-from runner import CORE_PAIRS, LOGS, ROOT, SLOTS, Step, log_of, run_all
+from reuse import run_or_reuse
+from runner import CORE_PAIRS, LOGS, ROOT, SLOTS, Step, git_files, log_of, run_all
 
 VENV = ROOT / ".venv" / "bin"
 TOOLS = ROOT / "target" / "tools" / "bin"
@@ -47,6 +48,13 @@ TEST_ENVIRONMENT = {
 # Runs Django's own tests on a mount: those about databases, or all of them with --all.
 DJANGO_SUITE = "litefs-django/tests/suite/run.py"
 
+# The results of the steps that name their inputs. setup.sh links it to the user's cache.
+RESULTS = ROOT / "target" / "results"
+# The inputs of each build.
+CARGO = ("Cargo.toml", "Cargo.lock", ".cargo", "rust-toolchain.toml")
+# The model is searched exhaustively, so only this code decides its result.
+MODEL_INPUTS = (*CARGO, "src/base", "src/logic", "tests/model")
+
 UNIT_TESTS = ["--lib", "--bins"]
 # The integration tests that anybody can run. `make test` builds them without optimisation.
 UNPRIVILEGED_TARGETS = ["capture_recorded", "fuzz_corpus", "raft_cluster"]
@@ -65,17 +73,6 @@ WHAT_VERIFY_ADDS = """
 `make verify` adds the tests that mount: real clusters, power losses, the demo, the Python packages on a cluster, and
 the packages in containers. It also adds more seeds of the simulation, the model checker and the other lints.
 It needs root, /dev/fuse, namespaces, loop devices, apt and micromamba."""
-
-
-def git_files(*patterns: str) -> list[str]:
-    listed = subprocess.run(
-        ["git", "ls-files", "--cached", "--others", "--exclude-standard", "--", *patterns],
-        cwd=ROOT,
-        capture_output=True,
-        text=True,
-        check=True,
-    )
-    return listed.stdout.split()
 
 
 def in_background(*steps: Step, after: tuple[str, ...] = ()) -> list[Step]:
@@ -230,7 +227,8 @@ def django_step(*options: str) -> Step:
 
 def model_step(*options: str) -> Step:
     command = ["cargo", "test", "--locked", "--profile=model", "--package=litefs-py-model"]
-    return Step("model", [cached("model", *command, "--", "--show-output", *options)], count_cargo)
+    command = cached("model", *command, "--", "--show-output", *options)
+    return Step("model", [command], count_cargo, inputs=MODEL_INPUTS)
 
 
 def machines_step(name: str, *options: str) -> Step:
@@ -354,7 +352,7 @@ def main() -> int:
         sys.exit(f"usage: {sys.argv[0]} {'|'.join(plans)} [STEP...]")
     steps = with_needs(plans[target](), names) if names else plans[target]()
     LOGS.mkdir(parents=True, exist_ok=True)
-    results = run_all(steps)
+    results = run_all(steps, run=partial(run_or_reuse, results=RESULTS, may_reuse=not names))
     write_times(results, LOGS / f"times-{target}.tsv")
     code = report(results)
     if target == "test" and not names:

@@ -12,15 +12,13 @@ The counts of each part are kept in target/torture/parts, and its output in targ
 from __future__ import annotations
 
 import argparse
-import hashlib
-import json
 import random
 import sys
-from dataclasses import asdict, replace
+from dataclasses import replace
 
-from reports import Counts, Result, report
-from runner import LOGS, ROOT, run_step
-from steps import git_files
+from reports import Result, report
+from reuse import run_or_reuse
+from runner import LOGS, ROOT
 from torture_parts import ALWAYS, Part, parts
 
 RESULTS = ROOT / "target" / "torture" / "parts"
@@ -43,25 +41,10 @@ def sample(table: dict[str, Part], seed: int) -> list[str]:
     return names
 
 
-def fingerprint(part: Part, seed: int) -> str:
-    digest = hashlib.sha256(str(seed).encode())
-    for name in sorted(git_files(*part.inputs)):
-        if (ROOT / name).is_file():
-            digest.update(name.encode() + b"\0" + (ROOT / name).read_bytes())
-    return digest.hexdigest()
-
-
 def run_part(name: str, part: Part, seed: int, *, may_reuse: bool) -> Result:
-    file = RESULTS / f"{name}.json"
-    inputs = fingerprint(part, seed)
-    stored = json.loads(file.read_text()) if may_reuse and file.exists() else {}
-    if stored.get("inputs") == inputs and not stored["counts"]["failed"]:
-        print(f"{name:<16} passed before on these inputs", flush=True)
-        return Result(name, Counts(**stored["counts"]), stored["seconds"], stored["cpu_seconds"])
     print(f"{name:<16} …", flush=True)
-    result = run_step(replace(part.step, name=name))
-    file.write_text(json.dumps({"inputs": inputs, **asdict(result)}))
-    return result
+    step = replace(part.step, name=name, inputs=part.inputs)
+    return run_or_reuse(step, results=RESULTS, seed=seed, may_reuse=may_reuse)
 
 
 def named(table: dict[str, Part], word: str) -> list[str]:

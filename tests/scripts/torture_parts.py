@@ -9,6 +9,8 @@ from dataclasses import dataclass, replace
 from reports import count_cargo, count_closing_line, count_junit
 from runner import ROOT, Step
 from steps import (
+    CARGO,
+    MODEL_INPUTS,
     PYTHON_TOOLS,
     SETUP,
     VENV,
@@ -34,7 +36,6 @@ IO_URING_FAULTS = (
 )
 
 # An edit of one of these paths discards the results of the parts that name it.
-CARGO = ("Cargo.toml", "Cargo.lock", ".cargo", "rust-toolchain.toml")
 PROGRAM = (*CARGO, "src")
 NODES = (*PROGRAM, "tests/harness", "tests/fixtures", "tests/pytest.ini", "tests/requirements.txt")
 PACKAGES = (*NODES, "images", "python/litefs-py/build_litefs.py", "python/litefs-py/litefs.patch")
@@ -194,9 +195,7 @@ def parts(seed: int, scale: int = 1) -> dict[str, Part]:
         "backup-year": backup_year(),
         "power": cargo(30, "power_loss", "--show-output", "--ignored"),
         "power-cuts": cargo(15, "power_loss", "--skip=nodes::").after(POWER_LOSS_THOROUGH="1"),
-        "model": Part(
-            model_step("--ignored"), (*CARGO, "src/base", "src/logic", "tests/model"), 20
-        ),
+        "model": Part(model_step("--ignored"), MODEL_INPUTS, 20),
         "fuzz": script(25, "tests/scripts/fuzz.py", chosen, inputs=(*PROGRAM, "tests/fuzz")),
         "mutants": script(240, "tests/scripts/mutants.py", inputs=everything),
         "mutants-sample": script(15, "tests/scripts/mutants.py", "--sample=10", inputs=everything),
