@@ -152,10 +152,23 @@ def put_as_tar(name, sample):
 # SQLite
 
 
+def rows_of(connection, statement):
+    """SQLite does not use the busy timeout when it enters or leaves WAL mode, and a busy node can need longer for the write
+    lock than `write.lock_wait`. So this repeats such a statement, as the manual asks of a program."""
+    for _ in range(10 if statement.startswith("PRAGMA journal_mode =") else 0):
+        try:
+            return connection.execute(statement).fetchall()
+        except sqlite3.OperationalError as error:
+            if not error.sqlite_errorname.startswith("SQLITE_BUSY"):
+                raise
+            time.sleep(0.02)
+    return connection.execute(statement).fetchall()
+
+
 def answer_of(connection, statements):
     """Returns the rows of the last statement, or the name of SQLite's primary result code."""
     try:
-        return [connection().execute(statement).fetchall() for statement in statements][-1]
+        return [rows_of(connection(), statement) for statement in statements][-1]
     except sqlite3.Error as error:
         return "_".join(error.sqlite_errorname.split("_")[:2])
 
