@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from harness import run, wait_for
-from harness.tiers import slow
 
 # If the disk stalls for seconds, the outcome of a COMMIT is unknown. A retry then finds the result or creates it.
 MAKE = """
@@ -42,7 +41,8 @@ def held(node):
     return len(list((process / "fd").iterdir())), len(mapped), threads
 
 
-@pytest.mark.parametrize("count", [40, slow(200)])
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [40, 200])
 def test_idle_databases_use_few_resources_and_deleted_ones_none(cluster, count):
     """The files of a database are closed when nobody uses it, and those of a deleted one are gone."""
     files, mapped, _ = zip(*map(held, cluster.nodes), strict=True)

@@ -104,6 +104,7 @@ def command_lines(text):
     return [line for line in lines(text) if not ABOUT_US.search(line)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("enabled", [True, False])
 def test_commands_and_admin_pages_agree(plain, litefs_cluster, tmp_path, enabled):
     node = litefs_cluster.followers()[0]

@@ -30,6 +30,7 @@ def add_and_count(one, other, rounds, prefix=""):
             assert int(browser.get(f"{other}{prefix}/count").text) >= before + number
 
 
+@pytest.mark.slow
 def test_concurrent_clients_on_two_nodes(migrated):
     first, second = migrated.cluster.nodes[:2]
     with migrated.served(first, **PATIENT) as one, migrated.served(second, **PATIENT) as other:
