@@ -376,6 +376,18 @@ mod tests {
         );
     }
 
+    /// The CA of a cluster that was founded by release 0.5.0 has such a key.
+    #[test]
+    fn a_ca_on_the_curve_p384_signs_new_keys() {
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384);
+        let ca = Ca::with_key("test", key).expect("a CA");
+        let (_, request) = request_certificate().expect("a request");
+        let (signed, _) = ca.sign("n1", &request, NODE_VALIDITY).expect("a certificate");
+        for chain in [signed, ca.issue("n1").expect("an identity").chain_pem] {
+            assert!(crate::tls::is_signed_by(&chain, ca.certificate_pem(), "n1", "test"));
+        }
+    }
+
     #[test]
     fn bad_files_are_errors() {
         let directory = tempfile::tempdir().expect("a directory");
