@@ -304,7 +304,6 @@ def test_a_restore_does_not_wait_for_a_wrong_target(s3, relay, tmp_path):
         assert "keeps trying" not in refusal(done)
 
 
-@pytest.mark.slow
 def test_the_cluster_starts_the_application_that_a_killed_restore_has_stopped(
     photos, s3, relay, tmp_path
 ):

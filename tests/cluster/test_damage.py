@@ -148,7 +148,6 @@ def test_a_database_is_fetched_when_the_log_was_purged(cluster, db, damage):
     cluster.same(db)
 
 
-@pytest.mark.slow
 def test_a_database_that_came_by_a_snapshot_is_fetched_again(cluster, db):
     """Rule 13: nobody has written to the database since the snapshot. The other nodes know it as of its last
     transaction, and this node as of the snapshot, which is later."""

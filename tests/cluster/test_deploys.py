@@ -37,7 +37,6 @@ def test_rule_157_a_client_loses_nothing_in_good_broken_and_unhealthy_updates(sh
     assert "passed (present)" in listed.splitlines()[2] and "bad unhealthy" in listed
 
 
-@pytest.mark.slow
 def test_any_release_comes_back_with_its_data_and_that_can_be_undone(shop):
     with Customer(shop.add().port) as customer:
         until_served(customer, "v1")
@@ -182,7 +181,6 @@ def test_a_release_that_has_talked_only_to_itself_is_taken_back(shop):
     assert shop.lost(customer) == set()
 
 
-@pytest.mark.slow
 def test_a_release_that_exits_fails_at_once_and_a_blind_rollback_discards_nothing(shop):
     with Customer(shop.add().port) as customer:
         shop.ask("update", *shop.version("v2"))
@@ -211,7 +209,6 @@ def test_without_a_backup_a_broken_update_goes_back_from_a_copy(shop):
     assert not list(shop.cluster.directory.glob(f"n*/apps/.undo/{shop.name}"))
 
 
-@pytest.mark.slow
 def test_a_rollback_to_a_time_brings_the_release_of_that_time(shop):
     with Customer(shop.add().port) as customer:
         until_served(customer, "v1")

@@ -57,7 +57,6 @@ def test_what_cannot_work_is_refused_with_the_reason(cluster, app):
     assert json.loads(app("list", "--json").stdout) == []
 
 
-@pytest.mark.slow
 def test_an_application_follows_a_kill_an_update_and_a_restart_of_the_cluster(cluster, app):
     def command(word):
         return [

@@ -445,7 +445,6 @@ def test_an_export_reports_a_full_disk(cluster, db, tmp_path):
         assert not list(disk.iterdir()), "half a file is left"
 
 
-@pytest.mark.slow
 def test_an_interrupted_export_leaves_no_file(cluster, db, tmp_path):
     """This covers Ctrl-C and a node that dies. Neither the file nor a temporary file remains."""
     cluster.create(db, "CREATE TABLE t(id INTEGER PRIMARY KEY, b)", *[FILL] * 300)

@@ -33,8 +33,7 @@ def test_a_long_reader_keeps_its_snapshot_and_blocks_no_writer(cluster, db, comm
     cluster.check_log(db, [writer])
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("commits", [400, 1200])
+@pytest.mark.parametrize("commits", [400, slow(1200)])
 def test_readers_see_whole_transactions_in_order(cluster, db, commits):
     """invisible-until-committed, Rule 18: on every node, each read sees the counter and the rows of one moment, and
     never an older moment than the previous read. Meanwhile the WALs fill and are checkpointed."""
@@ -66,7 +65,6 @@ def test_readers_see_whole_transactions_in_order(cluster, db, commits):
     cluster.check_log(db, writers)
 
 
-@pytest.mark.slow
 def test_a_reader_that_makes_the_wal_grow_is_reported(make_cluster):
     """readers-go-on lets the WAL grow. A periodic log line names the reader, and a metric shows it. Both end with
     the reader."""

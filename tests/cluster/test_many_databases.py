@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from harness import run, wait_for
+from harness.tiers import slow
 
 # If the disk stalls for seconds, the outcome of a COMMIT is unknown. A retry then finds the result or creates it.
 MAKE = """
@@ -41,8 +42,7 @@ def held(node):
     return len(list((process / "fd").iterdir())), len(mapped), threads
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("count", [40, 200])
+@pytest.mark.parametrize("count", [40, slow(200)])
 def test_idle_databases_use_few_resources_and_deleted_ones_none(cluster, count):
     """The files of a database are closed when nobody uses it, and those of a deleted one are gone."""
     files, mapped, _ = zip(*map(held, cluster.nodes), strict=True)

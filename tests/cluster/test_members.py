@@ -340,7 +340,6 @@ def test_a_node_learns_that_it_was_removed_while_it_was_down(three, machines):
     assert "says that this node was removed from the cluster" in node.log()
 
 
-@pytest.mark.slow
 def test_a_new_node_replays_old_membership_changes(machines):
     """converges: while it replays the log, a new node sees former members, and does not know the current leader yet."""
     first, second, third = (machines(name) for name in ("o1", "o2", "o3"))

@@ -110,7 +110,6 @@ def test_a_node_without_a_quorum_tells_and_the_history_has_the_true_times(cluste
     assert "reaches no leader with a quorum" in cli(cluster, "history").stdout
 
 
-@pytest.mark.slow
 def test_the_heartbeat_and_the_checks_follow_the_backup(cluster, db, tmp_path):
     node, target = cluster.leader(), Target.in_directory(tmp_path / "backup")
     cluster.create(db, TABLE)

@@ -222,7 +222,6 @@ def issue(directory, node, seconds):
     run("openssl", "ca", "-batch", "-notext", *signing, cwd=directory)
 
 
-@pytest.mark.slow
 def test_a_certificate_is_reported_before_it_expires_and_after(tmp_path):
     node = Machine(tmp_path, "n1")
     with taken_down([node]), Inbox() as inbox:

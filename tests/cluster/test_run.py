@@ -466,7 +466,6 @@ def test_a_restore_in_place_restarts_the_application(cluster, app, tmp_path):
     assert after["count"] == before["count"] == 2 and after["epoch"] > before["epoch"]
 
 
-@pytest.mark.slow
 def test_the_grants_survive_a_crash_of_all_nodes_and_reach_a_wiped_one(make_cluster):
     """The wiped node gets them by a snapshot."""
     cluster = make_cluster(settings={"log_purge_bytes: 64MiB": "log_purge_bytes: 1MiB"})

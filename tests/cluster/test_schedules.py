@@ -380,7 +380,6 @@ def test_freezing_each_node_in_turn_loses_no_row(cluster, db):
     cluster.check_log(db, writers)
 
 
-@pytest.mark.slow
 def test_many_databases_survive_a_crash_during_checkpoints(cluster):
     """Rule 11: each database has its own record of what is durable. After a crash of all nodes during checkpoints,
     each is recovered from its file and the log."""

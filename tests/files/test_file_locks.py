@@ -14,7 +14,6 @@ from harness.tiers import pairs
 TRY = "flock(f := open('job', 'a'), LOCK_EX | LOCK_NB)"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("lock", ["flock", "lockf"])
 def test_a_counter_under_a_lock_loses_no_update(programs, settle, lock):
     programs[0]("write('counter', '0')")

@@ -157,7 +157,6 @@ def test_changes_of_every_kind_to_a_large_file(programs, settle, turns):
         assert all(program("open('f', 'rb').read() == model") for program in programs), turn
 
 
-@pytest.mark.slow
 def test_appended_content_moves_into_blocks_while_the_file_is_open(cluster, programs, settle):
     """Rule 67."""
     a, b, c = programs

@@ -321,7 +321,6 @@ def test_a_planned_move_takes_all_commits_along(programs, guard_on):
     assert b("rows()") == a("done")
 
 
-@pytest.mark.slow
 def test_programs_with_and_without_the_library_share_a_database(
     cluster, programs, guard_on, native_on
 ):

@@ -145,7 +145,6 @@ def together(nodes, *what):
         return list(pool.map(lambda node: converted(node, *what), nodes))
 
 
-@pytest.mark.slow
 def test_an_application_moves_and_loses_nothing(make_cluster, tmp_path, measured):
     """The application is stopped first, and the nodes when they are at one position. All acknowledged rows are there
     afterwards, and the downtime is measured."""

@@ -5,7 +5,6 @@ import sqlite3
 import time
 from contextlib import closing, contextmanager
 
-import pytest
 from rover import Rover
 
 from harness import LONG, end_process, wait_for
@@ -111,7 +110,6 @@ def test_a_commit_in_flight_is_set_aside_after_a_failover(cluster, db, tmp_path)
     assert found == (1,)
 
 
-@pytest.mark.slow
 def test_a_litefs_that_is_killed_loses_nothing(cluster, db, tmp_path):
     """nothing-discarded: its own node restarts it, and has the newest data."""
     with Rover(cluster, db, tmp_path / "log") as rover:

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from harness import LOG_SCHEMA, run, wait_for
+from harness.tiers import slow
 
 RECONNECTING_READER = """
 import sqlite3, sys
@@ -43,8 +44,7 @@ def switch_over(cluster):
     return old, new
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("connections", [200, 1500])
+@pytest.mark.parametrize("connections", [200, slow(1500)])
 def test_a_program_that_reconnects_on_a_busy_replica_survives(cluster, db, connections):
     """It died of SIGBUS if LiteFS extended the new wal-index while SQLite asked for its size."""
     replica = cluster.followers()[0]

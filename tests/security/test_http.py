@@ -122,7 +122,6 @@ def test_a_body_without_the_token_is_not_read(fenced, attack, target):
     stream.close()
 
 
-@pytest.mark.slow
 def test_the_number_of_connections_is_limited(fenced, attack, target):
     """The node serves 256 connections, and rejects the rest at once. The operator's socket has a separate limit, and
     the API recovers when the connections close."""

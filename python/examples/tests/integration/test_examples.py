@@ -113,7 +113,6 @@ def playwright():
     return library
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
 def test_the_board_in_a_browser(tmp_path, monkeypatch, playwright):
     """A person who adds entries and sees each on the next page, whichever node serves it."""
@@ -178,7 +177,6 @@ def test_the_board_in_a_browser(tmp_path, monkeypatch, playwright):
         ] == []
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
 def test_the_live_page_refreshes_on_all_nodes(tmp_path, monkeypatch, playwright):
     run = example("live", monkeypatch)

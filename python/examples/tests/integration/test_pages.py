@@ -117,7 +117,6 @@ def test_fastapi(machine):
     run_console(machine, "fastapi.md")
 
 
-@pytest.mark.slow
 def test_sqlalchemy(machine):
     example, listener, env = blocks("sqlalchemy.md")
     ask = "with engine.connect() as c: print('enforced:', c.scalar(text('PRAGMA foreign_keys')))\n"
@@ -167,7 +166,6 @@ def append(path, text):
     path.write_text(path.read_text() + text)
 
 
-@pytest.mark.slow
 def test_django_from_an_existing_site_to_production(machine):
     settings, from_url, _, job, receiver = blocks("django.md")
     machine.run("django-admin", "startproject", "mysite", ".")
@@ -204,7 +202,6 @@ def test_django_from_an_existing_site_to_production(machine):
     assert "['new.txt', 'editors']" in machine.run(*MANAGE, "shell", "-c", code, DATABASE_URL=url)
 
 
-@pytest.mark.slow
 def test_django_on_a_laptop(machine, tmp_path):
     production, _, laptop, *_ = blocks("django.md")
     machine.run("django-admin", "startproject", "mysite", ".")

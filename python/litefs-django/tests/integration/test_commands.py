@@ -7,7 +7,6 @@ import sqlite3
 import subprocess
 from contextlib import closing
 
-import pytest
 from litefs_py import find_program
 
 from harness.processes import TIMEOUT_FACTOR, wait_for
@@ -46,7 +45,6 @@ class Migration(migrations.Migration):
 """
 
 
-@pytest.mark.slow
 def test_a_migration_whose_node_crashes_is_applied_once(migrated):
     (migrated.folder / "bank/migrations").mkdir(parents=True)
     (migrated.folder / "bank/migrations/__init__.py").touch()
@@ -88,7 +86,6 @@ def test_migrate_gives_up_after_the_lock_timeout(site):
     holder.close()
 
 
-@pytest.mark.slow
 def test_status_switchover_check(migrated):
     leader, follower = migrated.cluster.leader(), migrated.cluster.followers()[0]
     said = migrated.manage(follower, "litefs_status")
@@ -145,7 +142,6 @@ def set_targets(cluster, targets):
         subprocess.run(command, check=True, capture_output=True)
 
 
-@pytest.mark.slow
 def test_backup_and_restore(migrated, tmp_path):
     node = migrated.cluster.followers()[0]
     code, said = migrated.manage(node, "litefs_backup", check=False)
@@ -212,7 +208,6 @@ def test_admin_page_cache_and_sessions(migrated):
     assert "no node answers" in said
 
 
-@pytest.mark.slow
 def test_the_development_node_runs_while_a_process_uses_it(site):
     """`runserver` starts it and is reloaded. Then it ends, while a shell still uses the node."""
     dev = {"DEV": True, "FOLDER": str(site.folder / "dev")}
