@@ -199,7 +199,7 @@ fn dev_starts_reports_and_stops() {
         assert_eq!(node["mount"], dir.join(name).join("mount").to_str().unwrap());
         assert!(node["api"].as_str().unwrap().starts_with("http://127.0.0.1:"));
         let config = fs::read_to_string(dir.join(name).join("config.yml")).unwrap();
-        let config = litefs_py_base::config::parse(&config).unwrap();
+        let config = litefs_py_config::parse(&config).unwrap();
         assert_eq!(config.bootstrap, name == "n1");
         assert_eq!(config.members.len(), 3);
         for file in [&config.mesh.tls.ca, &config.mesh.tls.cert, &config.mesh.tls.key] {
@@ -371,7 +371,7 @@ fn exit_codes_follow_sysexits() {
         err.contains("line 2, column 8: unknown key \"lisen\"; did you mean \"listen\"?"),
         "{err}"
     );
-    let example = litefs_py_base::config::show(&litefs_py_base::config::example()).unwrap();
+    let example = litefs_py_config::show(&litefs_py_config::example()).unwrap();
     fs::write(&file, &example).unwrap();
     assert_eq!(run(&["config", "check", path]).0, 0);
     assert_eq!(run(&["config", "show", path]).1, example);

@@ -6,16 +6,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use axum::extract::{Request, State};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
-use axum::middleware::Next;
-use axum::response::Response;
+use axum::http::{HeaderMap, StatusCode, header};
 use sha2::{Digest, Sha256};
 
-use super::answer::error;
 use super::logins::{Logins, bearer};
-use super::viewer::{Peer, Viewer};
+use super::reply::{Outcome, Rejection};
+use super::viewer::Viewer;
 use litefs_py_base::text::{self, TokenTextError};
 
 /// The longest token, in bytes.
@@ -80,10 +77,6 @@ pub(super) struct Guard {
     pub logins: Arc<Logins>,
 }
 
-/// Whether the request could also change something, and so may see secrets.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct IsOperator(pub bool);
-
 /// Whether a request names this machine. A page of another site whose name was pointed at a loopback address (DNS rebinding)
 /// names that site, and nobody can register a name without a dot.
 fn is_for_this_machine(headers: &HeaderMap) -> bool {
@@ -101,15 +94,14 @@ impl Guard {
         match (self.listener, access) {
             (ListenerKind::Socket, _) | (_, Access::Health) => true,
             (ListenerKind::Loopback, Access::Details) if is_for_this_machine(headers) => {
-                let Some(peer) = request.extensions.get::<Arc<Peer>>() else { return false };
-                peer.viewer().await == Viewer::Privileged
+                Viewer::of_request(request).await == Viewer::Privileged
             }
             (ListenerKind::Loopback, _) if is_for_this_machine(headers) => access != Access::Change,
             _ => access == Access::Metrics && self.expose_metrics.load(Ordering::Relaxed),
         }
     }
 
-    async fn refuse(&self, access: Access, request: &Parts) -> Option<Response> {
+    async fn refuse(&self, access: Access, request: &Parts) -> Option<Rejection> {
         let headers = &request.headers;
         if self.is_open(access, request).await
             || bearer(headers).is_some_and(|token| self.logins.is_valid(&token))
@@ -118,7 +110,7 @@ impl Guard {
         }
         let Some(file) = &self.token_file else {
             let why = "api.token_file is not set: ask through the Unix socket, get a token from litefs-py login, or set it";
-            return Some(error(StatusCode::FORBIDDEN, why));
+            return Some(Rejection::new(StatusCode::FORBIDDEN, why));
         };
         let Some(given) = bearer(headers) else {
             return Some(unauthorized("this needs the header \"Authorization: Bearer <token>\""));
@@ -130,37 +122,25 @@ impl Guard {
             Err(why) => {
                 tracing::error!(file = %file.display(), "cannot use the token file: {why}");
                 let why = "the node cannot use its token file; its log says why";
-                Some(error(StatusCode::INTERNAL_SERVER_ERROR, why))
+                Some(Rejection::new(StatusCode::INTERNAL_SERVER_ERROR, why))
             }
         }
     }
+
+    /// Refuses a request that lacks this access. Returns whether the client could also change something.
+    pub async fn admit(&self, access: Access, request: &Parts) -> Outcome<bool> {
+        if let Some(refusal) = self.refuse(access, request).await {
+            return Err(refusal);
+        }
+        Ok(access == Access::Change
+            || self.listener == ListenerKind::Socket
+            || (bearer(&request.headers).is_some()
+                && self.refuse(Access::Change, request).await.is_none()))
+    }
 }
 
-/// The middleware in front of each group of routes.
-pub(super) async fn guard(
-    State((guard, access)): State<(Guard, Access)>,
-    request: Request,
-    next: Next,
-) -> Response {
-    let (mut head, body) = request.into_parts();
-    if let Some(refusal) = guard.refuse(access, &head).await {
-        return refusal;
-    }
-    let is_operator = access == Access::Change
-        || guard.listener == ListenerKind::Socket
-        || (bearer(&head.headers).is_some() && guard.refuse(Access::Change, &head).await.is_none());
-    if is_operator || (access == Access::Metrics && guard.expose_metrics.load(Ordering::Relaxed)) {
-        head.extensions.insert(Viewer::Privileged);
-    }
-    head.extensions.insert(IsOperator(is_operator));
-    head.extensions.insert(guard.listener);
-    next.run(Request::from_parts(head, body)).await
-}
-
-fn unauthorized(why: &str) -> Response {
-    let mut response = error(StatusCode::UNAUTHORIZED, why);
-    response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
-    response
+fn unauthorized(why: &str) -> Rejection {
+    Rejection::new(StatusCode::UNAUTHORIZED, why)
 }
 
 /// The token in a file.

@@ -1,98 +1,87 @@
 //! Requests that make the cluster do something: barriers, switchovers, checks, backups.
 
-use std::sync::Arc;
-
 use axum::Json;
-use axum::body::Body;
-use axum::extract::{Extension, State};
-use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
 use schemars::JsonSchema;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
-use super::access::ListenerKind;
-use super::answer::error;
-use super::request::{QueryParams, TimeoutQuery, read};
+use crate::context::Context;
+use crate::field::Timeout;
+use crate::reply::{Outcome, Rejection, Reply};
+use crate::request::requests;
 use litefs_py_base::DatabaseName;
-use litefs_py_base::engine::{BackupRefusal, BackupRequest, Engine, Switchover, SwitchoverError};
+use litefs_py_base::engine::{
+    BackupRefusal, BackupRequest, BackupStatus, BarrierPassed, CheckedDatabase, Switchover,
+    SwitchoverError,
+};
 
-/// `POST /barrier?timeout=5s`: 200 when all that was committed before is visible here.
-pub(super) async fn barrier(
-    State(engine): State<Arc<dyn Engine>>,
-    QueryParams(query): QueryParams<TimeoutQuery>,
-) -> Response {
-    let timeout = match query.read() {
-        Ok(timeout) => timeout,
-        Err((code, why)) => return error(code, &why),
-    };
-    match engine.barrier(timeout).await {
-        Ok(passed) => Json(passed).into_response(),
-        Err(why) => error(StatusCode::SERVICE_UNAVAILABLE, &why.to_string()),
-    }
+requests! {
+    /// Wait until this node shows everything that was committed before the request
+    Barrier = barrier: POST "/barrier", Read { timeout: Timeout } => BarrierPassed [
+        200: "A read on this node is now linearizable.",
+        503: "The timeout has passed, or there is no leader.",
+    ];
+
+    /// Hand the leadership over to the named node, or to the most up-to-date one
+    SwitchOver = switchover: POST "/switchover", Change { timeout: Timeout, body: Json<SwitchoverBody> } => Switchover [
+        200: "The node is the leader now.",
+        202: "The node was asked to take over, but had not done so within the timeout.",
+        412: "There is no such member, or it is already the leader.",
+        503: "There is no leader or no quorum.",
+    ];
+
+    /// Compare a database on all nodes, byte by byte, while it is in use
+    CheckDatabase = check: POST "/check", Change { timeout: Timeout, body: Json<CheckBody> }
+        => CheckedDatabase [200: "The result for each node."];
+
+    /// Wait until every backup target has everything that is committed
+    BackUp = backup: POST "/backup", Change { timeout: Timeout, body: Json<BackupRequest> } => Vec<BackupStatus> [
+        200: "The targets are up to date.",
+        412: "There is no target, or one fails.",
+        503: "The backup is still under way, or there is no leader.",
+    ];
 }
 
-#[derive(Debug, Default, Deserialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct SwitchoverBody {
+pub struct SwitchoverBody {
     /// The node that should become the leader. By default, it is the one that is most up to date.
-    to: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub to: Option<String>,
 }
 
-/// `POST /switchover` with `{"to": "n2"}` or nothing: 200 done, 202 under way, 412 refused, 503 impossible now.
-pub(super) async fn switchover(
-    State(engine): State<Arc<dyn Engine>>,
-    Extension(listener): Extension<ListenerKind>,
-    QueryParams(query): QueryParams<TimeoutQuery>,
-    body: Body,
-) -> Response {
-    let (timeout, body) = match read::<SwitchoverBody>(&query, body).await {
-        Ok(asked) => asked,
-        Err((code, why)) => return error(code, &why),
-    };
-    match engine.switchover(body.to, listener.description(), timeout).await {
-        Ok(done @ Switchover::Done { .. }) => Json(done).into_response(),
-        Ok(accepted @ Switchover::Accepted { .. }) => {
-            (StatusCode::ACCEPTED, Json(accepted)).into_response()
-        }
-        Err(SwitchoverError::Refused(why)) => error(StatusCode::PRECONDITION_FAILED, &why),
-        Err(SwitchoverError::Unavailable(why)) => error(StatusCode::SERVICE_UNAVAILABLE, &why),
-    }
-}
-
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct CheckBody {
-    database: DatabaseName,
+pub struct CheckBody {
+    pub database: DatabaseName,
 }
 
-/// `POST /check` with `{"database": "app.db"}`: reads and compares the copies on all nodes.
-pub(super) async fn check(
-    State(engine): State<Arc<dyn Engine>>,
-    QueryParams(query): QueryParams<TimeoutQuery>,
-    body: Body,
-) -> Response {
-    match read::<Option<CheckBody>>(&query, body).await {
-        Ok((timeout, Some(body))) => {
-            Json(engine.check(body.database, timeout).await).into_response()
+async fn barrier(request: Barrier, context: Context) -> Outcome<BarrierPassed> {
+    context.node.engine.barrier(request.timeout.0).await.map_err(Rejection::unavailable)
+}
+
+async fn switchover(
+    request: SwitchOver,
+    Context { node, .. }: Context,
+) -> Outcome<Reply<Switchover>> {
+    let asked = node.guard.listener.description();
+    match node.engine.switchover(request.body.0.to, asked, request.timeout.0).await {
+        Ok(answer) => {
+            Ok(Reply::with_progress(matches!(answer, Switchover::Accepted { .. }), answer))
         }
-        Ok((_, None)) => error(StatusCode::BAD_REQUEST, "the body names no database"),
-        Err((code, why)) => error(code, &why),
+        Err(SwitchoverError::Refused(why)) => Err(Rejection::refused(why)),
+        Err(SwitchoverError::Unavailable(why)) => Err(Rejection::unavailable(why)),
     }
 }
 
-/// `POST /backup`: 200 when every target is up to date, 412 if one fails, 503 if the backup is still running.
-pub(super) async fn backup(
-    State(engine): State<Arc<dyn Engine>>,
-    QueryParams(query): QueryParams<TimeoutQuery>,
-    body: Body,
-) -> Response {
-    let (timeout, body) = match read::<BackupRequest>(&query, body).await {
-        Ok(asked) => asked,
-        Err((code, why)) => return error(code, &why),
-    };
-    match engine.back_up(body, timeout).await {
-        Ok(targets) => Json(targets).into_response(),
-        Err(BackupRefusal::Failed(why)) => error(StatusCode::PRECONDITION_FAILED, &why),
-        Err(BackupRefusal::Unavailable(why)) => error(StatusCode::SERVICE_UNAVAILABLE, &why),
-    }
+async fn check(request: CheckDatabase, context: Context) -> Outcome<CheckedDatabase> {
+    Ok(context.node.engine.check(request.body.0.database, request.timeout.0).await)
+}
+
+async fn backup(request: BackUp, context: Context) -> Outcome<Vec<BackupStatus>> {
+    context.node.engine.back_up(request.body.0, request.timeout.0).await.map_err(|refusal| {
+        match refusal {
+            BackupRefusal::Failed(why) => Rejection::refused(why),
+            BackupRefusal::Unavailable(why) => Rejection::unavailable(why),
+        }
+    })
 }

@@ -1,407 +1,317 @@
 //! Applications that run on one machine at a time: what operators ask for, and what guards use.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
-use axum::body::Body;
-use axum::extract::{Extension, Request, State};
-use axum::http::{StatusCode, header};
-use axum::response::{IntoResponse, Response};
+use axum::http::{HeaderName, StatusCode, header};
+use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional};
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::io::copy_bidirectional;
 
-use super::answer::error;
-use super::request::{PathParams, QueryParams, TimeoutQuery, read_body};
-use super::viewer::Viewer;
+use crate::context::Context;
+use crate::field::Timeout;
+use crate::node::{Applications, ByteStream, Tunnel, TunnelRequest};
+use crate::reply::{Outcome, Rejection, Reply};
+use crate::request::{Upgraded, requests};
 use litefs_py_base::applications::{
     ApplicationAction, ApplicationError, ApplicationLog, ApplicationStatus, CHUNKED_TUNNEL,
     GuardAnswer, GuardReport, LogRequest, SettleRequest, Settled, TUNNEL_CLIENT, check_name,
 };
 use litefs_py_base::approvals::Approvals;
-use litefs_py_base::engine::{BoxedFuture, Engine};
 use litefs_py_base::releases::{OperationRequest, OperationStatus, ReleaseHistory};
 
 /// How long a request waits for a change of an application.
 const WATCH_TIME: Duration = Duration::from_secs(5);
 
-const LOG_LINES_DEFAULT: usize = 100;
-const LOG_LINES_MAX: usize = 1000;
+const LOG_LINES_DEFAULT: u64 = 100;
+const LOG_LINES_MAX: u64 = 1000;
 
-/// Any kind of connection.
-pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
+const UNSUPPORTED: &str = "The node cannot run applications.";
+const SETTLED: &str = "The application's status once it has settled or the timeout has passed, or null if it was forgotten.";
+const AFTER_CHANGE: &str = "The applications after the change.";
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
+/// The errors of the requests that name an application.
+const BY_NAME: [(u16, &str); 2] =
+    [(404, "There is no such application."), (412, "The request is refused. The error says why.")];
 
-/// What a guard wants to be connected to.
-#[derive(Debug, Clone, Copy)]
-pub struct TunnelRequest {
-    pub epoch: u64,
-    /// The position among the application's ports, from 0.
-    pub port: usize,
-    pub client: Option<std::net::IpAddr>,
-}
+requests! {
+    /// The applications, and where they run
+    ListApplications = applications: GET "/applications", Read {} => Vec<ApplicationStatus> [200: "The applications."];
 
-/// A connection to an instance on another machine.
-pub struct Tunnel {
-    pub stream: Box<dyn ByteStream>,
-    /// It counts towards the node's limit until this is dropped.
-    pub place: OwnedSemaphorePermit,
-}
+    /// One application
+    GetApplication = application: GET "/applications/{name}", Read {
+        name: String,
+        /// Wait for up to 5 s until the application's index is above this value.
+        after: Option<u64>,
+    } => ApplicationStatus [200: "The application's status."] + BY_NAME;
 
-type Outcome<'a, T> = BoxedFuture<'a, Result<T, ApplicationError>>;
+    /// The releases of an application, whose commands may hold secrets
+    GetReleaseHistory = application_history: GET "/applications/{name}/history", Change { name: String }
+        => ReleaseHistory [200: "The releases. There are none for an unknown application.", 412: UNSUPPORTED];
 
-/// The crate `node` implements it. Each method returns within a few seconds, or within its `time` (bounded-answer).
-pub trait Applications: Send + Sync {
-    /// The status, as soon as its index is above `after`, and at the latest after `time`.
-    fn watch<'a>(
-        &'a self,
-        name: &'a str,
-        after: u64,
-        time: Duration,
-    ) -> Outcome<'a, ApplicationStatus>;
+    /// The log of an application and its guard on one machine
+    GetApplicationLog = application_log: GET "/applications/{name}/log", Change {
+        name: String,
+        /// The node on that machine. By default, it is the one that answers.
+        node: Option<String>,
+        /// The cursor of an earlier answer. Without it, the last lines are sent.
+        after: Option<String>,
+        /// The first_cursor of an earlier answer, to read backwards.
+        before: Option<String>,
+        /// At most this many lines, from 1 to 1000. The default is 100.
+        lines: Option<u64>,
+    } => ApplicationLog [200: "The lines."] + BY_NAME;
 
-    /// Performs the action, and waits until the application has settled. Returns `None` if it was forgotten.
-    fn act<'a>(
-        &'a self,
-        name: &'a str,
-        action: ApplicationAction,
-        time: Duration,
-    ) -> Outcome<'a, Option<ApplicationStatus>>;
+    /// Move an application to another machine
+    MoveApplication = move_application: POST "/applications/{name}/move", Change {
+        name: String, timeout: Timeout, body: Json<MoveBody>,
+    } => Option<ApplicationStatus> [200: SETTLED] + BY_NAME;
 
-    /// It is empty for an application that has had no operation, or does not exist.
-    fn history(&self, name: &str) -> ReleaseHistory;
+    /// Stop an application on all machines
+    StopApplication = stop_application: POST "/applications/{name}/stop", Change { name: String, timeout: Timeout }
+        => Option<ApplicationStatus> [200: SETTLED] + BY_NAME;
 
-    /// Those that are under way, by the names of their applications.
-    fn operations(&self) -> BTreeMap<String, OperationStatus>;
+    /// Start a stopped or failed application
+    StartApplication = start_application: POST "/applications/{name}/start", Change {
+        name: String, timeout: Timeout, body: Json<StartBody>,
+    } => Option<ApplicationStatus> [200: SETTLED] + BY_NAME;
 
-    /// Takes a step of an operation. A pause also waits for the stop.
-    fn operate<'a>(
-        &'a self,
-        name: &'a str,
-        request: OperationRequest,
-        time: Duration,
-    ) -> Outcome<'a, ReleaseHistory>;
+    /// Restart an application on its active machine
+    RestartApplication = restart_application: POST "/applications/{name}/restart", Change { name: String, timeout: Timeout }
+        => Option<ApplicationStatus> [200: SETTLED] + BY_NAME;
 
-    /// Moves all applications and the leadership off a member.
-    fn drain<'a>(&'a self, member: &'a str, time: Duration) -> Outcome<'a, Vec<ApplicationStatus>>;
+    /// Forget an application, and keep its files
+    ForgetApplication = forget_application: DELETE "/applications/{name}", Change { name: String, timeout: Timeout }
+        => Option<ApplicationStatus> [200: SETTLED] + BY_NAME;
 
-    /// Lets a drained member run applications again.
-    fn undrain<'a>(
-        &'a self,
-        member: &'a str,
-        time: Duration,
-    ) -> Outcome<'a, Vec<ApplicationStatus>>;
+    /// Move all applications and the leadership off a member
+    Drain = drain: POST "/members/{name}/drain", Change { name: String, timeout: Timeout }
+        => Vec<ApplicationStatus> [200: AFTER_CHANGE] + BY_NAME;
 
-    fn report<'a>(&'a self, name: &'a str, report: GuardReport) -> Outcome<'a, GuardAnswer>;
+    /// Let a member run applications again
+    Undrain = undrain: DELETE "/members/{name}/drain", Change { name: String, timeout: Timeout }
+        => Vec<ApplicationStatus> [200: AFTER_CHANGE] + BY_NAME;
 
-    fn settle(&self, request: SettleRequest) -> Outcome<'_, Settled>;
+    /// For litefs-py app: the definitions that root has approved, by application
+    ListApprovals = approvals: GET "/approvals", Change {} => Approvals [200: "The approvals.", 412: UNSUPPORTED];
 
-    /// The application's log on the machine of a member. By default, that is this machine.
-    fn log<'a>(
-        &'a self,
-        name: &'a str,
-        member: Option<&'a str>,
-        request: LogRequest,
-    ) -> Outcome<'a, ApplicationLog>;
+    /// For litefs-py app remove: end the approval of an application, which all machines then remove
+    WithdrawApproval = withdraw_approval: DELETE "/approvals/{name}", Change {
+        name: String,
+        /// The revision of the present approval.
+        revision: u64,
+        /// The secret of a ticket that root has put into the node's data directory.
+        ticket: String,
+    } => Approvals [200: "The approvals after the change."] + BY_NAME;
 
-    /// The present approvals, including those that root has handed in on this machine. It needs a quorum.
-    fn approvals(&self) -> Outcome<'_, Approvals>;
+    /// The additions, updates, rollbacks and restores that are under way, by application
+    ListOperations = operations: GET "/operations", Change {}
+        => BTreeMap<String, OperationStatus> [200: "The operations.", 412: UNSUPPORTED];
 
-    /// Connects to the instance, on another machine.
-    fn connect<'a>(&'a self, name: &'a str, request: TunnelRequest) -> Outcome<'a, Tunnel>;
+    /// For litefs-py app and restore: take one step of an operation
+    Operate = operate_on_application: POST "/applications/{name}/operation", Change {
+        name: String, timeout: Timeout, body: Json<OperationRequest>,
+    } => ReleaseHistory [200: "The history after the step."] + BY_NAME;
 
-    /// Stops the instance and starts it again on its machine, and waits until it is ready.
-    fn restart<'a>(&'a self, name: &'a str, time: Duration) -> Outcome<'a, ApplicationStatus>;
+    /// For litefs-py run: report on this machine's instance, and renew its lease
+    ReportInstance = report_application: POST "/applications/{name}/reports", Change { name: String, body: Json<GuardReport> }
+        => GuardAnswer [200: "The leader's answer."] + BY_NAME;
 
-    /// Connects to the process that runs a command inside the instance of an epoch, if the ticket is valid.
-    fn exec<'a>(
-        &'a self,
-        name: &'a str,
+    /// For litefs-py run: wait until a quorum has the changes before an answer
+    SettleChanges = settle_application: POST "/applications/{name}/syncs", Change { name: String, body: Json<SettleRequest> }
+        => Settled [200: "A quorum has them."] + BY_NAME;
+
+    /// For litefs-py run: with Upgrade: litefs-py-chunks, turn this connection into one to the instance
+    ConnectToInstance = connect_to_application: POST "/applications/{name}/connections", Change {
+        name: String,
+        /// The epoch of the instance.
         epoch: u64,
-        ticket: &'a str,
-    ) -> Outcome<'a, Box<dyn ByteStream>>;
+        /// The position among its ports, from 0.
+        port: Option<u64>,
+    } => Upgraded [101: "The instance has accepted the connection."] + BY_NAME;
+
+    /// For litefs-py app exec: with Upgrade: tcp, turn this connection into one to a new command
+    ExecInInstance = exec_in_application: POST "/applications/{name}/commands", Change {
+        name: String,
+        /// The epoch of the instance.
+        epoch: u64,
+        /// The secret of a ticket that root has put into the node's data directory.
+        ticket: String,
+    } => Upgraded [101: "The instance waits for the command."] + BY_NAME;
 }
 
-/// `None`: the node has LiteFS as its engine.
-type Service = Extension<Option<Arc<dyn Applications>>>;
-
-/// An answer that is not a success: its status code, and what is wrong.
-pub(super) struct Rejection(StatusCode, String);
-
-impl IntoResponse for Rejection {
-    fn into_response(self) -> Response {
-        error(self.0, &self.1)
-    }
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct MoveBody {
+    /// The node to move it to. Without one, the cluster chooses.
+    pub to: Option<String>,
 }
 
-impl From<(StatusCode, String)> for Rejection {
-    fn from((code, why): (StatusCode, String)) -> Self {
-        Self(code, why)
-    }
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct StartBody {
+    /// Allows a version that is older than the last one that ran.
+    pub reset_version: bool,
 }
 
 impl From<ApplicationError> for Rejection {
     fn from(failure: ApplicationError) -> Self {
-        let code = match failure {
-            ApplicationError::Unknown(_) => StatusCode::NOT_FOUND,
-            ApplicationError::Refused(_) => StatusCode::PRECONDITION_FAILED,
-            ApplicationError::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
-        };
-        Self(code, failure.to_string())
+        match failure {
+            ApplicationError::Unknown(_) => Self::new(StatusCode::NOT_FOUND, failure),
+            ApplicationError::Refused(_) => Self::refused(failure),
+            ApplicationError::Unavailable(_) => Self::unavailable(failure),
+        }
     }
 }
 
-type Answer<T> = Result<Json<T>, Rejection>;
-
-fn supported(Extension(service): Service) -> Result<Arc<dyn Applications>, ApplicationError> {
-    let why = "applications need the embedded engine";
-    service.ok_or_else(|| ApplicationError::Refused(why.to_owned()))
+impl Context {
+    fn service(&self) -> Outcome<&dyn Applications> {
+        self.node
+            .applications
+            .as_deref()
+            .ok_or_else(|| Rejection::refused("applications need the embedded engine"))
+    }
 }
 
-pub(super) async fn list(State(engine): State<Arc<dyn Engine>>, viewer: Viewer) -> Response {
-    viewer.json(&engine, engine.status().applications).await
+/// The answer to a request that waits until an application has settled.
+type SettledStatus = Outcome<Option<ApplicationStatus>>;
+
+async fn applications(_: ListApplications, context: Context) -> Outcome<Vec<ApplicationStatus>> {
+    context.shown(context.node.engine.status().applications).await
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct WatchQuery {
-    #[serde(default)]
-    after: u64,
+async fn application(request: GetApplication, context: Context) -> Outcome<ApplicationStatus> {
+    let status =
+        context.service()?.watch(&request.name, request.after.unwrap_or(0), WATCH_TIME).await?;
+    context.shown(status).await
 }
 
-pub(super) async fn watch(
-    service: Service,
-    PathParams(name): PathParams<String>,
-    QueryParams(query): QueryParams<WatchQuery>,
-    State(engine): State<Arc<dyn Engine>>,
-    viewer: Viewer,
-) -> Result<Response, Rejection> {
-    let status = supported(service)?.watch(&name, query.after, WATCH_TIME).await?;
-    Ok(viewer.json(&engine, status).await)
+async fn application_history(
+    request: GetReleaseHistory,
+    context: Context,
+) -> Outcome<ReleaseHistory> {
+    Ok(context.service()?.history(&request.name))
 }
 
-#[derive(Default, Serialize, Deserialize, JsonSchema)]
-#[serde(default, deny_unknown_fields)]
-pub(super) struct MoveBody {
-    /// The node to move it to. Without one, the cluster chooses.
-    to: Option<String>,
-}
-
-#[derive(Default, Serialize, Deserialize, JsonSchema)]
-#[serde(default, deny_unknown_fields)]
-pub(super) struct StartBody {
-    /// Allows a version that is older than the last one that ran.
-    reset_version: bool,
-}
-
-async fn act(
-    service: Service,
-    name: &str,
-    action: ApplicationAction,
-    query: &TimeoutQuery,
-) -> Answer<Option<ApplicationStatus>> {
-    let time = query.read()?;
-    Ok(Json(supported(service)?.act(name, action, time).await?))
-}
-
-pub(super) async fn move_to(
-    service: Service,
-    PathParams(name): PathParams<String>,
-    QueryParams(query): QueryParams<TimeoutQuery>,
-    body: Body,
-) -> Answer<Option<ApplicationStatus>> {
-    let MoveBody { to } = read_body(body).await?;
-    act(service, &name, ApplicationAction::Move { to }, &query).await
-}
-
-pub(super) async fn start(
-    service: Service,
-    PathParams(name): PathParams<String>,
-    QueryParams(query): QueryParams<TimeoutQuery>,
-    body: Body,
-) -> Answer<Option<ApplicationStatus>> {
-    let StartBody { reset_version } = read_body(body).await?;
-    act(service, &name, ApplicationAction::Start { reset_version }, &query).await
-}
-
-pub(super) async fn stop(
-    service: Service,
-    PathParams(name): PathParams<String>,
-    QueryParams(query): QueryParams<TimeoutQuery>,
-) -> Answer<Option<ApplicationStatus>> {
-    act(service, &name, ApplicationAction::Stop, &query).await
-}
-
-pub(super) async fn restart(
-    service: Service,
-    PathParams(name): PathParams<String>,
-    QueryParams(query): QueryParams<TimeoutQuery>,
-) -> Answer<ApplicationStatus> {
-    let time = query.read()?;
-    Ok(Json(supported(service)?.restart(&name, time).await?))
-}
-
-pub(super) async fn forget(
-    service: Service,
-    PathParams(name): PathParams<String>,
-    QueryParams(query): QueryParams<TimeoutQuery>,
-) -> Answer<Option<ApplicationStatus>> {
-    act(service, &name, ApplicationAction::Forget, &query).await
-}
-
-pub(super) async fn history(
-    service: Service,
-    PathParams(name): PathParams<String>,
-) -> Answer<ReleaseHistory> {
-    Ok(Json(supported(service)?.history(&name)))
-}
-
-pub(super) async fn operations(service: Service) -> Answer<BTreeMap<String, OperationStatus>> {
-    Ok(Json(supported(service)?.operations()))
-}
-
-pub(super) async fn operate(
-    service: Service,
-    PathParams(name): PathParams<String>,
-    QueryParams(query): QueryParams<TimeoutQuery>,
-    body: Body,
-) -> Answer<ReleaseHistory> {
-    let bad = |why: &str| Rejection(StatusCode::BAD_REQUEST, why.to_owned());
-    let request = read_body::<Option<OperationRequest>>(body)
-        .await?
-        .ok_or_else(|| bad("the body is missing"))?;
-    check_name(&name).and_then(|()| request.action.check()).map_err(bad)?;
-    Ok(Json(supported(service)?.operate(&name, request, query.read()?).await?))
-}
-
-pub(super) async fn drain(
-    service: Service,
-    PathParams(member): PathParams<String>,
-    QueryParams(query): QueryParams<TimeoutQuery>,
-) -> Answer<Vec<ApplicationStatus>> {
-    let time = query.read()?;
-    Ok(Json(supported(service)?.drain(&member, time).await?))
-}
-
-pub(super) async fn undrain(
-    service: Service,
-    PathParams(member): PathParams<String>,
-    QueryParams(query): QueryParams<TimeoutQuery>,
-) -> Answer<Vec<ApplicationStatus>> {
-    let time = query.read()?;
-    Ok(Json(supported(service)?.undrain(&member, time).await?))
-}
-
-pub(super) async fn report(
-    service: Service,
-    PathParams(name): PathParams<String>,
-    body: Body,
-) -> Answer<GuardAnswer> {
-    let bad = |why: &str| Rejection(StatusCode::BAD_REQUEST, why.to_owned());
-    let report =
-        read_body::<Option<GuardReport>>(body).await?.ok_or_else(|| bad("the body is missing"))?;
-    report.check(&name).map_err(bad)?;
-    Ok(Json(supported(service)?.report(&name, report).await?))
-}
-
-pub(super) async fn settle(service: Service, body: Body) -> Answer<Settled> {
-    let missing = || Rejection(StatusCode::BAD_REQUEST, "the body is missing".to_owned());
-    let request = read_body::<Option<SettleRequest>>(body).await?.ok_or_else(missing)?;
-    Ok(Json(supported(service)?.settle(request).await?))
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct LogQuery {
-    node: Option<String>,
-    after: Option<String>,
-    before: Option<String>,
-    lines: Option<usize>,
-}
-
-pub(super) async fn log(
-    service: Service,
-    PathParams(name): PathParams<String>,
-    QueryParams(LogQuery { node, after, before, lines }): QueryParams<LogQuery>,
-) -> Answer<ApplicationLog> {
+async fn application_log(request: GetApplicationLog, context: Context) -> Outcome<ApplicationLog> {
+    let GetApplicationLog { name, node, after, before, lines } = request;
     let lines = lines.unwrap_or(LOG_LINES_DEFAULT);
     if !(1..=LOG_LINES_MAX).contains(&lines) {
-        let why = format!("lines has to be between 1 and {LOG_LINES_MAX}");
-        return Err(Rejection(StatusCode::BAD_REQUEST, why));
+        return Err(Rejection::bad_request(format!(
+            "lines has to be between 1 and {LOG_LINES_MAX}"
+        )));
     }
     if after.is_some() && before.is_some() {
-        return Err(Rejection(StatusCode::BAD_REQUEST, "give either after or before".to_owned()));
+        return Err(Rejection::bad_request("give either after or before"));
     }
-    let request = LogRequest { after, before, lines };
-    Ok(Json(supported(service)?.log(&name, node.as_deref(), request).await?))
+    let request = LogRequest { after, before, lines: lines as usize };
+    Ok(context.service()?.log(&name, node.as_deref(), request).await?)
 }
 
-pub(super) async fn approvals(service: Service) -> Answer<Approvals> {
-    Ok(Json(supported(service)?.approvals().await?))
+async fn move_application(request: MoveApplication, context: Context) -> SettledStatus {
+    let action = ApplicationAction::Move { to: request.body.0.to };
+    Ok(context.service()?.act(&request.name, action, request.timeout.0).await?)
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct ConnectQuery {
-    epoch: u64,
-    #[serde(default)]
-    port: usize,
+async fn stop_application(request: StopApplication, context: Context) -> SettledStatus {
+    Ok(context.service()?.act(&request.name, ApplicationAction::Stop, request.timeout.0).await?)
 }
 
-/// Turns the connection into a tunnel to the instance, by an HTTP upgrade (RFC 9110, 7.8).
-pub(super) async fn connect(
-    service: Service,
-    PathParams(name): PathParams<String>,
-    QueryParams(query): QueryParams<ConnectQuery>,
-    request: Request,
-) -> Result<Response, Rejection> {
-    let offered = request.headers().get(header::UPGRADE).and_then(|all| all.to_str().ok());
-    if !offered.is_some_and(|all| all.split(',').any(|one| one.trim() == CHUNKED_TUNNEL)) {
-        let why = format!("this needs the header \"Upgrade: {CHUNKED_TUNNEL}\"");
-        return Err(Rejection(StatusCode::BAD_REQUEST, why));
+async fn start_application(request: StartApplication, context: Context) -> SettledStatus {
+    let action = ApplicationAction::Start { reset_version: request.body.reset_version };
+    Ok(context.service()?.act(&request.name, action, request.timeout.0).await?)
+}
+
+async fn restart_application(request: RestartApplication, context: Context) -> SettledStatus {
+    Ok(Some(context.service()?.restart(&request.name, request.timeout.0).await?))
+}
+
+async fn forget_application(request: ForgetApplication, context: Context) -> SettledStatus {
+    Ok(context.service()?.act(&request.name, ApplicationAction::Forget, request.timeout.0).await?)
+}
+
+async fn drain(request: Drain, context: Context) -> Outcome<Vec<ApplicationStatus>> {
+    Ok(context.service()?.drain(&request.name, request.timeout.0).await?)
+}
+
+async fn undrain(request: Undrain, context: Context) -> Outcome<Vec<ApplicationStatus>> {
+    Ok(context.service()?.undrain(&request.name, request.timeout.0).await?)
+}
+
+async fn approvals(_: ListApprovals, context: Context) -> Outcome<Approvals> {
+    Ok(context.service()?.approvals().await?)
+}
+
+async fn withdraw_approval(request: WithdrawApproval, context: Context) -> Outcome<Approvals> {
+    Ok(context.service()?.withdraw(request.name, request.revision, request.ticket).await?)
+}
+
+async fn operations(
+    _: ListOperations,
+    context: Context,
+) -> Outcome<BTreeMap<String, OperationStatus>> {
+    Ok(context.service()?.operations())
+}
+
+async fn operate_on_application(request: Operate, context: Context) -> Outcome<ReleaseHistory> {
+    let Operate { name, timeout, body: Json(step) } = request;
+    check_name(&name).and_then(|()| step.action.check()).map_err(Rejection::bad_request)?;
+    Ok(context.service()?.operate(&name, step, timeout.0).await?)
+}
+
+async fn report_application(request: ReportInstance, context: Context) -> Outcome<GuardAnswer> {
+    request.body.check(&request.name).map_err(Rejection::bad_request)?;
+    Ok(context.service()?.report(&request.name, request.body.0).await?)
+}
+
+async fn settle_application(request: SettleChanges, context: Context) -> Outcome<Settled> {
+    Ok(context.service()?.settle(request.body.0).await?)
+}
+
+async fn connect_to_application(
+    request: ConnectToInstance,
+    context: Context,
+) -> Outcome<Reply<Upgraded>> {
+    if !context.header(header::UPGRADE).split(',').any(|one| one.trim() == CHUNKED_TUNNEL) {
+        return Err(Rejection::bad_request(format!(
+            "this needs the header \"Upgrade: {CHUNKED_TUNNEL}\""
+        )));
     }
-    let client = request.headers().get(TUNNEL_CLIENT).and_then(|it| it.to_str().ok()?.parse().ok());
-    let wanted = TunnelRequest { epoch: query.epoch, port: query.port, client };
-    let Tunnel { stream, place } = supported(service)?.connect(&name, wanted).await?;
-    Ok(upgrade(request, CHUNKED_TUNNEL, stream, place))
+    let client = context.header(HeaderName::from_static(TUNNEL_CLIENT)).parse().ok();
+    let wanted =
+        TunnelRequest { epoch: request.epoch, port: request.port.unwrap_or(0) as usize, client };
+    let Tunnel { stream, place } = context.service()?.connect(&request.name, wanted).await?;
+    Ok(upgrade(context, CHUNKED_TUNNEL, stream, place))
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct ExecQuery {
-    epoch: u64,
-    ticket: String,
-}
-
-pub(super) async fn exec(
-    service: Service,
-    PathParams(name): PathParams<String>,
-    QueryParams(ExecQuery { epoch, ticket }): QueryParams<ExecQuery>,
-    request: Request,
-) -> Result<Response, Rejection> {
-    let stream = supported(service)?.exec(&name, epoch, &ticket).await?;
-    Ok(upgrade(request, "tcp", stream, ()))
+async fn exec_in_application(
+    request: ExecInInstance,
+    context: Context,
+) -> Outcome<Reply<Upgraded>> {
+    let stream = context.service()?.exec(&request.name, request.epoch, &request.ticket).await?;
+    Ok(upgrade(context, "tcp", stream, ()))
 }
 
 /// Joins the request's connection to `stream`. `kept` is dropped when they have ended.
 fn upgrade(
-    request: Request,
+    mut context: Context,
     protocol: &'static str,
     mut stream: Box<dyn ByteStream>,
     kept: impl Send + 'static,
-) -> Response {
+) -> Reply<Upgraded> {
+    let upgraded = context.head.extensions.remove::<OnUpgrade>();
     tokio::spawn(async move {
-        if let Ok(client) = hyper::upgrade::on(request).await {
+        if let Some(upgraded) = upgraded
+            && let Ok(client) = upgraded.await
+        {
             // An error needs no report, because both sides see their connection end.
             let _ = copy_bidirectional(&mut TokioIo::new(client), &mut stream).await;
         }
         drop(kept);
     });
     let headers = [(header::CONNECTION, "upgrade"), (header::UPGRADE, protocol)];
-    (StatusCode::SWITCHING_PROTOCOLS, headers).into_response()
+    Reply::raw((StatusCode::SWITCHING_PROTOCOLS, headers))
 }

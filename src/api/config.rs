@@ -1,67 +1,60 @@
 //! Shows and changes the configuration of the running node.
 
-use std::sync::Arc;
-
 use axum::Json;
-use axum::body::Body;
-use axum::extract::{Extension, State};
 use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
-use serde::Deserialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
-use super::access::IsOperator;
-use super::answer::error;
-use super::request::{QueryParams, read_body};
-use litefs_py_base::config::{ChangeError, ConfigView};
-use litefs_py_base::engine::Engine;
+use crate::context::Context;
+use crate::reply::{Outcome, Rejection};
+use crate::request::{INFORMATION, requests};
+use litefs_py_config::{ChangeError, ConfigView};
 
-/// `GET /config`: what the file said, what was changed since, and what runs.
-pub(super) async fn config(
-    State(engine): State<Arc<dyn Engine>>,
-    Extension(IsOperator(is_operator)): Extension<IsOperator>,
-) -> Json<ConfigView> {
-    let mut view = engine.config();
-    if !is_operator {
+requests! {
+    /// The running configuration, and where its values come from
+    GetConfig = config: GET "/config", Read {} => ConfigView [200: INFORMATION];
+
+    /// Change settings while the node runs; either all changes apply or none
+    ChangeConfig = change_config: PATCH "/config", Change {
+        /// Change backup.*, webhooks, notify and heartbeat on all nodes, also on those that are down or join later.
+        everywhere: bool,
+        body: Json<ConfigPatch>,
+    } => ConfigView [
+        200: "The new configuration.",
+        412: "A setting needs a restart, or an upgrade is unfinished; nothing was changed.",
+        422: "A key is unknown, or a value is wrong; nothing was changed.",
+        503: "A change on all nodes has found no quorum.",
+    ];
+}
+
+/// A JSON merge patch of the configuration. The value null undoes an earlier change.
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(inline, extend("type" = "object"), example = json!({"log": {"level": "debug"}}))]
+pub struct ConfigPatch(pub Value);
+
+async fn config(_: GetConfig, context: Context) -> Outcome<ConfigView> {
+    let mut view = context.node.engine.config();
+    if !context.is_operator {
         view.hide_tokens();
     }
-    Json(view)
+    Ok(view)
 }
 
-#[derive(Debug, Deserialize)]
-pub(super) struct Scope {
-    /// Whether backup and webhook settings change on all nodes.
-    #[serde(default)]
-    everywhere: bool,
-}
-
-/// `PATCH /config` with `{"log": {"level": "debug"}}`: 200 with the new configuration, 412 if a setting needs a
-/// restart, 422 if a key or a value is wrong. Only 200 changes anything.
-pub(super) async fn change(
-    State(engine): State<Arc<dyn Engine>>,
-    QueryParams(scope): QueryParams<Scope>,
-    body: Body,
-) -> Response {
-    let patch = match read_body::<serde_json::Value>(body).await {
-        Ok(patch) => patch,
-        Err((code, why)) => return error(code, &why),
-    };
-    let changed = if scope.everywhere {
-        engine.change_config_everywhere(patch)
+async fn change_config(
+    request: ChangeConfig,
+    Context { node, .. }: Context,
+) -> Outcome<ConfigView> {
+    let Json(ConfigPatch(patch)) = request.body;
+    let changed = if request.everywhere {
+        node.engine.change_config_everywhere(patch)
     } else {
-        engine.change_config(patch)
+        node.engine.change_config(patch)
     };
-    match changed.await {
-        Ok(view) => Json(view).into_response(),
-        Err(why) => {
-            let code = match &why {
-                ChangeError::Invalid(_) => StatusCode::UNPROCESSABLE_ENTITY,
-                ChangeError::NeedsRestart(_) | ChangeError::UpgradeUnfinished(_) => {
-                    StatusCode::PRECONDITION_FAILED
-                }
-                ChangeError::NoQuorum(_) => StatusCode::SERVICE_UNAVAILABLE,
-                ChangeError::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
-            };
-            error(code, &why.to_string())
-        }
-    }
+    changed.await.map_err(|why| match why {
+        ChangeError::Invalid(_) => Rejection::new(StatusCode::UNPROCESSABLE_ENTITY, why),
+        ChangeError::NeedsRestart(_) | ChangeError::UpgradeUnfinished(_) => Rejection::refused(why),
+        ChangeError::NoQuorum(_) => Rejection::unavailable(why),
+        ChangeError::Failed(_) => Rejection::new(StatusCode::INTERNAL_SERVER_ERROR, why),
+    })
 }

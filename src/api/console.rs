@@ -1,140 +1,164 @@
 //! The reports of all members, the history, test messages, the doctor's findings, and restores from the backup.
 
-use std::sync::Arc;
-
 use axum::Json;
-use axum::body::Body;
-use axum::extract::Extension;
 use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
-use serde::Deserialize;
 
-use super::answer::error;
-use super::request::{PathParams, QueryParams, TimeoutQuery, read, read_body};
+use crate::context::Context;
+use crate::field::Timeout;
+use crate::reply::{Outcome, Rejection, Reply};
+use crate::request::{Body, Content, INFORMATION, requests};
 use litefs_py_base::console::{
-    Console, ContentsRequest, Incident, ReportedNode, RestoreNote, RestoreRequest, RestoreStatus,
-    TestDelivery,
+    BackupContents, Check, ContentsRequest, Incident, ReportedNode, RestoreNote, RestoreRequest,
+    RestoreStatus, TestDelivery,
 };
+use litefs_py_base::engine::StopCheck;
 
-type Shared = Extension<Arc<dyn Console>>;
+const UNREADABLE: &str = "The node has no such target, or cannot read it.";
 
-pub(super) async fn nodes(Extension(console): Shared) -> Json<Vec<ReportedNode>> {
-    Json(console.nodes().await)
+requests! {
+    /// The report of each member about itself
+    ListNodes = nodes: GET "/nodes", Details {} => Vec<ReportedNode> [200: INFORMATION];
+
+    /// The cluster's problems, failovers, releases and restores, oldest first
+    ListIncidents = incidents: GET "/incidents", Details {} => Vec<Incident> [200: INFORMATION];
+
+    /// Add a restore to the history, as litefs-py restore does
+    NoteRestore = note_restore: POST "/incidents/restores", Change { body: Json<RestoreNote> }
+        => Incident [200: "The new incident."];
+
+    /// Have every node send a test message to each receiver
+    TestNotify = test_notify: POST "/notify/test", Change {}
+        => Vec<TestDelivery> [200: "The outcomes, which may be failures."];
+
+    /// What litefs-py doctor finds on this machine
+    RunDoctor = doctor: GET "/doctor", Details {} => Vec<Check> [200: INFORMATION];
+
+    /// Whether the cluster can do without a member now
+    CanStop = can_stop: GET "/members/{name}/can-stop", Details {
+        name: String,
+        /// The machine will lose its data, or will not come back.
+        wipe: bool,
+    } => StopCheck [200: "The answer, which may be no.", 404: "There is no such member."];
+
+    /// The last restore that this node began
+    GetLastRestore = last_restore: GET "/restore", Details {} => Option<RestoreStatus> [200: INFORMATION];
+
+    /// Restore a database, a file or a directory from the backup into the cluster
+    Restore = restore: POST "/restore", Change { timeout: Timeout, body: Json<RestoreRequest> } => RestoreStatus [
+        200: "The restore is complete.",
+        202: "The restore is still running. GET /restore reports its outcome.",
+        409: "This node runs another restore.",
+        412: "The restore has failed.",
+    ];
+
+    /// List what a path held at some time
+    ListBackupContents = backup_contents: GET "/backup/contents", Change, Long {
+        /// A database, a file or a directory. The default is the whole mount.
+        path: Option<String>,
+        /// A time such as 2026-11-29T12:00:00Z or 10m, or the name of a restore point. The default is the newest state.
+        at: Option<String>,
+        /// Like `at`, but a time without a zone is in UTC.
+        state: Option<String>,
+    } => BackupContents [200: "The contents of the path.", 412: "The backup has nothing there, or cannot be read."];
+
+    /// For litefs-py restore: list a directory of a backup target
+    ListBackupDirectory = backup_directory: GET "/backup/directory", Change {
+        /// The file:// URL of one of the node's targets.
+        target: String,
+        /// A path in that target.
+        name: String,
+    } => Vec<String> [200: "The sorted names.", 412: UNREADABLE];
+
+    /// For litefs-py restore: read a piece of a file of a backup target
+    ReadBackupFile = backup_file: GET "/backup/file", Change {
+        /// The file:// URL of one of the node's targets.
+        target: String,
+        /// A path in that target.
+        name: String,
+        /// Where the piece begins.
+        offset: u64,
+        /// How long it may be.
+        bytes: u64,
+    } => FilePiece [
+        200: "The bytes as they are stored. There are none at the end of the file.",
+        410: "The backup has no such file.",
+        412: UNREADABLE,
+    ];
 }
 
-pub(super) async fn incidents(Extension(console): Shared) -> Json<Vec<Incident>> {
-    Json(console.incidents())
+/// The answer with some bytes of a file.
+pub struct FilePiece;
+
+impl Body for FilePiece {
+    const CONTENT: Content = Content::Other("application/octet-stream");
 }
 
-pub(super) async fn note_restore(Extension(console): Shared, body: Body) -> Response {
-    match read_body::<Option<RestoreNote>>(body).await {
-        Ok(Some(note)) => Json(console.note_restore(note)).into_response(),
-        Ok(None) => error(StatusCode::BAD_REQUEST, "the body names no path"),
-        Err((code, why)) => error(code, &why),
+async fn nodes(_: ListNodes, context: Context) -> Outcome<Vec<ReportedNode>> {
+    Ok(context.node.console.nodes().await)
+}
+
+async fn incidents(_: ListIncidents, context: Context) -> Outcome<Vec<Incident>> {
+    Ok(context.node.console.incidents())
+}
+
+async fn note_restore(request: NoteRestore, context: Context) -> Outcome<Incident> {
+    Ok(context.node.console.note_restore(request.body.0))
+}
+
+async fn test_notify(_: TestNotify, context: Context) -> Outcome<Vec<TestDelivery>> {
+    Ok(context.node.console.test_notify().await)
+}
+
+async fn doctor(_: RunDoctor, context: Context) -> Outcome<Vec<Check>> {
+    context.node.console.doctor().await.map_err(Rejection::unavailable)
+}
+
+async fn can_stop(CanStop { name, wipe }: CanStop, context: Context) -> Outcome<StopCheck> {
+    let unknown =
+        Rejection::new(StatusCode::NOT_FOUND, format!("there is no member named {name:?}"));
+    context.node.console.can_stop(name, wipe).await.ok_or(unknown)
+}
+
+async fn last_restore(_: GetLastRestore, context: Context) -> Outcome<Option<RestoreStatus>> {
+    Ok(context.node.console.last_restore())
+}
+
+async fn restore(request: Restore, context: Context) -> Outcome<Reply<RestoreStatus>> {
+    match context.node.console.restore(request.body.0, request.timeout.0).await {
+        Ok(RestoreStatus { failure: Some(why), .. }) => Err(Rejection::refused(why)),
+        Ok(status) => Ok(Reply::with_progress(status.is_under_way(), status)),
+        Err(other) => Err(Rejection::new(StatusCode::CONFLICT, other)),
     }
 }
 
-pub(super) async fn test_notify(Extension(console): Shared) -> Json<Vec<TestDelivery>> {
-    Json(console.test_notify().await)
+async fn backup_contents(request: ListBackupContents, context: Context) -> Outcome<BackupContents> {
+    let ListBackupContents { path, at, state } = request;
+    context
+        .node
+        .console
+        .backup_contents(ContentsRequest { path, at, state })
+        .await
+        .map_err(Rejection::refused)
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct StopQuery {
-    #[serde(default)]
-    wipe: bool,
+async fn backup_directory(request: ListBackupDirectory, context: Context) -> Outcome<Vec<String>> {
+    context
+        .node
+        .console
+        .backup_directory(request.target, request.name)
+        .await
+        .map_err(Rejection::refused)
 }
 
-/// `GET /members/n3/can-stop?wipe=true`.
-pub(super) async fn can_stop(
-    Extension(console): Shared,
-    PathParams(name): PathParams<String>,
-    QueryParams(query): QueryParams<StopQuery>,
-) -> Response {
-    match console.can_stop(name.clone(), query.wipe).await {
-        Some(check) => Json(check).into_response(),
-        None => error(StatusCode::NOT_FOUND, &format!("there is no member named {name:?}")),
-    }
-}
-
-pub(super) async fn doctor(Extension(console): Shared) -> Response {
-    match console.doctor().await {
-        Ok(checks) => Json(checks).into_response(),
-        Err(why) => error(StatusCode::SERVICE_UNAVAILABLE, &why.to_string()),
-    }
-}
-
-/// `POST /restore` with `{"database": "app.db", "at": "…"}`: 200 done, 202 under way, 409 another one is, 412 failed.
-pub(super) async fn restore(
-    Extension(console): Shared,
-    QueryParams(query): QueryParams<TimeoutQuery>,
-    body: Body,
-) -> Response {
-    let (timeout, request) = match read::<Option<RestoreRequest>>(&query, body).await {
-        Ok((timeout, Some(request))) => (timeout, request),
-        Ok((_, None)) => return error(StatusCode::BAD_REQUEST, "the body names no database"),
-        Err((code, why)) => return error(code, &why),
-    };
-    match console.restore(request, timeout).await {
-        Ok(RestoreStatus { failure: Some(why), .. }) => {
-            error(StatusCode::PRECONDITION_FAILED, &why)
-        }
-        Ok(status) if status.is_under_way() => (StatusCode::ACCEPTED, Json(status)).into_response(),
-        Ok(status) => Json(status).into_response(),
-        Err(other) => error(StatusCode::CONFLICT, &other.to_string()),
-    }
-}
-
-/// `GET /backup/contents?path=shop&at=1h`: 412 if the backup has nothing there, or cannot be read.
-pub(super) async fn backup_contents(
-    Extension(console): Shared,
-    QueryParams(request): QueryParams<ContentsRequest>,
-) -> Response {
-    match console.backup_contents(request).await {
-        Ok(contents) => Json(contents).into_response(),
-        Err(why) => error(StatusCode::PRECONDITION_FAILED, &why.to_string()),
-    }
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct DirectoryQuery {
-    target: String,
-    name: String,
-}
-
-/// `GET /backup/directory?target=file:///mnt/backup&name=.catalog`.
-pub(super) async fn backup_directory(
-    Extension(console): Shared,
-    QueryParams(DirectoryQuery { target, name }): QueryParams<DirectoryQuery>,
-) -> Response {
-    match console.backup_directory(target, name).await {
-        Ok(names) => Json(names).into_response(),
-        Err(why) => error(StatusCode::PRECONDITION_FAILED, &why.to_string()),
-    }
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct FileQuery {
-    target: String,
-    name: String,
-    offset: u64,
-    bytes: u64,
-}
-
-/// `GET /backup/file?target=file:///mnt/backup&name=.catalog/head&offset=0&bytes=4096`.
-pub(super) async fn backup_file(
-    Extension(console): Shared,
-    QueryParams(FileQuery { target, name, offset, bytes }): QueryParams<FileQuery>,
-) -> Response {
-    match console.backup_file(target, name, offset, bytes).await {
-        Ok(Some(piece)) => piece.into_response(),
-        Ok(None) => error(StatusCode::GONE, "the backup has no such file"),
-        Err(why) => error(StatusCode::PRECONDITION_FAILED, &why.to_string()),
-    }
-}
-
-pub(super) async fn last_restore(Extension(console): Shared) -> Json<Option<RestoreStatus>> {
-    Json(console.last_restore())
+async fn backup_file(request: ReadBackupFile, context: Context) -> Outcome<Reply<FilePiece>> {
+    let ReadBackupFile { target, name, offset, bytes } = request;
+    let piece = context
+        .node
+        .console
+        .backup_file(target, name, offset, bytes)
+        .await
+        .map_err(Rejection::refused)?;
+    piece
+        .map(Reply::raw)
+        .ok_or_else(|| Rejection::new(StatusCode::GONE, "the backup has no such file"))
 }

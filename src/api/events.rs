@@ -4,21 +4,20 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::{Extension, State};
-use axum::http::{HeaderMap, HeaderName, StatusCode, header};
+use axum::http::{HeaderName, header};
 use axum::response::sse::{self, Sse};
-use axum::response::{IntoResponse, Response};
 use futures::{StreamExt, stream};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use super::answer::error;
-use super::request::QueryParams;
 use super::viewer::{Events, Viewer};
-use litefs_py_base::console::{Console, Event, EventFilter, EventStart, EventStream};
-use litefs_py_base::engine::Engine;
+use crate::context::Context;
+use crate::node::Engine;
+use crate::reply::{Outcome, Rejection, Reply};
+use crate::request::{Body, Content, Parameter, Route, requests};
+use litefs_py_base::console::{Event, EventFilter, EventStart, EventStream, EventType};
 use litefs_py_base::report::position_text;
 use litefs_py_base::{DatabaseName, NameError};
 
@@ -34,10 +33,6 @@ const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// Why the query of a request for events is invalid.
 #[derive(Debug, thiserror::Error)]
 enum QueryError {
-    #[error("there is no parameter {0:?}; there are after, database, type")]
-    UnknownParameter(String),
-    #[error("type: {0}")]
-    Type(serde_json::Error),
     #[error("after: {0:?} is neither the id of an event nor a position")]
     After(String),
     #[error("after: a position needs exactly one database")]
@@ -47,7 +42,6 @@ enum QueryError {
 }
 
 /// The streams of one listener.
-#[derive(Clone)]
 pub(super) struct Streams {
     permits: Arc<Semaphore>,
     /// Streams end when the API stops, so that they do not delay it.
@@ -60,62 +54,71 @@ impl Streams {
     }
 }
 
-pub(super) async fn events(
-    Extension(console): Extension<Arc<dyn Console>>,
-    Extension(streams): Extension<Streams>,
-    QueryParams(query): QueryParams<Vec<(String, String)>>,
-    headers: HeaderMap,
-    State(engine): State<Arc<dyn Engine>>,
-    viewer: Viewer,
-) -> Response {
-    if let Some(refusal) = viewer.refusal_if_unknown() {
-        return refusal;
+requests! {
+    /// Follow transactions, leaders, members, applications, incidents and this node's health
+    FollowEvents = events: GET "/events", Read {
+        /// Send only the events of these databases. * matches any characters.
+        database: Vec<String>,
+        /// Send only events of these types. A state event is always sent, and incident events only if they are named.
+        r#type: Vec<EventType>,
+        /// The id of the last event that the client has. If exactly one database is selected, it may also be a position.
+        after: Option<String>,
+    } => ServerSentEvents [200: "Server-sent events. The data of each is an Event."];
+}
+
+/// The route, with the header that a browser sends when it reconnects.
+pub(crate) fn all_routes() -> Vec<Route> {
+    let mut all = routes();
+    for route in &mut all {
+        route.parameters.push(Parameter {
+            name: "Last-Event-ID",
+            location: "header",
+            is_required: false,
+            description: "Overrides the parameter after.",
+            schema: |_| json!({"type": "string"}),
+        });
     }
-    let last_id = headers.get("last-event-id").map(|id| String::from_utf8_lossy(id.as_bytes()));
-    let (start, filter) = match read_query(query, last_id.as_deref()) {
-        Ok(read) => read,
-        Err(why) => return error(StatusCode::BAD_REQUEST, &why.to_string()),
+    all
+}
+
+/// The answer with a stream of events.
+pub struct ServerSentEvents;
+
+impl Body for ServerSentEvents {
+    const CONTENT: Content = Content::Other("text/event-stream");
+}
+
+async fn events(request: FollowEvents, context: Context) -> Outcome<Reply<ServerSentEvents>> {
+    let viewer = context.viewer().await.known()?;
+    let Context { node, head, .. } = context;
+    // The header overrides the query, because a browser sends both when it reconnects.
+    let last_id = head.headers.get("last-event-id").filter(|id| !id.is_empty());
+    let start = match last_id
+        .map(|id| String::from_utf8_lossy(id.as_bytes()).into_owned())
+        .or(request.after)
+    {
+        None => EventStart::Now,
+        Some(after) => read_start(&after, &request.database).map_err(Rejection::bad_request)?,
     };
-    let Ok(permit) = streams.permits.try_acquire_owned() else {
-        let why = format!("this node has {STREAMS_MAX} streams of events already; ask another one");
-        return error(StatusCode::SERVICE_UNAVAILABLE, &why);
-    };
-    let batches = console.events(start, filter).await;
-    let frames = Frames { batches, engine, viewer, _permit: permit };
+    let permit = Arc::clone(&node.streams.permits).try_acquire_owned().map_err(|_| {
+        Rejection::unavailable(format!(
+            "this node has {STREAMS_MAX} streams of events already; ask another one"
+        ))
+    })?;
+    let filter = EventFilter { databases: request.database, types: request.r#type };
+    let batches = node.console.events(start, filter).await;
+    let frames = Frames { batches, engine: Arc::clone(&node.engine), viewer, _permit: permit };
     let frames = stream::unfold(frames, async |mut frames| Some((frames.next().await?, frames)));
     let retry = sse::Event::default().retry(RECONNECT_DELAY);
     let frames = stream::iter([retry]).chain(frames.flat_map(stream::iter));
-    let body = frames.take_until(streams.stop.cancelled_owned()).map(Ok::<_, Infallible>);
+    let body =
+        frames.take_until(node.streams.stop.clone().cancelled_owned()).map(Ok::<_, Infallible>);
     let headers = [
         (header::CACHE_CONTROL, "no-store"),
         // Otherwise nginx would buffer the events (`proxy_buffering`).
         (HeaderName::from_static("x-accel-buffering"), "no"),
     ];
-    (headers, Sse::new(body)).into_response()
-}
-
-/// The header `Last-Event-ID` overrides the query, because a browser sends both when it reconnects.
-fn read_query(
-    query: Vec<(String, String)>,
-    last_id: Option<&str>,
-) -> Result<(EventStart, EventFilter), QueryError> {
-    let mut after = None;
-    let mut filter = EventFilter::default();
-    for (key, value) in query {
-        match key.as_str() {
-            "after" => after = Some(value),
-            "database" => filter.databases.push(value),
-            "type" => filter
-                .types
-                .push(serde_json::from_value(Value::String(value)).map_err(QueryError::Type)?),
-            _ => return Err(QueryError::UnknownParameter(key)),
-        }
-    }
-    let start = match last_id.filter(|id| !id.is_empty()).or(after.as_deref()) {
-        None => EventStart::Now,
-        Some(after) => read_start(after, &filter.databases)?,
-    };
-    Ok((start, filter))
+    Ok(Reply::raw((headers, Sse::new(body))))
 }
 
 fn read_start(after: &str, databases: &[String]) -> Result<EventStart, QueryError> {

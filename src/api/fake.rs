@@ -7,17 +7,18 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 
-use litefs_py_base::config::{ChangeError, ConfigView, Overlay, example};
+use crate::node::Console;
+use crate::node::Engine;
 use litefs_py_base::console::{
-    BackupContents, Check, Console, ContentsRequest, Event, EventBatch, EventData, EventFilter,
-    EventStart, EventStream, Incident, IncidentKind, ReportedNode, RestoreNote, RestoreRequest,
-    RestoreStatus, RestoreUnderWay, TestDelivery,
+    BackupContents, Check, ContentsRequest, Event, EventBatch, EventData, EventFilter, EventStart,
+    EventStream, Incident, IncidentKind, ReportedNode, RestoreNote, RestoreRequest, RestoreStatus,
+    RestoreUnderWay, TestDelivery,
 };
 use litefs_py_base::engine::{
     BackupRefusal, BackupRequest, BackupStatus, BarrierPassed, BoxedFuture, CheckedDatabase, Copy,
-    DatabaseStatus, Disk, DiskCondition, Engine, JournalMode, Latency, Machine, MemberRole,
-    MemberStatus, Metrics, Quorum, RaftRole, Role, Safety, Status, StopCheck, Switchover,
-    SwitchoverError, Unavailable, Writer,
+    DatabaseStatus, Disk, DiskCondition, JournalMode, Latency, Machine, MemberRole, MemberStatus,
+    Metrics, Quorum, RaftRole, Role, Safety, Status, StopCheck, Switchover, SwitchoverError,
+    Unavailable, Writer,
 };
 use litefs_py_base::history::{Cause, LeaderChange};
 use litefs_py_base::local_user::{LocalUser, Rights};
@@ -26,6 +27,7 @@ use litefs_py_base::transfer::{
     Diverged, Export, Imported, TransferError, Transfers, Upload, UploadId, Uploaded,
 };
 use litefs_py_base::{Checksum, DatabaseName, Incarnation, NodeId, Position, Txid};
+use litefs_py_config::{ChangeError, ConfigView, Overlay, example};
 
 pub struct FakeEngine {
     pub status: Mutex<Status>,

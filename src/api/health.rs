@@ -3,27 +3,96 @@
 //! `GET`, `HEAD` and `OPTIONS` give the same code, 200 or 503. The names are Patroni's (its page "REST API",
 //! "Health check endpoints"), as far as they mean something here.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::Json;
-use axum::extract::State;
-use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use axum::http::{HeaderValue, Method, StatusCode, header};
+use axum::response::{IntoResponse, Redirect};
+use schemars::{JsonSchema, SchemaGenerator};
+use serde::Serialize;
+use serde_json::{Value, json};
 
-use super::answer::error;
-use super::request::{QueryParams, Refusal};
-use litefs_py_base::config::parse_duration;
-use litefs_py_base::engine::{Engine, Role, SafetyLevel, Status};
+use crate::context::Context;
+use crate::field::Text;
+use crate::reply::{Outcome, Reply};
+use crate::request::{Content, Route, requests};
+use crate::ui::is_browser;
+use litefs_py_base::engine::{Role, SafetyLevel, Status};
+use litefs_py_config::{parse_duration, show_duration};
 
-type Shared = State<Arc<dyn Engine>>;
+const PASSED: &str = "The check passed.";
+const FAILED: &str = "The check failed.";
+
+/// The other paths of `/primary`, each with its id and its summary.
+const ALIASES: [(&str, &str, &str); 3] = [
+    ("/master", "master", "The same as /primary, as in older versions of Patroni"),
+    ("/leader", "leader", "The same as /primary, as in Patroni"),
+    ("/read-write", "read_write", "The same as /primary, as in Patroni"),
+];
+
+requests! {
+    /// The same as /primary, as in Patroni; a browser is redirected to /ui
+    CheckRoot = root: GET "/", Health {} => Health [200: PASSED, 503: FAILED => Health];
+
+    /// Whether this node is the leader and has a quorum
+    CheckPrimary = primary: GET "/primary", Health {} => Health [200: PASSED, 503: FAILED => Health];
+
+    /// Whether this node serves reads and is not the leader
+    CheckReplica = replica: GET "/replica", Health {
+        /// The largest acceptable lag, as a duration. A number without a unit means milliseconds.
+        lag: Option<Lag>,
+    } => Health [200: PASSED, 503: FAILED => Health];
+
+    /// Whether this node serves reads, in any role
+    CheckReadOnly = read_only: GET "/read-only", Health {
+        /// The largest acceptable lag, as a duration. A number without a unit means milliseconds.
+        lag: Option<Lag>,
+    } => Health [200: PASSED, 503: FAILED => Health];
+
+    /// Whether this node's mount is up
+    CheckHealth = health: GET "/health", Health {} => Health [200: PASSED, 503: FAILED => Health];
+
+    /// Whether the whole cluster is safe, for monitors
+    CheckSafety = safe: GET "/safe", Health {} => Health [200: PASSED, 503: FAILED => Health];
+
+    /// Whether this process works; restart it on 503
+    CheckLiveness = liveness: GET "/liveness", Health {} => Health [200: PASSED, 503: FAILED => Health];
+
+    /// Whether this node is ready for requests
+    CheckReadiness = readiness: GET "/readiness", Health {
+        /// The largest acceptable lag, as a duration. A number without a unit means milliseconds.
+        lag: Option<Lag>,
+    } => Health [200: PASSED, 503: FAILED => Health];
+}
+
+/// The checks under all their paths, each for `GET`, `HEAD` and `OPTIONS`.
+pub(crate) fn all_routes() -> Vec<Route> {
+    let mut all = routes();
+    for primary in routes().into_iter().filter(|route| route.path == "/primary") {
+        all.extend(ALIASES.map(|(path, id, summary)| Route {
+            path,
+            id: id.to_owned(),
+            summary,
+            ..primary.clone()
+        }));
+    }
+    let without_body = |method: Method, route: &Route| Route {
+        id: format!("{}_{}", method.as_str().to_lowercase(), route.id),
+        method,
+        answers: vec![(200, PASSED, Content::Empty), (503, FAILED, Content::Empty)],
+        ..route.clone()
+    };
+    all.into_iter()
+        .flat_map(|get| {
+            [without_body(Method::HEAD, &get), without_body(Method::OPTIONS, &get), get]
+        })
+        .collect()
+}
 
 /// The response of a health check.
 #[derive(Debug, Serialize, JsonSchema)]
-pub(super) struct Health<'a> {
+pub struct Health {
     /// `running`, `starting` or `stuck`.
     state: &'static str,
     role: Role,
@@ -31,26 +100,32 @@ pub(super) struct Health<'a> {
     lag_ms: Option<u64>,
     /// Why the code is 503.
     #[serde(skip_serializing_if = "Option::is_none")]
-    reason: Option<&'a str>,
+    reason: Option<String>,
     /// A warning about a parameter that was probably meant differently.
     #[serde(skip_serializing_if = "Option::is_none")]
     note: Option<String>,
 }
 
 /// 200 without a `reason`, else 503.
-fn answer(status: &Status, reason: Option<&str>) -> Response {
+fn answer(status: &Status, reason: Option<&str>) -> Reply<Health> {
     noted(status, reason, None)
 }
 
-fn noted(status: &Status, reason: Option<&str>, note: Option<String>) -> Response {
+fn noted(status: &Status, reason: Option<&str>, note: Option<String>) -> Reply<Health> {
     let code = if reason.is_none() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let state = match status {
         Status { stuck: Some(_), .. } => "stuck",
         Status { serving: false, .. } => "starting",
         _ => "running",
     };
-    let health = Health { state, role: status.role, lag_ms: status.lag_ms, reason, note };
-    (code, Json(health)).into_response()
+    let health = Health {
+        state,
+        role: status.role,
+        lag_ms: status.lag_ms,
+        reason: reason.map(str::to_owned),
+        note,
+    };
+    Reply::raw((code, Json(health)))
 }
 
 fn not_serving(status: &Status) -> Option<&'static str> {
@@ -63,21 +138,6 @@ fn not_usable(status: &Status) -> Option<&'static str> {
     not_serving(status).or(is_wrong.then_some("this node has other data than its log says"))
 }
 
-/// 200 on the primary, if it has a quorum.
-pub(super) async fn primary(State(engine): Shared) -> Response {
-    let status = engine.status();
-    let reason = not_usable(&status)
-        .or((status.role != Role::Primary).then_some("this node is a replica"))
-        .or((!status.quorum.ok).then_some("no quorum answers"));
-    answer(&status, reason)
-}
-
-#[derive(Debug, Deserialize)]
-pub(super) struct LagQuery {
-    /// The largest acceptable lag, such as `100ms`. A number without a unit means milliseconds.
-    lag: Option<String>,
-}
-
 /// A larger `lag` without a unit was probably meant in bytes, as in Patroni: no reader wants data that is so old.
 const LAG_PLAUSIBLE_MAX: Duration = Duration::from_mins(1);
 
@@ -85,21 +145,21 @@ const LAG_PLAUSIBLE_MAX: Duration = Duration::from_mins(1);
 static WARNED: AtomicBool = AtomicBool::new(false);
 
 /// How far behind a node may be.
-#[derive(Debug, Default)]
-struct Allowed {
-    lag: Option<Duration>,
+#[derive(Debug, Clone)]
+pub struct Lag {
+    allowed: Duration,
+    /// A warning that the text was probably meant differently.
     note: Option<String>,
 }
 
-impl LagQuery {
-    fn read(&self) -> Result<Allowed, Refusal> {
-        let Some(text) = self.lag.as_deref() else { return Ok(Allowed::default()) };
-        if let Ok(lag) = text.parse().map(Duration::from_millis) {
-            let note = (lag > LAG_PLAUSIBLE_MAX).then(|| {
+impl Text for Lag {
+    fn parse(text: &str) -> Result<Self, String> {
+        if let Ok(allowed) = text.parse().map(Duration::from_millis) {
+            let note = (allowed > LAG_PLAUSIBLE_MAX).then(|| {
                 format!(
                     "lag={text} is {} s here: a number alone is milliseconds, not bytes as in Patroni; \
                      write lag=100ms",
-                    lag.as_secs()
+                    allowed.as_secs()
                 )
             });
             if let Some(note) = &note
@@ -107,94 +167,89 @@ impl LagQuery {
             {
                 tracing::warn!("a health check allows an implausibly large lag: {note}");
             }
-            return Ok(Allowed { lag: Some(lag), note });
+            return Ok(Self { allowed, note });
         }
-        let lag = parse_duration(text).map_err(|_| {
+        let allowed = parse_duration(text).map_err(|_| {
             let why = if text.to_ascii_uppercase().ends_with('B') {
                 "Patroni takes a size, but litefs-py takes a duration, such as lag=100ms"
             } else {
                 "write a duration, such as lag=100ms or lag=2s"
             };
-            (StatusCode::BAD_REQUEST, format!("lag: {text:?}: {why}"))
+            format!("{text:?}: {why}")
         })?;
-        Ok(Allowed { lag: Some(lag), note: None })
+        Ok(Self { allowed, note: None })
+    }
+
+    fn show(&self) -> String {
+        show_duration(self.allowed)
+    }
+
+    fn schema(_: &mut SchemaGenerator) -> Value {
+        json!({"type": "string", "pattern": "^[0-9]+( ?(us|ms|s|m|h))?$", "examples": ["100ms", "2s"]})
     }
 }
 
-impl Allowed {
-    /// Why the node is too far behind.
-    fn behind(&self, status: &Status) -> Option<&'static str> {
-        match (self.lag?, status.lag_ms) {
-            (allowed, Some(lag)) if u128::from(lag) <= allowed.as_millis() => None,
-            (_, Some(_)) => Some("this node is further behind than asked for"),
-            (_, None) => Some("the lag of this node is unknown, because it knows of no leader"),
-        }
-    }
-}
-
-/// 200 on a replica that serves reads; with `lag`, only if it is at most that far behind.
-pub(super) async fn replica(
-    State(engine): Shared,
-    QueryParams(query): QueryParams<LagQuery>,
-) -> Response {
-    let allowed = match query.read() {
-        Ok(allowed) => allowed,
-        Err((code, why)) => return error(code, &why),
+/// Like [`answer`], and the check also fails if the node is further behind than `lag`.
+fn answer_within(lag: Option<Lag>, status: &Status, reason: Option<&str>) -> Reply<Health> {
+    let Some(Lag { allowed, note }) = lag else { return answer(status, reason) };
+    let behind = match status.lag_ms {
+        Some(lag_ms) if u128::from(lag_ms) <= allowed.as_millis() => None,
+        Some(_) => Some("this node is further behind than asked for"),
+        None => Some("the lag of this node is unknown, because it knows of no leader"),
     };
-    let status = engine.status();
+    noted(status, reason.or(behind), note)
+}
+
+async fn root(_: CheckRoot, context: Context) -> Outcome<Reply<Health>> {
+    let mut response = if context.head.method == Method::GET && is_browser(&context) {
+        Redirect::to("/ui").into_response()
+    } else {
+        primary(CheckPrimary {}, context).await?.into_response()
+    };
+    response.headers_mut().insert(header::VARY, HeaderValue::from_static("accept, user-agent"));
+    Ok(Reply::raw(response))
+}
+
+async fn primary(_: CheckPrimary, context: Context) -> Outcome<Reply<Health>> {
+    let status = context.node.engine.status();
     let reason = not_usable(&status)
-        .or((status.role != Role::Replica).then_some("this node is the primary"))
-        .or(allowed.behind(&status));
-    noted(&status, reason, allowed.note)
+        .or((status.role != Role::Primary).then_some("this node is a replica"))
+        .or((!status.quorum.ok).then_some("no quorum answers"));
+    Ok(answer(&status, reason))
 }
 
-/// 200 on any node that serves reads; with `lag`, only if it is at most that far behind.
-pub(super) async fn read_only(
-    State(engine): Shared,
-    QueryParams(query): QueryParams<LagQuery>,
-) -> Response {
-    let allowed = match query.read() {
-        Ok(allowed) => allowed,
-        Err((code, why)) => return error(code, &why),
-    };
-    let status = engine.status();
-    let reason = not_usable(&status).or(allowed.behind(&status));
-    noted(&status, reason, allowed.note)
+async fn replica(request: CheckReplica, context: Context) -> Outcome<Reply<Health>> {
+    let status = context.node.engine.status();
+    let reason = not_usable(&status)
+        .or((status.role != Role::Replica).then_some("this node is the primary"));
+    Ok(answer_within(request.lag, &status, reason))
 }
 
-/// 200 on any node whose mount is up.
-pub(super) async fn health(State(engine): Shared) -> Response {
-    let status = engine.status();
-    let reason = status.stuck.as_deref().or(not_serving(&status));
-    answer(&status, reason)
+async fn read_only(request: CheckReadOnly, context: Context) -> Outcome<Reply<Health>> {
+    let status = context.node.engine.status();
+    Ok(answer_within(request.lag, &status, not_usable(&status)))
 }
 
-/// 200 if the whole cluster is known to be safe. The problems are left out, because their texts name data.
-pub(super) async fn safe(State(engine): Shared) -> Response {
-    let status = engine.status();
+async fn health(_: CheckHealth, context: Context) -> Outcome<Reply<Health>> {
+    let status = context.node.engine.status();
+    Ok(answer(&status, status.stuck.as_deref().or(not_serving(&status))))
+}
+
+/// The problems are left out, because their texts name data.
+async fn safe(_: CheckSafety, context: Context) -> Outcome<Reply<Health>> {
+    let status = context.node.engine.status();
     let level = status.safety.level;
-    answer(&status, (level != SafetyLevel::Safe).then(|| level.words()))
+    Ok(answer(&status, (level != SafetyLevel::Safe).then(|| level.words())))
 }
 
-/// 503 if the process should be restarted.
-pub(super) async fn liveness(State(engine): Shared) -> Response {
-    let status = engine.status();
-    answer(&status, status.stuck.as_deref())
+async fn liveness(_: CheckLiveness, context: Context) -> Outcome<Reply<Health>> {
+    let status = context.node.engine.status();
+    Ok(answer(&status, status.stuck.as_deref()))
 }
 
-/// 200 if the node should get work; with `lag`, only if it is at most that far behind.
-pub(super) async fn readiness(
-    State(engine): Shared,
-    QueryParams(query): QueryParams<LagQuery>,
-) -> Response {
-    let allowed = match query.read() {
-        Ok(allowed) => allowed,
-        Err((code, why)) => return error(code, &why),
-    };
-    let status = engine.status();
+async fn readiness(request: CheckReadiness, context: Context) -> Outcome<Reply<Health>> {
+    let status = context.node.engine.status();
     let reasons = status.not_ready.join("; ");
-    let reason = not_usable(&status)
-        .or((!reasons.is_empty()).then_some(&*reasons))
-        .or(allowed.behind(&status));
-    noted(&status, reason, allowed.note)
+    let reason = not_usable(&status).or((!reasons.is_empty()).then_some(&*reasons));
+    Ok(answer_within(request.lag, &status, reason))
 }

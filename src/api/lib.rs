@@ -8,24 +8,29 @@
 //! - bounded-answer: every request is answered or refused within a known time, and the number of connections is
 //!   limited. Only a stream of events has no end.
 //!
-//! It asks the node for everything through the traits `Engine` and `Console` of `base`, and its own trait `Applications`.
+//! Each request is declared once, above its handler, as `request.rs` explains. The server asks the node for everything through the
+//! traits [`Engine`], [`Console`] and [`Applications`]. The commands send the [`requests`] with a [`Client`].
 #![forbid(unsafe_code)]
+#![allow(clippy::unused_async, reason = "all handlers are asynchronous")]
 
 mod access;
 mod admin;
-mod answer;
 mod applications;
+mod client;
 mod config;
 mod console;
+mod context;
 mod events;
+mod field;
 mod health;
 mod logins;
 mod members;
 mod metrics;
+mod node;
 mod openapi;
 mod process;
+mod reply;
 mod request;
-mod routes;
 mod server;
 mod socket;
 mod status;
@@ -40,8 +45,29 @@ pub mod fake;
 mod tests;
 
 pub use access::{TokenFileError, read_token_now};
-pub use applications::{Applications, ByteStream, Tunnel, TunnelRequest};
+pub use client::{Address, Client, ClientError, READ_TIMEOUT, Received};
+pub use node::{Applications, ByteStream, Console, Engine, Tunnel, TunnelRequest};
 pub use openapi::document;
+pub use request::{Request, Upgraded};
 pub use server::{ApiError, Options, Serving, serve};
 pub use socket::bind_socket;
-pub use transfer::POSITION;
+
+/// The requests of the API, with the types of their fields.
+pub mod requests {
+    pub use axum::Json;
+
+    pub use crate::admin::{CheckBody, SwitchoverBody, declared::*};
+    pub use crate::applications::{MoveBody, StartBody, declared::*};
+    pub use crate::config::{ConfigPatch, declared::*};
+    pub use crate::console::declared::*;
+    pub use crate::events::declared::*;
+    pub use crate::field::Timeout;
+    pub use crate::health::declared::*;
+    pub use crate::logins::declared::*;
+    pub use crate::members::{AddBody, AddressBody, TokenBody, WitnessBody, declared::*};
+    pub use crate::metrics::declared::*;
+    pub use crate::openapi::declared::*;
+    pub use crate::status::declared::*;
+    pub use crate::transfer::{BeginBody, POSITION, SqliteFile, declared::*};
+    pub use crate::ui::declared::*;
+}

@@ -2,17 +2,17 @@
 //! process.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use axum::Json;
-use axum::extract::Extension;
 use axum::http::{HeaderMap, header};
 use parking_lot::Mutex;
 use schemars::JsonSchema;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 
+use crate::context::Context;
+use crate::reply::Outcome;
+use crate::request::requests;
 use litefs_py_base::console::Login;
 use litefs_py_base::{hex, text};
 
@@ -42,39 +42,44 @@ pub(super) fn bearer(headers: &HeaderMap) -> Option<String> {
     scheme.eq_ignore_ascii_case("bearer").then(|| token.to_owned())
 }
 
-/// `POST /logins`.
-pub(super) async fn create(Extension(logins): Extension<Arc<Logins>>) -> Json<Login> {
+requests! {
+    /// Create a temporary token for this node
+    CreateLogin = create_login: POST "/logins", Change {} => Login [200: "The new token."];
+
+    /// Check the token of this request
+    CheckLogin = current_login: GET "/logins/current", Change {} => LoginState [200: "The token is valid."];
+
+    /// Revoke the token of this request, if it is a temporary one
+    EndLogin = end_login: DELETE "/logins/current", Change {} => LoginState [200: "A temporary token is no longer valid."];
+}
+
+async fn create_login(_: CreateLogin, context: Context) -> Outcome<Login> {
     // The generator of `rand::random` is cryptographically secure (`rand::rngs::ThreadRng`).
     let token = hex(&rand::random::<[u8; 24]>());
-    let mut all = logins.0.lock();
+    let mut all = context.node.guard.logins.0.lock();
     all.push_front((Sha256::digest(&token).into(), Instant::now()));
     all.truncate(LOGINS_MAX);
-    Json(Login { token, valid_seconds: VALIDITY.as_secs() })
+    Ok(Login { token, valid_seconds: VALIDITY.as_secs() })
 }
 
 /// The token of a request.
 #[derive(Serialize, JsonSchema)]
-pub(super) struct LoginState {
+pub struct LoginState {
     /// It stems from `POST /logins`. The token of `api.token_file` cannot be revoked.
     is_temporary: bool,
 }
 
-/// `GET /logins/current`. The guard has refused a request without a valid token.
-pub(super) async fn current(
-    Extension(logins): Extension<Arc<Logins>>,
-    headers: HeaderMap,
-) -> Json<LoginState> {
-    Json(LoginState { is_temporary: bearer(&headers).is_some_and(|token| logins.is_valid(&token)) })
+/// A request without a valid token has been refused already.
+async fn current_login(_: CheckLogin, Context { node, head, .. }: Context) -> Outcome<LoginState> {
+    let is_temporary =
+        bearer(&head.headers).is_some_and(|token| node.guard.logins.is_valid(&token));
+    Ok(LoginState { is_temporary })
 }
 
-/// `DELETE /logins/current`.
-pub(super) async fn end(
-    Extension(logins): Extension<Arc<Logins>>,
-    headers: HeaderMap,
-) -> Json<LoginState> {
-    let hash: [u8; 32] = Sha256::digest(bearer(&headers).unwrap_or_default()).into();
-    let mut all = logins.0.lock();
+async fn end_login(_: EndLogin, Context { node, head, .. }: Context) -> Outcome<LoginState> {
+    let hash: [u8; 32] = Sha256::digest(bearer(&head.headers).unwrap_or_default()).into();
+    let mut all = node.guard.logins.0.lock();
     let count = all.len();
     all.retain(|(known, _)| *known != hash);
-    Json(LoginState { is_temporary: all.len() < count })
+    Ok(LoginState { is_temporary: all.len() < count })
 }

@@ -1,220 +1,194 @@
-//! Shows and changes the members, the tokens and the CA.
+//! Shows and changes the members, the witness, the tokens and the CA.
 
-use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Json;
-use axum::body::Body;
-use axum::extract::State;
 use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::answer::error;
-use super::request::{PathParams, QueryParams, TimeoutQuery, read};
-use litefs_py_base::config::{DurationText, parse_duration};
-use litefs_py_base::engine::Engine;
+use crate::context::Context;
+use crate::field::Timeout;
+use crate::reply::{Outcome, Rejection, Reply};
+use crate::request::requests;
+use litefs_py_base::engine::MemberStatus;
 use litefs_py_base::members::{MemberRefusal, MemberRequest, Told};
+use litefs_py_config::{DurationText, parse_duration};
 
-type Shared = State<Arc<dyn Engine>>;
+/// How long a token is valid by default.
+const TTL_DEFAULT: Duration = Duration::from_hours(24);
 
-/// How long a token is valid by default: a day.
-const TTL_SECONDS_DEFAULT: u64 = 24 * 3600;
+/// The status codes of the requests that the leader answers.
+const BY_LEADER: [(u16, &str); 6] = [
+    (200, "The request is complete."),
+    (202, "The change was accepted, and continues in the background."),
+    (404, "There is no such member or token."),
+    (409, "The name exists already, the change was made before, or another change is in progress."),
+    (412, "The change is unsafe in the cluster's present state; nothing was changed."),
+    (503, "There is no leader or no quorum."),
+];
 
-/// `GET /members`: as the node that is asked sees them.
-pub(super) async fn list(State(engine): Shared) -> Response {
-    Json(engine.status().members).into_response()
+requests! {
+    /// The members, as this node sees them
+    ListMembers = members: GET "/members", Read {} => Vec<MemberStatus> [200: "The members."];
+
+    /// Add a node that has a certificate already
+    AddMember = add_member: POST "/members", Change { body: Json<AddBody>, timeout: Timeout }
+        => Told [] + BY_LEADER;
+
+    /// Remove a node, whether it is running or not
+    RemoveMember = remove_member: DELETE "/members/{name}", Change { name: String, timeout: Timeout }
+        => Told [] + BY_LEADER;
+
+    /// Make a learner a voter
+    PromoteMember = promote_member: POST "/members/{name}/promote", Change { name: String, timeout: Timeout }
+        => Told [] + BY_LEADER;
+
+    /// Make a voter a learner
+    DemoteMember = demote_member: POST "/members/{name}/demote", Change { name: String, timeout: Timeout }
+        => Told [] + BY_LEADER;
+
+    /// Change a node's address
+    SetMemberAddress = set_member_address: POST "/members/{name}/address", Change { name: String, body: Json<AddressBody>, timeout: Timeout }
+        => Told [] + BY_LEADER;
+
+    /// Add a witness, or change its address
+    AddWitness = add_witness: POST "/witness", Change { body: Json<WitnessBody>, timeout: Timeout }
+        => Told [] + BY_LEADER;
+
+    /// Remove the witness
+    RemoveWitness = remove_witness: DELETE "/witness", Change { timeout: Timeout } => Told [] + BY_LEADER;
+
+    /// The tokens, without their secrets
+    ListTokens = tokens: GET "/tokens", Change { timeout: Timeout } => Told [] + BY_LEADER;
+
+    /// Create a token that lets one node join
+    CreateToken = create_token: POST "/tokens", Change { body: Json<TokenBody>, timeout: Timeout }
+        => Told [] + BY_LEADER;
+
+    /// Revoke a token
+    RevokeToken = revoke_token: DELETE "/tokens/{id}", Change { id: String, timeout: Timeout }
+        => Told [] + BY_LEADER;
+
+    /// The progress of a CA rotation, and the members that it waits for
+    GetCaStatus = ca: GET "/ca", Change { timeout: Timeout } => Told [] + BY_LEADER;
+
+    /// Replace the CA while the cluster runs
+    RotateCa = rotate_ca: POST "/ca/rotate", Change { timeout: Timeout } => Told [] + BY_LEADER;
+
+    /// Pack and rebuild an old tree; repeat the request until it answers done
+    UpgradeFiles = upgrade_files: POST "/files/upgrade", Change { timeout: Timeout } => Told [] + BY_LEADER;
 }
 
-#[derive(Debug, Default, Deserialize, Serialize, JsonSchema)]
+#[derive(Clone, Deserialize, Serialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct AddBody {
-    name: String,
-    address: String,
+pub struct AddBody {
+    pub name: String,
+    pub address: String,
     #[serde(default)]
-    learner: bool,
+    pub learner: bool,
 }
 
-/// `POST /members` with `{"name": "n4", "address": "10.0.0.4:4321"}`: adds a node that has a certificate.
-pub(super) async fn add(
-    engine: Shared,
-    QueryParams(query): QueryParams<TimeoutQuery>,
-    body: Body,
-) -> Response {
-    match read::<AddBody>(&query, body).await {
-        Ok((_, AddBody { name, address, learner })) => {
-            ask(engine, &query, MemberRequest::Add { name, address, learner }).await
-        }
-        Err((code, why)) => error(code, &why),
-    }
-}
-
-/// `DELETE /members/n4`.
-pub(super) async fn remove(
-    engine: Shared,
-    PathParams(name): PathParams<String>,
-    QueryParams(query): QueryParams<TimeoutQuery>,
-) -> Response {
-    ask(engine, &query, MemberRequest::Remove { name }).await
-}
-
-/// `POST /members/n4/promote`: makes a learner a voter.
-pub(super) async fn promote(
-    engine: Shared,
-    PathParams(name): PathParams<String>,
-    QueryParams(query): QueryParams<TimeoutQuery>,
-) -> Response {
-    ask(engine, &query, MemberRequest::Promote { name }).await
-}
-
-/// `POST /members/n4/demote`: makes a voter a learner.
-pub(super) async fn demote(
-    engine: Shared,
-    PathParams(name): PathParams<String>,
-    QueryParams(query): QueryParams<TimeoutQuery>,
-) -> Response {
-    ask(engine, &query, MemberRequest::Demote { name }).await
-}
-
-#[derive(Debug, Default, Deserialize, Serialize, JsonSchema)]
+#[derive(Clone, Deserialize, Serialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct AddressBody {
-    address: String,
+pub struct AddressBody {
+    pub address: String,
 }
 
-/// `POST /members/n4/address` with `{"address": "10.0.0.5:4321"}`: changes a member's address.
-pub(super) async fn set_address(
-    engine: Shared,
-    PathParams(name): PathParams<String>,
-    QueryParams(query): QueryParams<TimeoutQuery>,
-    body: Body,
-) -> Response {
-    match read::<AddressBody>(&query, body).await {
-        Ok((_, AddressBody { address })) => {
-            ask(engine, &query, MemberRequest::SetAddress { name, address }).await
-        }
-        Err((code, why)) => error(code, &why),
-    }
-}
-
-#[derive(Default, Deserialize, Serialize, JsonSchema)]
+#[derive(Clone, Deserialize, Serialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct WitnessBody {
-    address: String,
+pub struct WitnessBody {
+    pub address: String,
     /// The token that `litefs-py witness` prints.
-    token: String,
+    pub token: String,
 }
 
-/// `POST /witness` with `{"address": "10.0.0.9:4322", "token": "lfsw1…"}`.
-pub(super) async fn add_witness(
-    engine: Shared,
-    QueryParams(query): QueryParams<TimeoutQuery>,
-    body: Body,
-) -> Response {
-    match read::<WitnessBody>(&query, body).await {
-        Ok((_, WitnessBody { address, token })) => {
-            ask(engine, &query, MemberRequest::AddWitness { address, token }).await
-        }
-        Err((code, why)) => error(code, &why),
-    }
-}
-
-/// `DELETE /witness`.
-pub(super) async fn remove_witness(
-    engine: Shared,
-    QueryParams(query): QueryParams<TimeoutQuery>,
-) -> Response {
-    ask(engine, &query, MemberRequest::RemoveWitness).await
-}
-
-/// `GET /tokens`: lists the tokens without their secrets.
-pub(super) async fn tokens(
-    engine: Shared,
-    QueryParams(query): QueryParams<TimeoutQuery>,
-) -> Response {
-    ask(engine, &query, MemberRequest::ListTokens).await
-}
-
-#[derive(Debug, Default, Deserialize, Serialize, JsonSchema)]
+#[derive(Clone, Deserialize, Serialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct TokenBody {
+pub struct TokenBody {
     #[serde(default)]
-    learner: bool,
+    pub learner: bool,
     /// How long the token is valid, such as `2h`.
     #[schemars(with = "Option<DurationText>")]
-    ttl: Option<String>,
+    pub ttl: Option<String>,
 }
 
-/// `POST /tokens` with `{"ttl": "2h", "learner": false}` or nothing.
-pub(super) async fn create_token(
-    engine: Shared,
-    QueryParams(query): QueryParams<TimeoutQuery>,
-    body: Body,
-) -> Response {
-    let body = match read::<TokenBody>(&query, body).await {
-        Ok((_, body)) => body,
-        Err((code, why)) => return error(code, &why),
-    };
-    let ttl_seconds = match body.ttl.as_deref().map(parse_duration) {
-        None => TTL_SECONDS_DEFAULT,
-        Some(Ok(ttl)) => ttl.as_secs(),
-        Some(Err(why)) => return error(StatusCode::BAD_REQUEST, &format!("ttl: {why}")),
-    };
-    ask(engine, &query, MemberRequest::CreateToken { learner: body.learner, ttl_seconds }).await
+async fn members(_: ListMembers, context: Context) -> Outcome<Vec<MemberStatus>> {
+    Ok(context.node.engine.status().members)
 }
 
-/// `DELETE /tokens/0123456789abcdef`.
-pub(super) async fn revoke_token(
-    engine: Shared,
-    PathParams(id): PathParams<String>,
-    QueryParams(query): QueryParams<TimeoutQuery>,
-) -> Response {
-    ask(engine, &query, MemberRequest::RevokeToken { id }).await
+async fn add_member(request: AddMember, context: Context) -> Outcome<Reply<Told>> {
+    let Json(AddBody { name, address, learner }) = request.body;
+    ask_leader(context, request.timeout, MemberRequest::Add { name, address, learner }).await
 }
 
-/// `POST /ca/rotate`: replaces the CA while the cluster runs.
-pub(super) async fn rotate_ca(
-    engine: Shared,
-    QueryParams(query): QueryParams<TimeoutQuery>,
-) -> Response {
-    ask(engine, &query, MemberRequest::RotateCa).await
+async fn remove_member(request: RemoveMember, context: Context) -> Outcome<Reply<Told>> {
+    ask_leader(context, request.timeout, MemberRequest::Remove { name: request.name }).await
 }
 
-/// `GET /ca`: the progress of a rotation, and the members that it waits for.
-pub(super) async fn ca(engine: Shared, QueryParams(query): QueryParams<TimeoutQuery>) -> Response {
-    ask(engine, &query, MemberRequest::CaStatus).await
+async fn promote_member(request: PromoteMember, context: Context) -> Outcome<Reply<Told>> {
+    ask_leader(context, request.timeout, MemberRequest::Promote { name: request.name }).await
 }
 
-/// `POST /files/upgrade`: takes the next step towards format 2 of the tree. It is repeated until it answers `done`.
-pub(super) async fn upgrade_files(
-    engine: Shared,
-    QueryParams(query): QueryParams<TimeoutQuery>,
-) -> Response {
-    ask(engine, &query, MemberRequest::UpgradeFiles).await
+async fn demote_member(request: DemoteMember, context: Context) -> Outcome<Reply<Told>> {
+    ask_leader(context, request.timeout, MemberRequest::Demote { name: request.name }).await
 }
 
-/// Answers 200 if done, 202 if in progress, 404 for an unknown name, 409 on a conflict, 412 if the change is unsafe,
-/// and 503 if it is not possible now.
-async fn ask(State(engine): Shared, query: &TimeoutQuery, wish: MemberRequest) -> Response {
-    let timeout = match query.read() {
-        Ok(timeout) => timeout,
-        Err((code, why)) => return error(code, &why),
-    };
-    match engine.administer(wish, timeout).await {
-        Ok(accepted @ Told::Accepted { .. }) => {
-            (StatusCode::ACCEPTED, Json(accepted)).into_response()
-        }
-        Ok(told) => Json(told).into_response(),
-        Err(why) => {
-            let code = match why {
-                MemberRefusal::Unknown(_) => StatusCode::NOT_FOUND,
-                MemberRefusal::Conflict(_) => StatusCode::CONFLICT,
-                MemberRefusal::Refused(_) => StatusCode::PRECONDITION_FAILED,
-                MemberRefusal::NoLeader(_) | MemberRefusal::Unavailable(_) => {
-                    StatusCode::SERVICE_UNAVAILABLE
-                }
-            };
-            error(code, &why.to_string())
-        }
-    }
+async fn set_member_address(request: SetMemberAddress, context: Context) -> Outcome<Reply<Told>> {
+    let Json(AddressBody { address }) = request.body;
+    ask_leader(context, request.timeout, MemberRequest::SetAddress { name: request.name, address })
+        .await
+}
+
+async fn add_witness(request: AddWitness, context: Context) -> Outcome<Reply<Told>> {
+    let Json(WitnessBody { address, token }) = request.body;
+    ask_leader(context, request.timeout, MemberRequest::AddWitness { address, token }).await
+}
+
+async fn remove_witness(request: RemoveWitness, context: Context) -> Outcome<Reply<Told>> {
+    ask_leader(context, request.timeout, MemberRequest::RemoveWitness).await
+}
+
+async fn tokens(request: ListTokens, context: Context) -> Outcome<Reply<Told>> {
+    ask_leader(context, request.timeout, MemberRequest::ListTokens).await
+}
+
+async fn create_token(request: CreateToken, context: Context) -> Outcome<Reply<Told>> {
+    let Json(TokenBody { learner, ttl }) = request.body;
+    let ttl = ttl.as_deref().map_or(Ok(TTL_DEFAULT), parse_duration);
+    let ttl_seconds = ttl.map_err(|why| Rejection::bad_request(format!("ttl: {why}")))?.as_secs();
+    ask_leader(context, request.timeout, MemberRequest::CreateToken { learner, ttl_seconds }).await
+}
+
+async fn revoke_token(request: RevokeToken, context: Context) -> Outcome<Reply<Told>> {
+    ask_leader(context, request.timeout, MemberRequest::RevokeToken { id: request.id }).await
+}
+
+async fn ca(request: GetCaStatus, context: Context) -> Outcome<Reply<Told>> {
+    ask_leader(context, request.timeout, MemberRequest::CaStatus).await
+}
+
+async fn rotate_ca(request: RotateCa, context: Context) -> Outcome<Reply<Told>> {
+    ask_leader(context, request.timeout, MemberRequest::RotateCa).await
+}
+
+async fn upgrade_files(request: UpgradeFiles, context: Context) -> Outcome<Reply<Told>> {
+    ask_leader(context, request.timeout, MemberRequest::UpgradeFiles).await
+}
+
+async fn ask_leader(
+    context: Context,
+    timeout: Timeout,
+    request: MemberRequest,
+) -> Outcome<Reply<Told>> {
+    let told =
+        context.node.engine.administer(request, timeout.0).await.map_err(|why| match why {
+            MemberRefusal::Unknown(_) => Rejection::new(StatusCode::NOT_FOUND, why),
+            MemberRefusal::Conflict(_) => Rejection::new(StatusCode::CONFLICT, why),
+            MemberRefusal::Refused(_) => Rejection::refused(why),
+            MemberRefusal::NoLeader(_) | MemberRefusal::Unavailable(_) => {
+                Rejection::unavailable(why)
+            }
+        })?;
+    Ok(Reply::with_progress(matches!(told, Told::Accepted { .. }), told))
 }

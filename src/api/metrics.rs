@@ -5,10 +5,9 @@
 use std::collections::BTreeMap;
 use std::fmt::{self, Debug};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
-use axum::extract::State;
-use axum::http::{HeaderMap, StatusCode, header};
-use axum::response::{IntoResponse, Response};
+use axum::http::{StatusCode, header};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, NoLabelSet};
 use prometheus_client::metrics::MetricType;
@@ -16,12 +15,15 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 
-use super::answer::error;
 use super::process::{Process, to_float};
 use super::viewer::Viewer;
+use crate::context::Context;
+use crate::node::Engine;
+use crate::reply::{Outcome, Rejection, Reply};
+use crate::request::{Body, Content, INFORMATION, requests};
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::engine::{
-    BackupStatus, BlockStatus, DatabaseStatus, Engine, Latency, RaftRole, Role, Safety, SafetyArea,
+    BackupStatus, BlockStatus, DatabaseStatus, Latency, RaftRole, Role, Safety, SafetyArea,
     SafetyLevel, SafetyProblem, WitnessStatus,
 };
 
@@ -33,22 +35,34 @@ const TEXT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 /// each adds some series. `litefs_py_databases` counts all.
 const DATABASES_MAX: usize = 1000;
 
+requests! {
+    /// Metrics for Prometheus, in OpenMetrics if the client accepts it
+    GetMetrics = metrics: GET "/metrics", Metrics {} => MetricsText [200: INFORMATION];
+}
+
+/// The answer with the metrics.
+pub struct MetricsText;
+
+impl Body for MetricsText {
+    const CONTENT: Content = Content::Other("text/plain");
+}
+
 /// Answers in `OpenMetrics` if the client accepts it, as Prometheus does, else in the older text format.
-pub(super) async fn metrics(
-    State(engine): State<Arc<dyn Engine>>,
-    headers: HeaderMap,
-    viewer: Viewer,
-) -> Response {
-    let accept = headers.get(header::ACCEPT).and_then(|accept| accept.to_str().ok());
-    let open = accept.is_some_and(|accept| accept.contains(OPENMETRICS));
-    let encoded = tokio::task::spawn_blocking(move || encode(engine, viewer)).await;
-    match encoded.unwrap_or(Err(fmt::Error)) {
-        Ok(text) if open => ([(header::CONTENT_TYPE, OPENMETRICS_TYPE)], text).into_response(),
-        Ok(text) => ([(header::CONTENT_TYPE, TEXT_TYPE)], older(&text)).into_response(),
-        Err(fmt::Error) => {
-            error(StatusCode::INTERNAL_SERVER_ERROR, "the metrics could not be written")
-        }
-    }
+async fn metrics(_: GetMetrics, context: Context) -> Outcome<Reply<MetricsText>> {
+    let is_exposed = context.node.guard.expose_metrics.load(Ordering::Relaxed);
+    let viewer = if is_exposed { Viewer::Privileged } else { context.viewer().await };
+    let engine = Arc::clone(&context.node.engine);
+    let Ok(Ok(text)) = tokio::task::spawn_blocking(move || encode(engine, viewer)).await else {
+        return Err(Rejection::new(
+            StatusCode::INTERNAL_SERVER_ERROR,
+            "the metrics could not be written",
+        ));
+    };
+    Ok(if context.header(header::ACCEPT).contains(OPENMETRICS) {
+        Reply::raw(([(header::CONTENT_TYPE, OPENMETRICS_TYPE)], text))
+    } else {
+        Reply::raw(([(header::CONTENT_TYPE, TEXT_TYPE)], older(&text)))
+    })
 }
 
 fn encode(engine: Arc<dyn Engine>, viewer: Viewer) -> Result<String, fmt::Error> {

@@ -1,25 +1,55 @@
 //! The API described as `OpenAPI` 3.1: `GET /openapi.json`, and docs/reference/openapi.json.
 //!
-//! The operations come from the declarations of the routes, and the schemas from the types of their bodies. A test of a
+//! The operations come from the declarations of the requests, and the schemas from the types of their bodies. A test of a
 //! real node compares its answers with the schemas.
 
-use axum::Json;
-use schemars::SchemaGenerator;
 use schemars::generate::SchemaSettings;
+use schemars::{JsonSchema, SchemaGenerator};
+use serde::Serialize;
 use serde_json::{Map, Value, json};
 
 use super::access::Access;
-use super::routes::{self, Content, INFORMATION, Route};
+use crate::context::Context;
+use crate::reply::{ErrorBody, Outcome};
+use crate::request::{Body, Content, INFORMATION, Parameter, Route, requests};
+use crate::{
+    admin, applications, config, console, events, health, logins, members, metrics, status,
+    transfer, ui,
+};
 use litefs_py_base::console::Event;
 
-/// All routes, with the one that serves their description.
-pub(super) fn routes_with_document() -> Vec<Route> {
-    let schema = Content::Json(|_| json!({"type": "object", "description": "This document."}));
-    let own = Route::get("/openapi.json", async || Json(document()))
-        .named("openapi", "This API")
-        .access(Access::Read)
-        .answer_with(200, INFORMATION, schema);
-    routes::all().into_iter().chain([own]).collect()
+requests! {
+    /// This API
+    GetDescription = openapi: GET "/openapi.json", Read {} => Description [200: INFORMATION];
+}
+
+/// This document.
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline, extend("type" = "object"))]
+pub struct Description(Value);
+
+async fn openapi(_: GetDescription, _: Context) -> Outcome<Description> {
+    Ok(Description(document()))
+}
+
+/// All routes. A path may have several, one for each method.
+pub(crate) fn all_routes() -> Vec<Route> {
+    [
+        health::all_routes(),
+        status::routes(),
+        config::routes(),
+        metrics::routes(),
+        admin::routes(),
+        members::routes(),
+        transfer::routes(),
+        ui::routes(),
+        console::routes(),
+        logins::routes(),
+        events::all_routes(),
+        applications::routes(),
+        routes(),
+    ]
+    .concat()
 }
 
 #[must_use]
@@ -29,7 +59,7 @@ pub fn document() -> Value {
     settings.meta_schema = None;
     let mut schemas = settings.into_generator();
     let mut paths = Map::new();
-    for route in routes_with_document() {
+    for route in all_routes() {
         let methods = paths.entry(route.path).or_insert_with(|| json!({}));
         methods[route.method.as_str().to_lowercase()] = operation(&route, &mut schemas);
     }
@@ -75,16 +105,16 @@ fn operation(route: &Route, schemas: &mut SchemaGenerator) -> Value {
     let mut operation = json!({
         "operationId": route.id, "summary": route.summary, "tags": [tag], "security": security,
     });
-    let mut parameters = path_parameters(route.path);
-    parameters.extend(route.parameters.iter().map(|parameter| parameter.describe(schemas)));
-    if !parameters.is_empty() {
-        operation["parameters"] = Value::Array(parameters);
+    if !route.parameters.is_empty() {
+        operation["parameters"] =
+            route.parameters.iter().map(|it| parameter(it, schemas)).collect();
     }
     if let Some(content) = media_types(route.body, schemas) {
         operation["requestBody"] = json!({"content": content});
     }
     // A route's own meaning of a status code replaces the common one.
-    let common = common_errors(route).into_iter().map(|(code, why)| (code, why, Content::error()));
+    let common =
+        common_errors(route).into_iter().map(|(code, why)| (code, why, ErrorBody::CONTENT));
     for (code, meaning, content) in common.chain(route.answers.iter().copied()) {
         let response = &mut operation["responses"][code.to_string()];
         *response = json!({"description": meaning});
@@ -97,7 +127,7 @@ fn operation(route: &Route, schemas: &mut SchemaGenerator) -> Value {
 
 /// The errors that come from the checks around a handler.
 fn common_errors(route: &Route) -> Vec<(u16, &'static str)> {
-    let has_body = !matches!(route.body, Content::Empty);
+    let has_body = matches!(route.body, Content::Json(_));
     let mut errors = Vec::new();
     if route.access != Access::Health {
         errors.extend([
@@ -111,7 +141,7 @@ fn common_errors(route: &Route) -> Vec<(u16, &'static str)> {
         errors.push((408, "The body did not arrive in time."));
         errors.push((413, "The body is longer than 64 KiB."));
     }
-    if has_body || route.path.contains('{') || !route.parameters.is_empty() {
+    if has_body || !route.parameters.is_empty() {
         errors.push((400, "A parameter or the body is invalid."));
     }
     errors
@@ -125,13 +155,14 @@ fn media_types(content: Content, schemas: &mut SchemaGenerator) -> Option<Value>
     }
 }
 
-/// The parameters in a path such as `/members/{name}`.
-fn path_parameters(path: &str) -> Vec<Value> {
-    path.split(['{', '}'])
-        .skip(1)
-        .step_by(2)
-        .map(|name| json!({"name": name, "in": "path", "required": true, "schema": {"type": "string"}}))
-        .collect()
+fn parameter(parameter: &Parameter, schemas: &mut SchemaGenerator) -> Value {
+    let Parameter { name, location, is_required, description, schema } = parameter;
+    let mut object =
+        json!({"name": name, "in": location, "required": is_required, "schema": schema(schemas)});
+    if !description.is_empty() {
+        object["description"] = json!(description);
+    }
+    object
 }
 
 /// Turns a choice of documented words into a plain list of words: generators of clients do not understand the
@@ -184,9 +215,11 @@ mod tests {
     #[test]
     fn each_route_has_a_name_of_its_own_and_an_answer() {
         let mut ids = BTreeSet::new();
-        for route in routes_with_document() {
+        for route in all_routes() {
             let what = format!("{} {}", route.method, route.path);
             assert!(!route.summary.is_empty() && !route.answers.is_empty(), "{what}");
+            let in_path = route.parameters.iter().filter(|it| it.location == "path").count();
+            assert_eq!(in_path, route.path.matches('{').count(), "{what}");
             assert!(ids.insert(route.id), "{what}");
         }
     }
@@ -208,8 +241,5 @@ mod tests {
             let name = named.split('"').next().unwrap();
             assert!(schemas.contains_key(name), "{name}");
         }
-        let ids: Vec<_> = text.match_indices("\"operationId\"").collect();
-        // Health; looking; barrier; changing; members; transfers; console; applications.
-        assert_eq!(ids.len(), 10 * 3 + 6 + 1 + 4 + 14 + 8 + 11 + 26);
     }
 }

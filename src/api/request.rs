@@ -1,133 +1,197 @@
-//! What requests have in common: a timeout in the query, and a JSON body of bounded size and time.
+//! How a request of the API is declared. The router, the description and the client all come from that declaration.
+//!
+//! Each file of handlers lists its requests in [`requests!`], which makes three things of each:
+//!
+//! 1. A struct with its [fields](crate::field): the parameters in its path and in its query, and its body.
+//! 2. An implementation of [`Request`], with which the [`Client`](crate::Client) sends it.
+//! 3. A [`Route`], from which the server answers it and `openapi` describes it.
 
-use std::time::Duration;
-
-use axum::body::{Body, HttpBody, to_bytes};
-use axum::extract::{FromRequestParts, Path, Query};
-use axum::http::StatusCode;
-use axum::http::request::Parts;
+use axum::http::Method;
 use axum::response::Response;
-use bytes::Bytes;
-use http_body_util::BodyExt;
-use serde::Deserialize;
-use serde::de::DeserializeOwned;
+use schemars::{JsonSchema, SchemaGenerator};
+use serde_json::Value;
 
-use super::answer::error;
-use litefs_py_base::config::parse_duration;
+use crate::access::Access;
+use crate::context::Context;
+use crate::field::{Incoming, Outgoing};
+use crate::reply::{ErrorBody, Rejection};
+use litefs_py_base::engine::BoxedFuture;
 
-/// The timeout of a request that does not name one.
-const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
+/// The meaning of a plain answer to `GET`.
+pub(crate) const INFORMATION: &str = "The requested information.";
 
-/// The longest timeout that a request may name.
-const TIMEOUT_MAX: Duration = Duration::from_mins(1);
+/// A request that a client can send.
+pub trait Request {
+    /// What the body of a successful answer holds.
+    type Answer;
+    const METHOD: Method;
+    const DURATION: AnswerTime;
 
-/// The largest body of a request, in bytes.
-const BODY_MAX: usize = 64 << 10;
-
-/// How long a body may take to arrive. Tests wait less.
-pub(super) const BODY_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 2 } else { 10 });
-
-/// The limits for reading and discarding a body that is too long.
-const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
-const DISCARD_MAX: usize = 1 << 20;
-
-/// Why a request is refused: the status code, and what is wrong.
-pub(super) type Refusal = (StatusCode, String);
-
-fn bad_request(why: String) -> Refusal {
-    (StatusCode::BAD_REQUEST, why)
+    fn encode(&self) -> Outgoing;
 }
 
-/// The query of a request. If it cannot be read, the answer is an error in JSON.
-pub(super) struct QueryParams<T>(pub T);
+/// How long the node may take for an answer (bounded-answer).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AnswerTime {
+    /// It is the default of `GET`.
+    Short,
+    /// The request changes something, or waits for the cluster.
+    Long,
+}
 
-impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for QueryParams<T> {
-    type Rejection = Response;
+/// Makes the JSON schema of a parameter or a body, which only the description needs.
+pub type Schema = fn(&mut SchemaGenerator) -> Value;
 
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Response> {
-        let query = Query::<T>::from_request_parts(parts, state).await;
-        let Query(query) = query.map_err(|why| error(StatusCode::BAD_REQUEST, &why.body_text()))?;
-        Ok(Self(query))
+/// What the body of a request or of an answer holds.
+#[derive(Clone, Copy)]
+pub enum Content {
+    Empty,
+    Json(Schema),
+    /// Anything else, by its media type.
+    Other(&'static str),
+}
+
+/// A type that stands for the body of an answer.
+pub(crate) trait Body {
+    const CONTENT: Content;
+}
+
+impl<T: JsonSchema> Body for T {
+    const CONTENT: Content = Content::Json(|schemas| schemas.subschema_for::<T>().to_value());
+}
+
+/// The answer after which the connection speaks another protocol (RFC 9110, 7.8).
+pub struct Upgraded;
+
+impl Body for Upgraded {
+    const CONTENT: Content = Content::Empty;
+}
+
+/// The description of a parameter.
+#[derive(Clone, Copy)]
+pub struct Parameter {
+    pub name: &'static str,
+    /// `path`, `query` or `header`.
+    pub location: &'static str,
+    pub is_required: bool,
+    pub description: &'static str,
+    pub schema: Schema,
+}
+
+type Handler = fn(Incoming, Context) -> BoxedFuture<'static, Result<Response, Rejection>>;
+
+/// One method on one path, with all that the server and the description need to know.
+#[derive(Clone)]
+pub struct Route {
+    pub(crate) method: Method,
+    pub(crate) path: &'static str,
+    pub(crate) access: Access,
+    pub(crate) duration: AnswerTime,
+    pub(crate) handler: Handler,
+    /// The name that generated clients give the operation.
+    pub(crate) id: String,
+    pub(crate) summary: &'static str,
+    pub(crate) parameters: Vec<Parameter>,
+    pub(crate) body: Content,
+    /// The status codes with their meanings, apart from the errors that all routes have.
+    pub(crate) answers: Vec<(u16, &'static str, Content)>,
+}
+
+impl Route {
+    /// Adds a status code. Without `content`, an error has an [`ErrorBody`], and a success has a `T`.
+    pub(crate) fn add_answer<T: Body>(
+        &mut self,
+        code: u16,
+        meaning: &'static str,
+        content: Option<Content>,
+    ) {
+        let usual = if code < 400 { T::CONTENT } else { ErrorBody::CONTENT };
+        self.answers.push((code, meaning, content.unwrap_or(usual)));
     }
 }
 
-/// The parameters in a request's path. If they cannot be read, the answer is an error in JSON.
-pub(super) struct PathParams<T>(pub T);
-
-impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for PathParams<T> {
-    type Rejection = Response;
-
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Response> {
-        let path = Path::<T>::from_request_parts(parts, state).await;
-        let Path(path) = path.map_err(|why| error(StatusCode::BAD_REQUEST, &why.body_text()))?;
-        Ok(Self(path))
-    }
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct TimeoutQuery {
-    /// A duration such as `5s`, at most a minute.
-    timeout: Option<String>,
-}
-
-impl TimeoutQuery {
-    pub(super) fn read(&self) -> Result<Duration, Refusal> {
-        read_timeout(self.timeout.as_deref())
-    }
-}
-
-/// Reads the parameter `timeout` of a query.
-pub(super) fn read_timeout(text: Option<&str>) -> Result<Duration, Refusal> {
-    match text.map(parse_duration) {
-        None => Ok(TIMEOUT_DEFAULT),
-        Some(Ok(timeout)) if timeout <= TIMEOUT_MAX => Ok(timeout),
-        Some(Ok(_)) => Err(bad_request("timeout: at most 60s".to_owned())),
-        Some(Err(why)) => Err(bad_request(format!("timeout: {why}"))),
-    }
-}
-
-/// The timeout and the body of a request.
-pub(super) async fn read<T: Default + DeserializeOwned>(
-    query: &TimeoutQuery,
-    body: Body,
-) -> Result<(Duration, T), Refusal> {
-    Ok((query.read()?, read_body(body).await?))
-}
-
-/// Reads a body of JSON; without one, it is the default.
-pub(super) async fn read_body<T: Default + DeserializeOwned>(body: Body) -> Result<T, Refusal> {
-    // If its announced length is too long already, the answer does not wait for it.
-    if body.size_hint().lower() > BODY_MAX as u64 {
-        tokio::spawn(tokio::time::timeout(DISCARD_TIMEOUT, discard(body)));
-        let why = format!("the body is longer than {BODY_MAX} bytes");
-        return Err((StatusCode::PAYLOAD_TOO_LARGE, why));
-    }
-    let bytes = match tokio::time::timeout(BODY_TIMEOUT, to_bytes(body, BODY_MAX)).await {
-        Ok(Ok(bytes)) => bytes,
-        Ok(Err(_)) => {
-            let why = format!("the body is longer than {BODY_MAX} bytes, or broke off");
-            return Err((StatusCode::PAYLOAD_TOO_LARGE, why));
+/// Declares requests, and the function `routes` that lists them. A declaration looks like this:
+///
+/// ```text
+/// /// The summary in the description
+/// StructName = handler_name: POST "/path/{name}", Change {
+///     name: String,
+///     /// The description of a parameter in the query.
+///     force: bool,
+///     body: Json<SomeBody>,
+/// } => AnswerType [200: "The meaning.", 202: "Another one." => OtherType, 404: "An error."];
+/// ```
+///
+/// The word after the path is the [`Access`]. `, Long` may follow it. After the status codes, `+ LIST` adds a list of codes that
+/// several requests share. The handler gets the struct and a [`Context`], and returns the answer, or a
+/// [`Reply`](crate::reply::Reply) with it. Its name is also the operation's id in the description.
+macro_rules! requests {
+    ($(
+        #[doc = $summary:literal]
+        $name:ident = $handler:ident: $method:ident $path:literal, $access:ident $(, $duration:ident)? {
+            $($(#[doc = $about:literal])* $field:ident: $type:ty),* $(,)?
+        } => $answer:ty [$($code:literal: $meaning:expr $(=> $other:ty)?),* $(,)?] $(+ $shared:ident)?;
+    )+) => {
+        /// The structs of this file's requests.
+        pub mod declared {
+            #![allow(clippy::doc_markdown, clippy::wildcard_imports)]
+            #[allow(unused_imports)]
+            use super::*;
+            $(
+                #[doc = $summary]
+                #[derive(Clone)]
+                pub struct $name {
+                    $($(#[doc = $about])* pub $field: $type,)*
+                }
+            )+
         }
-        Err(_) => {
-            let why = "the body did not arrive in time".to_owned();
-            return Err((StatusCode::REQUEST_TIMEOUT, why));
+        use declared::{$($name),+};
+
+        $(impl $crate::request::Request for $name {
+            type Answer = $answer;
+            const METHOD: axum::http::Method = axum::http::Method::$method;
+            const DURATION: $crate::request::AnswerTime = requests!(@duration $method $($duration)?);
+
+            fn encode(&self) -> $crate::field::Outgoing {
+                #[allow(unused_mut)]
+                let mut outgoing = $crate::field::Outgoing::new($path);
+                $($crate::field::Field::write(&self.$field, requests!(@name $field), &mut outgoing);)*
+                outgoing
+            }
+        })+
+
+        pub(crate) fn routes() -> Vec<$crate::request::Route> {
+            use $crate::request::{Content, Request, Route};
+            vec![$({
+                let mut route = Route {
+                    method: $name::METHOD,
+                    path: $path,
+                    access: $crate::access::Access::$access,
+                    duration: $name::DURATION,
+                    handler: |#[allow(unused_mut, unused_variables)] mut incoming, context| Box::pin(async move {
+                        let request = $name {
+                            $($field: $crate::field::Field::read(requests!(@name $field), &mut incoming)?,)*
+                        };
+                        let reply: $crate::reply::Reply<$answer> = $handler(request, context).await?.into();
+                        Ok(reply.into_response())
+                    }),
+                    id: stringify!($handler).to_owned(),
+                    summary: $summary.trim(),
+                    parameters: Vec::new(),
+                    body: Content::Empty,
+                    answers: Vec::new(),
+                };
+                $(<$type as $crate::field::Field>::describe(requests!(@name $field), concat!($($about),*).trim(), &mut route);)*
+                $(route.add_answer::<$answer>($code, $meaning, None$(.or(Some(<$other as $crate::request::Body>::CONTENT)))?);)*
+                $(for (code, meaning) in $shared {
+                    route.add_answer::<$answer>(code, meaning, None);
+                })?
+                route
+            }),+]
         }
     };
-    if bytes.iter().all(u8::is_ascii_whitespace) {
-        return Ok(T::default());
-    }
-    serde_json::from_slice(&bytes).map_err(|why| bad_request(format!("the body: {why}")))
+    (@name $field:ident) => { stringify!($field).trim_start_matches("r#") };
+    (@duration GET) => { $crate::request::AnswerTime::Short };
+    (@duration $method:ident $(Long)?) => { $crate::request::AnswerTime::Long };
 }
-
-/// Reads what the client has already sent, up to a limit. If the connection were closed with unread data, the client
-/// would get an error before it read the response.
-async fn discard(mut body: Body) {
-    let mut discarded = 0;
-    while let Some(Ok(frame)) = body.frame().await {
-        discarded += frame.data_ref().map_or(0, Bytes::len);
-        if discarded > DISCARD_MAX {
-            return;
-        }
-    }
-}
+pub(crate) use requests;

@@ -8,10 +8,9 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use axum::Router;
-use axum::extract::{Extension, Request};
+use axum::extract::Request;
 use axum::http::{Method, StatusCode};
-use axum::middleware::{Next, from_fn, from_fn_with_state};
-use axum::response::Response;
+use axum::routing::{MethodFilter, on};
 use hyper::body::Incoming;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -21,24 +20,20 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::access::{Guard, ListenerKind, guard};
-use super::applications::{Applications, ByteStream};
+use super::access::{Guard, ListenerKind};
+use super::context;
 use super::events::{STREAMS_MAX, Streams};
+use super::node::{Applications, ByteStream};
+use super::openapi;
+use super::reply::Rejection;
 use super::socket::bind_socket;
 use super::viewer::Peer;
-use super::{answer, openapi, transfer};
-use litefs_py_base::config::ApiSettings;
-use litefs_py_base::console::Console;
-use litefs_py_base::engine::Engine;
+use crate::node::Console;
+use crate::node::Engine;
+use litefs_py_config::ApiSettings;
 
 /// How long a request's head may take to arrive, and how long a connection may be idle. Tests wait less.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 3 } else { 30 });
-
-/// How long a request may take that changes nothing.
-const READ_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How long any request may take: the longest timeout that it can name, the time for its body, and a margin.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(75);
 
 /// The largest head of a request, in bytes, and its header lines.
 const HEAD_BYTES_MAX: usize = 16 << 10;
@@ -156,56 +151,45 @@ pub async fn serve(
         token_file: options.token_file.map(Arc::new),
         logins: Arc::default(),
     };
-    let applications = Extension(options.applications);
+    let router = |guard: &Guard| {
+        router(&Arc::new(context::Shared {
+            engine: Arc::clone(&engine),
+            console: Arc::clone(&console),
+            applications: options.applications.clone(),
+            guard: guard.clone(),
+            streams: Streams::new(stop.clone()),
+        }))
+    };
     let mut local_addr = None;
     if let Some(listener) = unix {
-        let router = router(&engine, &console, &guard, &stop).layer(applications.clone());
-        listeners.spawn(accept_loop(Listener::Unix(listener), router, stop.clone()));
+        listeners.spawn(accept_loop(Listener::Unix(listener), router(&guard), stop.clone()));
     }
     if let Some(listener) = tcp {
         local_addr = listener.local_addr().ok();
         // An address that is not known is not trusted.
         let loopback = local_addr.is_some_and(|address| address.ip().is_loopback());
         guard.listener = if loopback { ListenerKind::Loopback } else { ListenerKind::Network };
-        let router = router(&engine, &console, &guard, &stop).layer(applications.clone());
-        listeners.spawn(accept_loop(Listener::Tcp(listener), router, stop.clone()));
+        listeners.spawn(accept_loop(Listener::Tcp(listener), router(&guard), stop.clone()));
     }
     Ok(Serving { local_addr, socket: options.socket, stop, listeners })
 }
 
-fn router(
-    engine: &Arc<dyn Engine>,
-    console: &Arc<dyn Console>,
-    guards: &Guard,
-    stop: &CancellationToken,
-) -> Router {
+fn router(node: &Arc<context::Shared>) -> Router {
     let mut router = Router::new();
     // The route for `GET` answers `HEAD` too, without the body.
-    for route in
-        openapi::routes_with_document().into_iter().filter(|route| route.method != Method::HEAD)
-    {
-        let access = from_fn_with_state((guards.clone(), route.access), guard);
-        router = router.route(route.path, route.handler.route_layer(access));
+    for route in openapi::all_routes().into_iter().filter(|route| route.method != Method::HEAD) {
+        let Ok(method) = MethodFilter::try_from(route.method.clone()) else { continue };
+        let (path, node, route) = (route.path, Arc::clone(node), Arc::new(route));
+        let handler = move |request| async move { context::answer(node, &route, request).await };
+        router = router.route(path, on(method, handler));
     }
+    let nothing = "there is nothing at this path; GET /openapi.json lists what there is";
+    let wrong_method = "this path does not answer this method";
     router
-        .fallback(answer::not_found)
-        .method_not_allowed_fallback(answer::wrong_method)
-        .layer(from_fn(limit_time))
-        .layer(Extension(Arc::clone(console)))
-        .layer(Extension(Arc::clone(&guards.logins)))
-        .layer(Extension(Streams::new(stop.clone())))
-        .with_state(engine.clone())
-}
-
-/// Answers an error when a request takes too long (bounded-answer).
-async fn limit_time(request: Request, next: Next) -> Response {
-    let reads = matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS);
-    let path = request.uri().path();
-    let is_short = reads && !transfer::is_long(path) && path != "/backup/contents";
-    let timeout = if is_short { READ_TIMEOUT } else { ANSWER_TIMEOUT };
-    tokio::time::timeout(timeout, next.run(request)).await.unwrap_or_else(|_| {
-        answer::error(StatusCode::SERVICE_UNAVAILABLE, "the node did not answer in time")
-    })
+        .fallback(async move || Rejection::new(StatusCode::NOT_FOUND, nothing))
+        .method_not_allowed_fallback(async move || {
+            Rejection::new(StatusCode::METHOD_NOT_ALLOWED, wrong_method)
+        })
 }
 
 enum Listener {

@@ -1,54 +1,48 @@
 //! Shows the cluster, its databases and its leaders, as this node sees them.
 
-use std::sync::Arc;
-
-use axum::Json;
-use axum::extract::State;
 use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
-use serde::Deserialize;
 
-use super::answer::error;
-use super::request::QueryParams;
-use super::viewer::Viewer;
-use litefs_py_base::engine::Engine;
+use crate::context::Context;
+use crate::reply::{Outcome, Rejection};
+use crate::request::{INFORMATION, requests};
+use litefs_py_base::engine::{DatabaseStatus, Status};
 use litefs_py_base::history::LeaderChange;
 
-pub(super) async fn cluster(State(engine): State<Arc<dyn Engine>>, viewer: Viewer) -> Response {
-    viewer.json(&engine, engine.status()).await
+requests! {
+    /// This node, and the cluster as it sees it
+    GetStatus = cluster: GET "/cluster", Read {} => Status [200: INFORMATION];
+
+    /// The databases, as this node has applied them
+    ListDatabases = databases: GET "/databases", Read {
+        /// Also list .litefs-files, the database that stores the directories and ordinary files.
+        tree: bool,
+        /// List only the database with this name.
+        name: Option<String>,
+    } => Vec<DatabaseStatus> [200: INFORMATION, 503: "The node's disk hangs."];
+
+    /// The changes of leader with their causes, oldest first
+    ListLeaderChanges = history: GET "/history", Read {} => Vec<LeaderChange> [200: INFORMATION];
 }
 
-#[derive(Deserialize)]
-pub(super) struct DatabasesQuery {
-    /// Whether the tree of files is listed, too.
-    #[serde(default)]
-    tree: bool,
-    /// The only database that is wanted.
-    name: Option<String>,
+async fn cluster(_: GetStatus, context: Context) -> Outcome<Status> {
+    context.shown(context.node.engine.status()).await
 }
 
-pub(super) async fn databases(
-    State(engine): State<Arc<dyn Engine>>,
-    QueryParams(query): QueryParams<DatabasesQuery>,
-    viewer: Viewer,
-) -> Response {
-    if let Some(refusal) = viewer.refusal_if_unknown() {
-        return refusal;
-    }
+async fn databases(request: ListDatabases, context: Context) -> Outcome<Vec<DatabaseStatus>> {
+    let viewer = context.viewer().await.known()?;
     // Listing thousands of databases would block this thread for longer than Raft can wait.
-    let listed = tokio::task::spawn_blocking(move || match engine.databases() {
-        Ok(mut databases) => {
-            databases.retain(|database| query.tree || !database.name.is_tree());
-            databases.retain(|it| query.name.as_ref().is_none_or(|name| name == it.name.as_str()));
-            let mut may_learn = viewer.sight(&*engine);
-            databases.retain(|database| may_learn(database.name.as_str()));
-            Json(databases).into_response()
-        }
-        Err(why) => error(StatusCode::SERVICE_UNAVAILABLE, &why.0),
+    let listed = tokio::task::spawn_blocking(move || {
+        let engine = &*context.node.engine;
+        let mut databases = engine.databases().map_err(Rejection::unavailable)?;
+        databases.retain(|database| request.tree || !database.name.is_tree());
+        databases.retain(|it| request.name.as_ref().is_none_or(|name| name == it.name.as_str()));
+        let mut may_learn = viewer.sight(engine);
+        databases.retain(|database| may_learn(database.name.as_str()));
+        Ok(databases)
     });
-    listed.await.unwrap_or_else(|why| error(StatusCode::INTERNAL_SERVER_ERROR, &why.to_string()))
+    listed.await.map_err(|why| Rejection::new(StatusCode::INTERNAL_SERVER_ERROR, why))?
 }
 
-pub(super) async fn history(State(engine): State<Arc<dyn Engine>>) -> Json<Vec<LeaderChange>> {
-    Json(engine.history())
+async fn history(_: ListLeaderChanges, context: Context) -> Outcome<Vec<LeaderChange>> {
+    Ok(context.node.engine.history())
 }

@@ -1,46 +1,31 @@
 //! Imports and exports databases, and gives access to those that were set aside.
 //!
-//! ```text
-//! POST /databases/NAME/import               {"bytes": N, "sha256": "…"}: begin, or continue
-//! PUT  /databases/NAME/import/UPLOAD?offset=K   the next piece, at most 8 MiB
-//! POST /databases/NAME/import/UPLOAD        all pieces are sent: 200 imported, 202 not finished, ask again
-//! DELETE /databases/NAME/import/UPLOAD      removes the pieces sent so far
-//! GET  /databases/NAME/export               the file after a barrier, unless ?stale=true; its position in a header
-//! GET  /diverged                            what was set aside on this node
-//! GET  /diverged/ID/export?database=NAME    a database of it
-//! DELETE /diverged/ID                       removes it for good
-//! ```
-//! bounded-answer: each request carries a piece of bounded size. Only an export is as long as the
-//! database: it is cut off when nobody takes it for a while.
+//! An import begins an upload, sends its pieces in order, and then finishes it. So each request has a bounded size (bounded-answer).
+//! Only an export is as long as the database, and it is cut off when nobody takes it for a while.
 
 use std::io::{self, Read};
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
-use axum::body::{Body, to_bytes};
-use axum::extract::State;
 use axum::http::{HeaderValue, StatusCode, header};
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use bytes::Bytes;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::answer::error;
-use super::request::{PathParams, QueryParams, Refusal, TimeoutQuery, read_body, read_timeout};
+use crate::context::Context;
+use crate::field::Timeout;
+use crate::reply::{Outcome, Rejection, Reply};
+use crate::request::{Body, Content, requests};
 use litefs_py_base::DatabaseName;
-use litefs_py_base::engine::Engine;
 use litefs_py_base::transfer::{
-    Export, FilePermissions, PIECE_MAX, TransferError, Upload, UploadId,
+    Diverged, Export, FilePermissions, Imported, TransferError, Upload, UploadId, Uploaded,
 };
 
 /// The header with the position of an export.
 pub const POSITION: &str = "litefs-position";
-
-/// How long a piece may take to arrive: 8 MiB over a slow line. Tests wait less.
-const PIECE_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 2 } else { 60 });
 
 /// How long a client may stall during an export. The database's WAL cannot be reset until the export ends.
 const STALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 2 } else { 30 });
@@ -52,156 +37,146 @@ type Part = io::Result<Bytes>;
 const PART_BYTES: usize = 256 << 10;
 const PARTS_AHEAD: usize = 4;
 
-/// Whether a GET may take longer than others.
-pub(super) fn is_long(path: &str) -> bool {
-    path.ends_with("/export")
+const SQLITE_TYPE: &str = "application/vnd.sqlite3";
+const EXPORTED: &str = "The SQLite file. The header litefs-position has its position.";
+
+/// The errors of imports and exports.
+const ERRORS: [(u16, &str); 6] = [
+    (404, "There is no such database or upload."),
+    (409, "The name is taken; nothing was changed."),
+    (412, "The piece does not begin where the previous one ended."),
+    (422, "The upload is not a valid database, or its hash is not the announced one."),
+    (503, "The request is not possible at the moment. Retry later."),
+    (507, "The node's disk is full."),
+];
+
+requests! {
+    /// Begin an upload of a database, or resume one with the same content
+    BeginImport = begin_import: POST "/databases/{name}/import", Change { name: DatabaseName, body: Json<BeginBody> }
+        => Uploaded [200: "The upload. Its field received is the offset of the next piece."] + ERRORS;
+
+    /// Upload the next piece, of at most 8 MiB
+    ImportPiece = import_piece: PUT "/databases/{name}/import/{upload}", Change {
+        name: DatabaseName,
+        upload: UploadId,
+        /// The offset of the piece in the file.
+        offset: u64,
+        body: Bytes,
+    } => Uploaded [200: "The piece was received."] + ERRORS;
+
+    /// Check a complete upload, and create the database on all nodes
+    FinishImport = finish_import: POST "/databases/{name}/import/{upload}", Change {
+        name: DatabaseName, upload: UploadId, timeout: Timeout,
+    } => Imported [
+        200: "The database was imported.",
+        202: "The import is still running. Repeat the request." => AtWork,
+    ] + ERRORS;
+
+    /// Discard an upload
+    ForgetImport = forget_import: DELETE "/databases/{name}/import/{upload}", Change { name: DatabaseName, upload: UploadId }
+        => Uploaded [200: "The upload was discarded."] + ERRORS;
+
+    /// Export a database as an SQLite file, as of one position
+    ExportDatabase = export: GET "/databases/{name}/export", Change, Long {
+        name: DatabaseName,
+        timeout: Timeout,
+        /// Export what this node has, even without a quorum. By default, the node first waits for all earlier
+        /// commits, and answers 503 if it cannot.
+        stale: bool,
+    } => SqliteFile [200: EXPORTED] + ERRORS;
+
+    /// The databases that were set aside on this node
+    ListDiverged = diverged: GET "/diverged", Details {} => Vec<Diverged> [200: "The sets of databases."];
+
+    /// Export a database that was set aside
+    ExportDiverged = export_diverged: GET "/diverged/{id}/export", Change, Long {
+        id: String,
+        /// The database to export, if there are several under this id.
+        database: Option<DatabaseName>,
+    } => SqliteFile [200: EXPORTED] + ERRORS;
+
+    /// Permanently delete databases that were set aside
+    DropDiverged = drop_diverged: DELETE "/diverged/{id}", Change { id: String }
+        => Diverged [200: "The databases were deleted."] + ERRORS;
 }
 
-#[derive(Debug, Default, Deserialize, Serialize, JsonSchema)]
+#[derive(Clone, Deserialize, Serialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct BeginBody {
-    bytes: u64,
-    sha256: String,
+pub struct BeginBody {
+    pub bytes: u64,
+    pub sha256: String,
     /// The database's owner and mode. The default is those of the mount's settings. LiteFS ignores this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    permissions: Option<FilePermissions>,
-}
-
-pub(super) async fn begin(
-    State(engine): State<Arc<dyn Engine>>,
-    PathParams(name): PathParams<String>,
-    body: Body,
-) -> Response {
-    let asked = read_body::<BeginBody>(body).await;
-    let upload = asked.and_then(|BeginBody { bytes, sha256, permissions }| {
-        let database = database(name)?;
-        Ok(Upload { database, bytes, sha256, permissions })
-    });
-    match upload {
-        Ok(upload) => answer(engine.begin_upload(upload).await),
-        Err((code, why)) => error(code, &why),
-    }
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct PieceQuery {
-    /// The offset of the piece in the file.
-    offset: u64,
-}
-
-pub(super) async fn piece(
-    State(engine): State<Arc<dyn Engine>>,
-    PathParams((_, upload)): PathParams<(String, UploadId)>,
-    QueryParams(query): QueryParams<PieceQuery>,
-    body: Body,
-) -> Response {
-    match tokio::time::timeout(PIECE_TIMEOUT, to_bytes(body, PIECE_MAX)).await {
-        Ok(Ok(piece)) => answer(engine.upload_piece(upload, query.offset, piece).await),
-        Ok(Err(_)) => {
-            let why = format!("the piece is longer than {PIECE_MAX} bytes, or broke off");
-            error(StatusCode::PAYLOAD_TOO_LARGE, &why)
-        }
-        Err(_) => error(StatusCode::REQUEST_TIMEOUT, "the piece did not arrive in time"),
-    }
+    pub permissions: Option<FilePermissions>,
 }
 
 /// An import that is still running.
 #[derive(Serialize, JsonSchema)]
-pub(super) struct AtWork {
+struct AtWork {
     state: &'static str,
 }
 
-pub(super) async fn finish(
-    State(engine): State<Arc<dyn Engine>>,
-    PathParams((_, upload)): PathParams<(String, UploadId)>,
-    QueryParams(query): QueryParams<TimeoutQuery>,
-) -> Response {
-    let timeout = match query.read() {
-        Ok(timeout) => timeout,
-        Err((code, why)) => return error(code, &why),
-    };
-    match engine.finish_upload(upload, timeout).await {
-        Ok(Some(imported)) => Json(imported).into_response(),
-        Ok(None) => (StatusCode::ACCEPTED, Json(AtWork { state: "importing" })).into_response(),
-        Err(why) => refused(&why),
-    }
+/// The answer with a whole database.
+pub struct SqliteFile;
+
+impl Body for SqliteFile {
+    const CONTENT: Content = Content::Other(SQLITE_TYPE);
 }
 
-pub(super) async fn forget(
-    State(engine): State<Arc<dyn Engine>>,
-    PathParams((_, upload)): PathParams<(String, UploadId)>,
-) -> Response {
-    answer(engine.drop_upload(upload).await)
+async fn begin_import(request: BeginImport, context: Context) -> Outcome<Uploaded> {
+    let Json(BeginBody { bytes, sha256, permissions }) = request.body;
+    Ok(context
+        .node
+        .engine
+        .begin_upload(Upload { database: request.name, bytes, sha256, permissions })
+        .await?)
 }
 
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct ExportQuery {
-    timeout: Option<String>,
-    /// Whether to skip the barrier.
-    #[serde(default)]
-    stale: bool,
+async fn import_piece(request: ImportPiece, context: Context) -> Outcome<Uploaded> {
+    Ok(context.node.engine.upload_piece(request.upload, request.offset, request.body).await?)
 }
 
-pub(super) async fn export(
-    State(engine): State<Arc<dyn Engine>>,
-    PathParams(name): PathParams<String>,
-    QueryParams(query): QueryParams<ExportQuery>,
-) -> Response {
-    let asked = database(name).and_then(|name| Ok((name, read_timeout(query.timeout.as_deref())?)));
-    let (name, timeout) = match asked {
-        Ok(asked) => asked,
-        Err((code, why)) => return error(code, &why),
-    };
+async fn finish_import(request: FinishImport, context: Context) -> Outcome<Reply<Imported>> {
+    Ok(match context.node.engine.finish_upload(request.upload, request.timeout.0).await? {
+        Some(imported) => imported.into(),
+        None => Reply::raw((StatusCode::ACCEPTED, Json(AtWork { state: "importing" }))),
+    })
+}
+
+async fn forget_import(request: ForgetImport, context: Context) -> Outcome<Uploaded> {
+    Ok(context.node.engine.drop_upload(request.upload).await?)
+}
+
+async fn export(
+    request: ExportDatabase,
+    Context { node, .. }: Context,
+) -> Outcome<Reply<SqliteFile>> {
+    let ExportDatabase { name, timeout: Timeout(timeout), stale } = request;
     let began = Instant::now();
-    if !query.stale
-        && let Err(why) = engine.barrier_of(name.clone(), timeout).await
-    {
-        let why = format!(
+    if !stale && let Err(why) = node.engine.barrier_of(name.clone(), timeout).await {
+        return Err(Rejection::unavailable(format!(
             "this node may lack the latest commits of {name}: {why}; ask another node, or export what this one has \
              with --stale (stale=true in the API)"
-        );
-        return error(StatusCode::SERVICE_UNAVAILABLE, &why);
+        )));
     }
-    match engine.export(name, timeout.saturating_sub(began.elapsed())).await {
-        Ok(export) => streamed(export),
-        Err(why) => refused(&why),
-    }
+    Ok(streamed(node.engine.export(name, timeout.saturating_sub(began.elapsed())).await?))
 }
 
-pub(super) async fn diverged(State(engine): State<Arc<dyn Engine>>) -> Response {
-    answer(engine.diverged().await)
+async fn diverged(_: ListDiverged, context: Context) -> Outcome<Vec<Diverged>> {
+    Ok(context.node.engine.diverged().await?)
 }
 
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct DivergedQuery {
-    /// The database to export, if there are several under this id.
-    database: Option<DatabaseName>,
+async fn export_diverged(request: ExportDiverged, context: Context) -> Outcome<Reply<SqliteFile>> {
+    Ok(streamed(context.node.engine.export_diverged(request.id, request.database).await?))
 }
 
-pub(super) async fn export_diverged(
-    State(engine): State<Arc<dyn Engine>>,
-    PathParams(id): PathParams<String>,
-    QueryParams(query): QueryParams<DivergedQuery>,
-) -> Response {
-    match engine.export_diverged(id, query.database).await {
-        Ok(export) => streamed(export),
-        Err(why) => refused(&why),
-    }
-}
-
-pub(super) async fn drop_diverged(
-    State(engine): State<Arc<dyn Engine>>,
-    PathParams(id): PathParams<String>,
-) -> Response {
-    answer(engine.drop_diverged(id).await)
+async fn drop_diverged(request: DropDiverged, context: Context) -> Outcome<Diverged> {
+    Ok(context.node.engine.drop_diverged(request.id).await?)
 }
 
 /// Sends the file as fast as the client takes it. If it cannot be read to its end, the connection breaks before
 /// the announced length, so that the client does not take the part for the whole.
-fn streamed(export: Export) -> Response {
+fn streamed(export: Export) -> Reply<SqliteFile> {
     let Export { position, bytes, file } = export;
     let (read, ready) = mpsc::channel(PARTS_AHEAD);
     tokio::task::spawn_blocking(move || read_all(file, &read));
@@ -210,15 +185,15 @@ fn streamed(export: Export) -> Response {
     let parts = futures::stream::unfold(parts, async |mut parts| {
         parts.recv().await.map(|part| (part, parts))
     });
-    let mut response = Response::new(Body::from_stream(parts));
+    let mut response = Response::new(axum::body::Body::from_stream(parts));
     let headers = response.headers_mut();
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/vnd.sqlite3"));
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(SQLITE_TYPE));
     headers.insert(header::CONTENT_LENGTH, HeaderValue::from(bytes));
     let position = position.map(|position| HeaderValue::from_str(&position.to_string()));
     if let Some(Ok(position)) = position {
         headers.insert(POSITION, position);
     }
-    response
+    Reply::raw(response)
 }
 
 /// Reads the file on a thread of its own, until its end or until the client is gone. The last part is sent after the file
@@ -256,28 +231,19 @@ async fn forward_parts(mut ready: mpsc::Receiver<Part>, give: mpsc::Sender<Part>
     }
 }
 
-fn database(name: String) -> Result<DatabaseName, Refusal> {
-    DatabaseName::of_path(name).map_err(|why| (StatusCode::BAD_REQUEST, why.to_string()))
-}
-
-fn answer<T: Serialize>(result: Result<T, TransferError>) -> Response {
-    match result {
-        Ok(value) => Json(value).into_response(),
-        Err(why) => refused(&why),
+impl From<TransferError> for Rejection {
+    fn from(why: TransferError) -> Self {
+        let code = match why {
+            TransferError::BadName(_) => StatusCode::BAD_REQUEST,
+            TransferError::Missing(_) => StatusCode::NOT_FOUND,
+            TransferError::Exists(_) => StatusCode::CONFLICT,
+            TransferError::OutOfStep(_) => StatusCode::PRECONDITION_FAILED,
+            TransferError::Unfit(_) => StatusCode::UNPROCESSABLE_ENTITY,
+            TransferError::NoSpace(_) => StatusCode::INSUFFICIENT_STORAGE,
+            TransferError::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
+        };
+        Self::new(code, why)
     }
-}
-
-fn refused(why: &TransferError) -> Response {
-    let code = match why {
-        TransferError::BadName(_) => StatusCode::BAD_REQUEST,
-        TransferError::Missing(_) => StatusCode::NOT_FOUND,
-        TransferError::Exists(_) => StatusCode::CONFLICT,
-        TransferError::OutOfStep(_) => StatusCode::PRECONDITION_FAILED,
-        TransferError::Unfit(_) => StatusCode::UNPROCESSABLE_ENTITY,
-        TransferError::NoSpace(_) => StatusCode::INSUFFICIENT_STORAGE,
-        TransferError::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
-    };
-    error(code, &why.to_string())
 }
 
 #[cfg(test)]

@@ -4,19 +4,16 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use axum::Json;
-use axum::extract::FromRequestParts;
 use axum::http::StatusCode;
 use axum::http::request::Parts;
-use axum::response::{IntoResponse, Response};
-use serde::Serialize;
 use tokio::sync::OnceCell;
 
-use super::answer::error;
+use crate::node::Engine;
+use crate::reply::{Outcome, Rejection};
 use litefs_py_base::DatabaseName;
 use litefs_py_base::applications::ApplicationStatus;
 use litefs_py_base::console::{Event, EventData};
-use litefs_py_base::engine::{Engine, SafetyProblem, Status};
+use litefs_py_base::engine::{SafetyProblem, Status};
 use litefs_py_base::local_user::{LocalUser, Rights};
 
 /// It stands in place of a text that may name a file.
@@ -60,24 +57,24 @@ pub(super) enum Viewer {
     Unknown,
 }
 
-impl<S: Sync> FromRequestParts<S> for Viewer {
-    type Rejection = std::convert::Infallible;
-
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Self::Rejection> {
-        Ok(match (parts.extensions.get::<Self>(), parts.extensions.get::<Arc<Peer>>()) {
-            (Some(viewer), _) => viewer.clone(),
-            (None, Some(peer)) => peer.viewer().await,
-            (None, None) => Self::Unknown,
-        })
-    }
-}
-
 impl Viewer {
-    /// The answer in place of a list that would be empty only because the user is not known.
-    pub fn refusal_if_unknown(&self) -> Option<Response> {
+    /// The user at the other end of a request's connection.
+    pub async fn of_request(head: &Parts) -> Self {
+        match head.extensions.get::<Arc<Peer>>() {
+            Some(peer) => peer.viewer().await,
+            None => Self::Unknown,
+        }
+    }
+
+    /// Fails for an unknown user, to whom a list would look empty.
+    pub fn known(self) -> Outcome<Self> {
         let why =
             "the node cannot tell which user asks: send the token, or ask through the Unix socket";
-        (*self == Self::Unknown).then(|| error(StatusCode::FORBIDDEN, why))
+        if self == Self::Unknown {
+            Err(Rejection::new(StatusCode::FORBIDDEN, why))
+        } else {
+            Ok(self)
+        }
     }
 
     /// A test of whether the viewer may learn a path. It blocks, and remembers what it has read.
@@ -107,18 +104,6 @@ impl Viewer {
             answer
         });
         withheld.await.ok()
-    }
-
-    /// Like [`Self::shown`], as the answer to a request.
-    pub async fn json(
-        &self,
-        engine: &Arc<dyn Engine>,
-        answer: impl Withhold + Serialize,
-    ) -> Response {
-        match self.shown(engine, answer).await {
-            Some(answer) => Json(answer).into_response(),
-            None => error(StatusCode::SERVICE_UNAVAILABLE, "the node is stopping"),
-        }
     }
 }
 

@@ -1,20 +1,26 @@
 //! What the commands about definitions ask of the node on this machine.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::definition::{Definition, Installation, SERVICE, Store};
 use crate::dev_machine::DevMachine;
 use crate::error::Error;
-use crate::node::{Method, Node, Observer};
+use crate::node::{Node, Observer};
+use litefs_py_api::requests::{
+    Barrier, GetReleaseHistory, GetStatus, Json, ListApprovals, MoveApplication, MoveBody,
+    StopApplication, Timeout, WithdrawApproval,
+};
+use litefs_py_base::applications::INSTALLATIONS_DIRECTORY;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
-use litefs_py_base::approvals::{self, Approval, Approvals};
-use litefs_py_base::config::Config;
-use litefs_py_base::engine::{BarrierPassed, SafetyLevel, Status};
+use litefs_py_base::approvals::{Approval, Approvals};
+use litefs_py_base::engine::{SafetyLevel, Status};
 use litefs_py_base::releases::{ReleaseHistory, ReleaseKind, ReleaseOutcome};
+use litefs_py_base::root_ticket::RootTicket;
+use litefs_py_config::Config;
 use litefs_py_guard::error::failed;
 use litefs_py_guard::{Options, systemctl};
-use litefs_py_mesh::http::percent_encode;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -23,9 +29,6 @@ pub const INSTALL_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// How long the stop waits for the active machine to fetch the new images.
 const FETCH_TIMEOUT: Duration = Duration::from_mins(15);
-
-/// The query for the longest wait that the API allows.
-pub const WAIT: &str = "timeout=60s";
 
 /// A service may take 5 minutes for its open requests, and as long for its stop.
 pub const STOP_TIMEOUT: Duration = Duration::from_mins(11);
@@ -36,7 +39,7 @@ pub struct Cluster<'a> {
     pub observer: &'static dyn Observer,
     pub config: Config,
     pub name: &'a str,
-    /// It is set if the node belongs to a `dev` cluster, which then runs the guards in the place of systemd.
+    /// It is set if the node belongs to a `dev` cluster, which has no systemd.
     pub dev: Option<DevMachine>,
 }
 
@@ -61,6 +64,11 @@ impl Cluster<'_> {
         }
     }
 
+    /// The directory of this machine's installations.
+    pub fn installations(&self) -> &Path {
+        self.dev.as_ref().map_or(INSTALLATIONS_DIRECTORY.as_ref(), |dev| &dev.installations)
+    }
+
     /// Does `work`, and shows `step` meanwhile.
     pub(crate) fn during<T>(&self, step: &str, work: impl FnOnce() -> T) -> T {
         let _step = self.observer.step(step.to_owned());
@@ -72,17 +80,11 @@ impl Cluster<'_> {
         move |label, done_bytes, all_bytes| observer.copying(label, done_bytes, all_bytes)
     }
 
-    /// The application's path in the API.
-    pub(crate) fn path(&self) -> String {
-        format!("/applications/{}", percent_encode(self.name))
-    }
-
     /// Where to read why this machine does not follow a definition.
     pub fn service_log(&self) -> String {
-        if self.dev.is_some() {
-            "the output of litefs-py dev".to_owned()
-        } else {
-            format!("journalctl --unit {SERVICE}")
+        match &self.dev {
+            Some(dev) => dev.agent_log.display().to_string(),
+            None => format!("journalctl --unit {SERVICE}"),
         }
     }
 
@@ -91,7 +93,7 @@ impl Cluster<'_> {
     }
 
     pub fn status(&self) -> Result<Status, Error> {
-        self.node.get("/cluster")
+        self.node.ask(&GetStatus {})
     }
 
     /// An `--app-version` is that of the machine on which it was `typed`.
@@ -104,16 +106,16 @@ impl Cluster<'_> {
 
     /// Waits until this node shows all that is committed, and returns the last entry of that.
     pub fn barrier(&self) -> Result<u64, Error> {
-        Ok(self.node.ask::<BarrierPassed>(Method::Post, "/barrier", None)?.index)
+        Ok(self.node.ask(&Barrier { timeout: Timeout::DEFAULT })?.index)
     }
 
     pub fn application(&self) -> Result<Option<ApplicationStatus>, Error> {
         Ok(self.status()?.applications.into_iter().find(|one| one.name == self.name))
     }
 
-    /// Also makes the node take what root has handed in. It fails without a quorum.
+    /// The present approvals. It fails without a quorum.
     pub fn approvals(&self) -> Result<Approvals, Error> {
-        self.node.get("/approvals")
+        self.node.ask(&ListApprovals {})
     }
 
     pub fn approval(&self) -> Result<Option<Approval>, Error> {
@@ -134,30 +136,23 @@ impl Cluster<'_> {
         Err(Error::Missing(why))
     }
 
-    /// Rule 80: root writes the approval into the node's data directory, and the node proposes it. So access to the API
-    /// is not enough to run code as root.
-    pub fn approve(
-        &self,
-        last: Option<&Approval>,
-        definition: Option<&str>,
-    ) -> Result<Approval, Error> {
-        let revision = last.map_or(1, |last| last.revision + 1);
-        let approval = Approval { revision, definition: definition.map(str::to_owned) };
+    /// Proves to the node that this process can write to its data directory (Rule 80).
+    pub fn issue_ticket(&self) -> Result<RootTicket, Error> {
         let data_dir = &self.config.data_dir;
-        let request = approvals::Request { name: self.name.to_owned(), approval: approval.clone() };
-        let _handed_in = request.hand_in(data_dir).map_err(failed("write to", data_dir))?;
-        if self.approval()?.as_ref() == Some(&approval) {
-            return Ok(approval);
-        }
-        let why = format!(
-            "{} was changed elsewhere at the same time, or the cluster had no quorum; try again",
-            self.name
-        );
-        Err(Error::TryAgain(why))
+        Ok(RootTicket::issue(data_dir, rand::random()).map_err(failed("write to", data_dir))?)
+    }
+
+    /// Ends the approval, so that all machines remove the application.
+    pub fn withdraw(&self, approval: &Approval) -> Result<(), Error> {
+        let ticket = self.issue_ticket()?;
+        let (name, revision) = (self.name.to_owned(), approval.revision);
+        self.node
+            .ask(&WithdrawApproval { name, revision, ticket: ticket.secret().to_owned() })
+            .map(drop)
     }
 
     pub fn history(&self) -> Result<ReleaseHistory, Error> {
-        self.node.get(&format!("{}/history", self.path()))
+        self.node.ask(&GetReleaseHistory { name: self.name.to_owned() })
     }
 
     pub fn has_backup(&self) -> bool {
@@ -205,10 +200,14 @@ impl Cluster<'_> {
 
     /// Moves another application to this machine.
     pub fn move_here(&self, other: &str) -> Result<(), Error> {
-        let body = serde_json::json!({ "to": self.config.node.name });
-        let path = format!("/applications/{}/move?{WAIT}", percent_encode(other));
-        let moved: ApplicationStatus = self.node.ask(Method::Post, &path, Some(&body))?;
-        if moved.node.as_ref() == Some(&self.config.node.name) {
+        let here = Some(self.config.node.name.clone());
+        let body = Json(MoveBody { to: here.clone() });
+        let moved = self.node.ask(&MoveApplication {
+            name: other.to_owned(),
+            timeout: Timeout::MAX,
+            body,
+        })?;
+        if moved.is_some_and(|moved| moved.node == here) {
             return Ok(());
         }
         Err(Error::Unavailable(format!("{other} has not moved here; litefs-py app list says why")))
@@ -218,9 +217,11 @@ impl Cluster<'_> {
     pub fn stop(&self) -> Result<(), Error> {
         let _progress = self.observer.step(format!("waiting for {} to stop", self.name));
         let began = Instant::now();
-        let path = format!("{}/stop?{WAIT}", self.path());
-        while self.node.ask::<ApplicationStatus>(Method::Post, &path, None)?.state
-            != ApplicationState::Stopped
+        let request = StopApplication { name: self.name.to_owned(), timeout: Timeout::MAX };
+        while self
+            .node
+            .ask(&request)?
+            .is_some_and(|status| status.state != ApplicationState::Stopped)
         {
             if began.elapsed() < STOP_TIMEOUT {
                 continue;

@@ -17,6 +17,8 @@ pub struct DevMachine {
     pub mount: PathBuf,
     /// The directory of its installations.
     pub installations: PathBuf,
+    /// The output of its `litefs-py app serve`.
+    pub agent_log: PathBuf,
     /// The mounts of all nodes.
     pub mounts: Vec<PathBuf>,
 }

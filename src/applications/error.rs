@@ -1,5 +1,6 @@
 //! Why an application cannot be changed.
 
+use litefs_py_api::ClientError;
 use litefs_py_backup::BackupError;
 use litefs_py_base::UpgradeUnfinished;
 use litefs_py_guard::GuardError;
@@ -39,6 +40,8 @@ pub enum Error {
     WithAdvice { source: Box<Self>, advice: String },
     #[error(transparent)]
     Node(NodeError),
+    #[error(transparent)]
+    Api(#[from] ClientError),
     #[error(transparent)]
     Guard(#[from] GuardError),
     #[error(transparent)]

@@ -38,8 +38,8 @@ pub mod stored;
 mod test_history;
 pub mod update;
 
-pub use cluster::{Cluster, STOP_TIMEOUT, WAIT, warnings};
+pub use cluster::{Cluster, STOP_TIMEOUT, warnings};
 pub use deployment::Deployed;
 pub use dev_machine::DevMachine;
 pub use error::Error;
-pub use node::{Method, Node, Observer};
+pub use node::{Node, Observer};

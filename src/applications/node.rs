@@ -3,25 +3,18 @@
 use std::path::Path;
 
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 
 use crate::error::Error;
+use litefs_py_api::{Client, Request};
 use litefs_py_backup::Moment;
 use litefs_py_base::engine::BackupRequest;
 use litefs_py_guard::GuardError;
 use litefs_py_restore::{Mount, Source};
 
-/// The methods of the node's HTTP API.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Method {
-    Get,
-    Post,
-    Delete,
-}
-
 /// The node on this machine, with its mount and its backup.
 pub trait Node: Send + Sync {
-    fn request(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value, Error>;
+    /// A client of its API.
+    fn client(&self) -> Result<Client, Error>;
 
     /// The mount, once it shows all that is committed.
     fn mount(&self) -> Result<Mount, Error>;
@@ -43,19 +36,13 @@ pub trait Node: Send + Sync {
 }
 
 impl dyn Node {
-    pub(crate) fn ask<T: DeserializeOwned>(
+    /// Sends a request, and blocks until its answer.
+    pub(crate) fn ask<R: Request<Answer: DeserializeOwned>>(
         &self,
-        method: Method,
-        path: &str,
-        body: Option<&Value>,
-    ) -> Result<T, Error> {
-        serde_json::from_value(self.request(method, path, body)?).map_err(|error| {
-            Error::Unavailable(format!("the node's answer to {path} cannot be read: {error}"))
-        })
-    }
-
-    pub(crate) fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Error> {
-        self.ask(Method::Get, path, None)
+        request: &R,
+    ) -> Result<R::Answer, Error> {
+        let client = self.client()?;
+        Ok(block_on(async { Ok(client.send(request).await) })??)
     }
 }
 

@@ -5,19 +5,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::cluster::{Cluster, STOP_TIMEOUT, WAIT};
+use crate::cluster::{Cluster, STOP_TIMEOUT};
 use crate::definition::{Definition, UndoCopy};
 use crate::error::Error;
 use crate::going_back;
-use crate::node::{Method, Node, Observer};
+use crate::node::{Node, Observer};
+use litefs_py_api::requests::{Json, ListApplications, Operate, Timeout};
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::clock::since_boot;
-use litefs_py_base::exec_ticket::ExecTicket;
 use litefs_py_base::releases::{
     Offer, OperationAction as Action, OperationPhase, OperationRequest, OperationStatus,
     ReleaseHistory, ReleaseKind, ReleaseOutcome, WORKER_LEASE_MS,
 };
-use litefs_py_guard::error::failed;
+use litefs_py_base::root_ticket::RootTicket;
 use litefs_py_guard::one_line;
 
 const LEASE: Duration = Duration::from_millis(WORKER_LEASE_MS);
@@ -52,21 +52,27 @@ pub type Examine<'a> = &'a mut dyn FnMut(OperationPhase) -> Result<Option<String
 #[derive(Clone)]
 struct Worker {
     node: Arc<dyn Node>,
-    /// The path of its requests.
-    path: String,
+    application: String,
     number: u32,
 }
 
 impl Worker {
     fn new(cluster: &Cluster<'_>) -> Self {
-        let path = format!("{}/operation?{WAIT}", cluster.path());
-        Self { node: Arc::clone(&cluster.node), path, number: rand::random() }
+        Self {
+            node: Arc::clone(&cluster.node),
+            application: cluster.name.to_owned(),
+            number: rand::random(),
+        }
     }
 
-    fn ask(&self, action: Action, ticket: Option<&ExecTicket>) -> Result<ReleaseHistory, Error> {
+    fn ask(&self, action: Action, ticket: Option<&RootTicket>) -> Result<ReleaseHistory, Error> {
         let ticket = ticket.map(|ticket| ticket.secret().to_owned());
         let request = OperationRequest { worker: self.number, action, ticket };
-        self.node.ask(Method::Post, &self.path, Some(&serde_json::json!(request)))
+        self.node.ask(&Operate {
+            name: self.application.clone(),
+            timeout: Timeout::MAX,
+            body: Json(request),
+        })
     }
 }
 
@@ -167,16 +173,14 @@ impl<'a> Operation<'a> {
     /// Gives the operation the stored definition that is to replace the present one. Rule 80: a ticket proves that this
     /// process can write to the node's data directory.
     pub(crate) fn offer(&self, id: &str, definition: &Definition) -> Result<(), Error> {
-        let data_dir = &self.cluster.config.data_dir;
-        let ticket =
-            ExecTicket::issue(data_dir, rand::random()).map_err(failed("write to", data_dir))?;
+        let ticket = self.cluster.issue_ticket()?;
         let software = one_line(&definition.software());
         let offer = Offer { definition: id.to_owned(), software, changes_software: true };
         self.worker.ask(Action::Offer(offer), Some(&ticket)).map(drop)
     }
 
     fn application(&self) -> Result<Option<ApplicationStatus>, Error> {
-        let all: Vec<ApplicationStatus> = self.cluster.node.get("/applications")?;
+        let all = self.cluster.node.ask(&ListApplications {})?;
         Ok(all.into_iter().find(|one| one.name == self.cluster.name))
     }
 

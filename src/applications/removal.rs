@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::cluster::Cluster;
 use crate::error::Error;
-use crate::node::Method;
+use litefs_py_api::requests::{ForgetApplication, Timeout};
 
 /// How long the machines may take to stop their guards.
 const LEAVE_TIMEOUT: Duration = Duration::from_mins(1);
@@ -25,7 +25,9 @@ pub fn await_removal(cluster: &Cluster<'_>) -> Result<Option<PathBuf>, Error> {
     let directory =
         cluster.application()?.map(|it| cluster.config.mount.path.join(it.options.directory));
     if directory.is_some() {
-        cluster.node.request(Method::Delete, &cluster.path(), None)?;
+        cluster
+            .node
+            .ask(&ForgetApplication { name: name.to_owned(), timeout: Timeout::DEFAULT })?;
     }
     cluster.store().remove()?;
     Ok(directory)

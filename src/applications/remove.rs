@@ -98,7 +98,7 @@ impl<'a> Removal<'a> {
     /// Removes it from all machines, and returns its directory on the mount, which stays.
     pub fn finish(&self) -> Result<Option<PathBuf>, Error> {
         if let Some(approval) = &self.approval {
-            self.cluster.approve(Some(approval), None)?;
+            self.cluster.withdraw(approval)?;
         }
         await_removal(self.cluster)
     }

@@ -1,4 +1,4 @@
-//! Types that every crate may use: identifiers, positions, the configuration, the reports of a node,
+//! Types that every crate may use: identifiers, positions, the reports of a node,
 //! the clock, the readers of `/proc`, changes to files that survive a power loss, and the traits through which a lower
 //! crate calls a higher one.
 #![forbid(unsafe_code)]
@@ -11,17 +11,16 @@ pub mod binary;
 mod boxed_future;
 pub mod clock;
 mod cluster_version;
-pub mod config;
 pub mod console;
 pub mod date;
 pub mod durable;
 pub mod engine;
-pub mod exec_ticket;
+mod engine_kind;
 mod hex;
 mod ids;
-pub mod jobs;
 mod journal_mode;
 pub mod local_user;
+pub mod member_address;
 pub mod not_added;
 pub mod panics;
 pub mod parallel;
@@ -31,6 +30,7 @@ mod position;
 pub mod procfs;
 mod quorum;
 pub mod report;
+pub mod root_ticket;
 mod sha256;
 mod short_path;
 mod sqlite;
@@ -40,6 +40,7 @@ pub mod upgrade;
 pub use backoff::Backoff;
 pub use clock::{Clock, SystemClock};
 pub use cluster_version::{ClusterVersion, UpgradeUnfinished};
+pub use engine_kind::EngineKind;
 pub use hex::{hex, unhex};
 pub use ids::{Boot, DatabaseName, EntryId, Incarnation, NameError, NodeId, TransactionId};
 pub use journal_mode::JournalMode;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use litefs_py_base::config::{UnitError, parse_duration};
+use litefs_py_config::{UnitError, parse_duration};
 
 pub fn duration(text: &str) -> Result<Duration, UnitError> {
     parse_duration(text)

@@ -6,8 +6,7 @@ use super::arguments::duration;
 use super::output::{json, print};
 use super::target::Target;
 use super::{Failure, block_on};
-use litefs_py_base::config::show_duration;
-use litefs_py_base::engine::BarrierPassed;
+use litefs_py_api::requests::{Barrier, Timeout};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -26,8 +25,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 }
 
 pub async fn ask(args: &Args) -> Result<String, Failure> {
-    let path = format!("/barrier?timeout={}", show_duration(args.timeout));
-    let passed: BarrierPassed = args.target.client().await?.post(&path, None).await?;
+    let passed = args.target.send(&Barrier { timeout: Timeout(args.timeout) }).await?;
     if args.json {
         return json(&passed);
     }

@@ -5,8 +5,9 @@ use std::time::Duration;
 use super::output::{json, print, tell};
 use super::target::Target;
 use super::{Exit, Failure, block_on};
+use crate::progress::StatusLine;
+use litefs_py_api::requests::CanStop;
 use litefs_py_base::engine::{SafetyProblem, StopCheck};
-use litefs_py_mesh::http::percent_encode;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -58,20 +59,16 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 }
 
 async fn final_answer(args: &Args) -> Result<StopCheck, Failure> {
-    let path = format!("/members/{}/can-stop?wipe={}", percent_encode(&args.name), args.wipe);
-    let mut shown = String::new();
+    let request = CanStop { name: args.name.clone(), wipe: args.wipe };
+    let mut status = StatusLine::default();
     loop {
-        let answer = async { args.target.client().await?.get::<StopCheck>(&path).await };
-        let why = match answer.await {
+        let why = match args.target.send(&request).await {
             answer if !args.wait => return answer,
             Ok(check) if !check.can_stop && !check.needs_more_members => check.reasons.join("; "),
             Err(Failure { exit: Exit::Unavailable | Exit::TryAgain, message }) => message,
             answer => return answer,
         };
-        if why != shown {
-            tell(&format!("waiting: {why}"));
-            shown = why;
-        }
+        status.report(&format!("waiting: {why}"));
         tokio::time::sleep(RETRY_DELAY).await;
     }
 }

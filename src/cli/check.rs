@@ -3,13 +3,16 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use super::client::Client;
 use super::output::{json, print, table, tell};
 use super::progress::Progress;
 use super::target::Target;
 use super::{Exit, Failure, block_on, mount_path};
+use litefs_py_api::Client;
+use litefs_py_api::requests::{
+    CheckBody, CheckDatabase, GetStatus, Json, ListDatabases, ListMembers, Timeout,
+};
 use litefs_py_base::DatabaseName;
-use litefs_py_base::engine::{CheckedDatabase, Copy, DatabaseStatus, MemberStatus, Status};
+use litefs_py_base::engine::{CheckedDatabase, Copy};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -28,7 +31,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     let checked = block_on(check_all(args, names.collect::<Result<_, _>>()?))?;
     print(&if args.json { json(&checked)? } else { shown(&checked) })?;
     // A difference may concern a database that this node does not have, and that was therefore not read.
-    let status: Status = block_on(async { args.target.client().await?.get("/cluster").await })?;
+    let status = args.target.ask(&GetStatus {})?;
     if let Some(difference) = status.data_differences.first() {
         return Err(Failure::new(Exit::Software, difference.to_string()));
     }
@@ -45,7 +48,7 @@ async fn check_all(
 ) -> Result<Vec<CheckedDatabase>, Failure> {
     let client = args.target.client().await?;
     if names.is_empty() {
-        let all: Vec<DatabaseStatus> = client.get("/databases?tree=true").await?;
+        let all = client.send(&ListDatabases { tree: true, name: None }).await?;
         names = all.into_iter().map(|database| database.name).collect();
     }
     let away = unreachable_members(&client).await?;
@@ -57,8 +60,8 @@ async fn check_all(
     let progress = Progress::start("reading the databases");
     for (done, name) in names.iter().enumerate() {
         progress.set(format!("reading {name} on every node, {} of {}", done + 1, names.len()));
-        let body = serde_json::json!({ "database": name });
-        checked.push(client.post("/check?timeout=60s", Some(&body)).await?);
+        let body = Json(CheckBody { database: name.clone() });
+        checked.push(client.send(&CheckDatabase { timeout: Timeout::MAX, body }).await?);
     }
     Ok(checked)
 }
@@ -67,7 +70,7 @@ async fn check_all(
 async fn unreachable_members(client: &Client) -> Result<Vec<String>, Failure> {
     let begun = Instant::now();
     loop {
-        let members: Vec<MemberStatus> = client.get("/members").await?;
+        let members = client.send(&ListMembers {}).await?;
         let away: Vec<String> = members
             .into_iter()
             .filter(|member| !member.reachable)

@@ -5,20 +5,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
-use hyper::Method;
 use serde_json::Value;
 
-use super::client::{Address, CHANGE_TIMEOUT, Client};
 use super::config_file::{load_config, read_file};
 use super::output::{json, print, table, tell};
 use super::target::{ConfigFile, Target};
 use super::{CONFIG_PATH, Exit, Failure, block_on, doctor};
-use litefs_py_base::config::{
-    self, ConfigView, Format, SecretUrl, flat, hide_tokens, is_shared, patch_of,
-};
+use litefs_py_api::requests::GetConfig;
+use litefs_py_api::requests::{ChangeConfig, ConfigPatch, GetStatus, Json};
 use litefs_py_base::engine::{SafetyLevel, Status};
 use litefs_py_base::report::doctor::{Check, State};
 use litefs_py_base::text;
+use litefs_py_config::{self as config, Format, SecretUrl, flat, hide_tokens, is_shared, patch_of};
 use litefs_py_litefs::{ImportOptions, import_config};
 use litefs_py_node::setup::named_files;
 
@@ -37,6 +35,9 @@ enum What {
         /// Check only the file itself, for example on a machine that does not have the secrets.
         #[arg(long)]
         text_only: bool,
+        /// Print JSON.
+        #[arg(long)]
+        json: bool,
     },
     /// Print a configuration file with all defaults filled in.
     Show(File),
@@ -105,7 +106,15 @@ struct ImportLitefs {
 
 pub fn run(args: &Args) -> Result<(), Failure> {
     match &args.what {
-        What::Check { file, text_only } => check(&file.path()?, *text_only),
+        What::Check { file, text_only, json: as_json } => {
+            let file = file.path()?;
+            let verdict = check(&file, *text_only)?;
+            print(&if *as_json {
+                json(&serde_json::json!({"file": file.to_string_lossy(), "verdict": verdict}))?
+            } else {
+                format!("{}: {verdict}\n", file.display())
+            })
+        }
         What::Show(file) => {
             let file = file.path()?;
             let shown = config::show(&load_config(&file)?).map_err(|error| {
@@ -125,11 +134,12 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     }
 }
 
-fn check(file: &Path, text_only: bool) -> Result<(), Failure> {
+/// Returns the verdict on a valid file.
+fn check(file: &Path, text_only: bool) -> Result<&'static str, Failure> {
     let config = load_config(file)?;
     let shown = file.display();
     if text_only {
-        return print(&format!("{shown}: fine\n"));
+        return Ok("fine");
     }
     let line = |check: &Check| {
         format!(
@@ -146,15 +156,14 @@ fn check(file: &Path, text_only: bool) -> Result<(), Failure> {
         return Err(Failure::new(Exit::Config, wrong.join("\n")));
     }
     // A problem that the running node reports is not the file's fault, so it does not change the exit code.
-    let client = Client { address: Address::Socket(config.api.socket), token: None };
-    let status = block_on(client.get::<Status>("/cluster")).ok();
+    let status = Target::of(file).ask(&GetStatus {}).ok();
     let mut running = status.map_or_default(|status| doctor::cluster::inspect(&status));
     running.retain(|check| matches!(&*check.name, "backup" | "settings"));
     for check in files.iter().chain(&running).filter(|check| check.state != State::Fine) {
         tell(&format!("warning: {}", line(check)));
     }
     let fails = running.iter().any(|check| check.state == State::Wrong);
-    print(&format!("{shown}: {}\n", if fails { "valid, but the backup fails" } else { "fine" }))
+    Ok(if fails { "valid, but the backup fails" } else { "fine" })
 }
 
 /// Prints the configuration to standard output, and the notes to standard error.
@@ -209,14 +218,11 @@ async fn set(target: &Target, key: &str, value: &str, everywhere: bool) -> Resul
     };
     let sets_heartbeat = key == "heartbeat" && !value.is_null();
     let client = target.client().await?;
-    let patch = patch_of(key, value).to_string();
-    let path = if everywhere { "/config?everywhere=true" } else { "/config" };
     client
-        .ask(Method::PATCH, path, Some(patch), CHANGE_TIMEOUT)
-        .await?
-        .read::<ConfigView>(&client.address)?;
+        .send(&ChangeConfig { everywhere, body: Json(ConfigPatch(patch_of(key, value))) })
+        .await?;
     if everywhere {
-        let status: Status = client.get("/cluster").await?;
+        let status = client.send(&GetStatus {}).await?;
         for member in status.members.iter().filter(|member| !member.reachable) {
             tell(&format!(
                 "{} cannot be reached, and gets the change when it is back",
@@ -228,7 +234,7 @@ async fn set(target: &Target, key: &str, value: &str, everywhere: bool) -> Resul
         }
     }
     if sets_heartbeat {
-        warn_of_silent_heartbeat(&client.get("/cluster").await?);
+        warn_of_silent_heartbeat(&client.send(&GetStatus {}).await?);
     }
     diff(target).await
 }
@@ -283,7 +289,7 @@ struct Differing {
 
 /// Compares the running configuration with the file, as it is now if it can be read here.
 async fn differences(target: &Target) -> Result<Vec<Differing>, Failure> {
-    let view: ConfigView = target.client().await?.get("/config").await?;
+    let view = target.send(&GetConfig {}).await?;
     let file = match target.file().await? {
         Some(path) => serde_json::to_value(load_config(&path)?).unwrap_or_default(),
         None => view.file.clone(),

@@ -5,8 +5,8 @@ use std::path::Path;
 use serde_json::Value;
 
 use super::{Exit, Failure};
-use litefs_py_base::config::{Config, ConfigError, parse, parse_unchecked, parse_value};
 use litefs_py_base::text;
+use litefs_py_config::{Config, ConfigError, parse, parse_unchecked, parse_value};
 
 /// Where the configuration is by default.
 pub const CONFIG_PATH: &str = "/etc/litefs-py/config.yml";

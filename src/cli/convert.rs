@@ -9,7 +9,7 @@ use super::output::{json, print, size, table, tell};
 use super::progress::while_showing;
 use super::target::ConfigFile;
 use super::{Exit, Failure};
-use litefs_py_base::config::{Config, EngineKind};
+use litefs_py_config::{Config, EngineKind};
 use litefs_py_node::{Conversion, ConvertError, Converted, DataDirectoryError, Part, convert};
 
 #[derive(Debug, clap::Args)]

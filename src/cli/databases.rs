@@ -3,7 +3,7 @@
 use super::output::{json, print};
 use super::target::Target;
 use super::{Failure, block_on, views};
-use litefs_py_base::engine::DatabaseStatus;
+use litefs_py_api::requests::ListDatabases;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -19,7 +19,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 }
 
 pub async fn report(args: &Args) -> Result<String, Failure> {
-    let databases: Vec<DatabaseStatus> = args.target.client().await?.get("/databases").await?;
+    let databases = args.target.send(&ListDatabases { tree: false, name: None }).await?;
     if args.json {
         return json(&databases);
     }

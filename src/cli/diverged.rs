@@ -9,10 +9,10 @@ use super::export::{NewFile, fetch};
 use super::output::{json, print, size, table, time};
 use super::target::Target;
 use super::{Failure, block_on, mount_path};
+use litefs_py_api::requests::{DropDiverged, ExportDiverged, ListDiverged};
 use litefs_py_base::DatabaseName;
 use litefs_py_base::clock::unix_seconds;
 use litefs_py_base::transfer::Diverged;
-use litefs_py_mesh::http::percent_encode;
 use litefs_py_store::quick_check;
 
 #[derive(Debug, clap::Args)]
@@ -94,7 +94,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 }
 
 async fn list(args: &ListArgs) -> Result<String, Failure> {
-    let diverged: Vec<Diverged> = args.target.client().await?.get("/diverged").await?;
+    let diverged = args.target.send(&ListDiverged {}).await?;
     if args.json {
         return json(&diverged);
     }
@@ -126,10 +126,8 @@ fn shown(diverged: &[Diverged], now: u64) -> String {
 async fn export(args: &ExportArgs, database: Option<DatabaseName>) -> Result<String, Failure> {
     NewFile::check_name(&args.file, args.force)?;
     let client = args.target.client().await?;
-    let which = database.map(|name| format!("?database={}", percent_encode(name.as_str())));
-    let path =
-        format!("/diverged/{}/export{}", percent_encode(&args.id), which.unwrap_or_default());
-    let (new, _) = fetch(&client, &path, &args.file, args.force).await?;
+    let request = ExportDiverged { id: args.id.clone(), database };
+    let (new, _) = fetch(&client, &request, &args.file, args.force).await?;
     new.finish()?;
     let why = quick_check(&args.file).err().map(|error| error.to_string());
     let id = args.id.clone();
@@ -146,8 +144,7 @@ async fn export(args: &ExportArgs, database: Option<DatabaseName>) -> Result<Str
 }
 
 async fn remove(args: &DropArgs) -> Result<String, Failure> {
-    let path = format!("/diverged/{}", percent_encode(&args.id));
-    let dropped: Diverged = args.target.client().await?.delete(&path).await?;
+    let dropped = args.target.send(&DropDiverged { id: args.id.clone() }).await?;
     Ok(format!("{} is gone: {}\n", dropped.id, size(dropped.bytes)))
 }
 

@@ -2,7 +2,7 @@
 
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 
-use litefs_py_base::config::EngineKind;
+use litefs_py_config::EngineKind;
 
 pub fn parser() -> impl TypedValueParser<Value = EngineKind> {
     let names = [

@@ -11,18 +11,19 @@ use std::time::Duration;
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::Serialize;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::SignalKind;
 
 use super::arguments::duration;
-use super::client::Client;
 use super::output::{json, print, size};
 use super::progress::Progress;
 use super::target::Target;
 use super::{Exit, Failure, block_on, mount_path};
+use crate::runtime::listen_for;
+use litefs_py_api::Client;
+use litefs_py_api::Request;
+use litefs_py_api::requests::{ExportDatabase, POSITION, SqliteFile, Timeout};
 use litefs_py_base::DatabaseName;
-use litefs_py_base::config::show_duration;
 use litefs_py_base::durable;
-use litefs_py_mesh::http::percent_encode;
 use litefs_py_store::beside;
 
 #[derive(Debug, clap::Args)]
@@ -71,10 +72,12 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 async fn ask(args: &Args, database: DatabaseName) -> Result<Exported, Failure> {
     NewFile::check_name(&args.file, args.force)?;
     let client = args.target.client().await?;
-    let name = percent_encode(database.as_str());
-    let stale = if args.stale { "&stale=true" } else { "" };
-    let path = format!("/databases/{name}/export?timeout={}{stale}", show_duration(args.timeout));
-    let (new, position) = fetch(&client, &path, &args.file, args.force).await?;
+    let request = ExportDatabase {
+        name: database.clone(),
+        timeout: Timeout(args.timeout),
+        stale: args.stale,
+    };
+    let (new, position) = fetch(&client, &request, &args.file, args.force).await?;
     let bytes = new.bytes;
     new.finish()?;
     Ok(Exported { database, position, bytes, file: args.file.clone() })
@@ -84,18 +87,16 @@ async fn ask(args: &Args, database: DatabaseName) -> Result<Exported, Failure> {
 /// Ctrl-C leaves nothing behind.
 pub async fn fetch(
     client: &Client,
-    path: &str,
+    request: &impl Request<Answer = SqliteFile>,
     file: &Path,
     force: bool,
 ) -> Result<(NewFile, String), Failure> {
     // The handler must be there before the temporary file is. `tokio::signal::ctrl_c` would
     // install it only when it is first polled.
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(|error| {
-        Failure::new(Exit::OsError, format!("cannot listen for signals: {error}"))
-    })?;
+    let mut interrupt = listen_for(SignalKind::interrupt())?;
     let mut new = NewFile::begin(file, force)?;
     let progress = Progress::start("waiting for the database");
-    let fetched = client.download(path, |bytes| {
+    let fetched = client.download(request, |bytes| {
         progress.set(format!("{} written", size(new.bytes)));
         new.write(bytes)
     });
@@ -105,7 +106,7 @@ pub async fn fetch(
             return Err(Failure::new(Exit::TryAgain, "interrupted; nothing was written"));
         }
     };
-    let position = head.get(litefs_py_api::POSITION).and_then(|position| position.to_str().ok());
+    let position = head.get(POSITION).and_then(|position| position.to_str().ok());
     Ok((new, position.unwrap_or("-").to_owned()))
 }
 

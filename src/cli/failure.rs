@@ -4,8 +4,17 @@ use std::fmt;
 use std::path::Path;
 use std::process::ExitCode;
 
-/// Exit codes (sysexits(3)).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+use hyper::StatusCode;
+use serde::Serialize;
+
+use crate::output::{json_line, tell};
+use litefs_py_api::ClientError;
+use litefs_py_base::report::CommandError;
+use litefs_py_supervision::StartError;
+
+/// Exit codes (sysexits(3)). Their names are the codes of errors in JSON.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Exit {
     /// `EX_USAGE`: the command line is wrong.
     Usage = 64,
@@ -37,7 +46,7 @@ pub enum Exit {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub struct Failure {
     pub exit: Exit,
-    /// One line for each problem. It says what failed, on what, and what to do.
+    /// One line for each problem. It says what failed and on what, and after a semicolon what to do.
     pub message: String,
 }
 
@@ -48,6 +57,74 @@ impl Failure {
 
     pub fn code(&self) -> ExitCode {
         ExitCode::from(self.exit as u8)
+    }
+
+    /// Writes it to standard error, as JSON if the command line asks for that.
+    pub fn print(&self) {
+        match json_line(&self.report()) {
+            Ok(line) if is_json_wanted() => tell(line.trim_end()),
+            _ => tell(&self.to_string()),
+        }
+    }
+
+    fn report(&self) -> CommandError {
+        let code = serde_json::json!(self.exit).as_str().unwrap_or_default().to_owned();
+        match self.message.split_once("; ") {
+            // With several problems, each line keeps its own advice.
+            Some((message, advice)) if !self.message.contains('\n') => {
+                CommandError { code, message: message.to_owned(), advice: Some(advice.to_owned()) }
+            }
+            _ => CommandError { code, message: self.message.clone(), advice: None },
+        }
+    }
+}
+
+/// Whether the command line has `--json`. This also works for one that cannot be parsed.
+pub fn is_json_wanted() -> bool {
+    std::env::args_os().take_while(|word| word != "--").any(|word| word == "--json")
+}
+
+impl From<ClientError> for Failure {
+    fn from(error: ClientError) -> Self {
+        let (exit, advice) = match &error {
+            ClientError::Unreachable { source, .. }
+                if source.kind() == std::io::ErrorKind::PermissionDenied =>
+            {
+                (
+                    Exit::NoPermission,
+                    "; run this as root, or as a member of the socket's group (api.socket_group)",
+                )
+            }
+            ClientError::Unreachable { .. } => {
+                (Exit::Unavailable, "; is it running there? (--config, --dir or --api say where)")
+            }
+            ClientError::Timeout { .. } => (Exit::TryAgain, ""),
+            ClientError::Broken { .. } => (Exit::Unavailable, ""),
+            ClientError::InvalidToken => (Exit::Usage, ""),
+            ClientError::Unexpected { .. } => (Exit::Software, ""),
+            ClientError::Refused { code, .. } => (exit_of_status(*code), ""),
+        };
+        Self::new(exit, format!("{error}{advice}"))
+    }
+}
+
+fn exit_of_status(code: StatusCode) -> Exit {
+    match code {
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => Exit::NoPermission,
+        StatusCode::SERVICE_UNAVAILABLE => Exit::TryAgain,
+        StatusCode::BAD_REQUEST => Exit::Usage,
+        StatusCode::PRECONDITION_FAILED => Exit::Unavailable,
+        StatusCode::NOT_FOUND => Exit::NoInput,
+        StatusCode::CONFLICT => Exit::CannotCreate,
+        StatusCode::UNPROCESSABLE_ENTITY => Exit::Data,
+        StatusCode::INSUFFICIENT_STORAGE => Exit::Io,
+        _ => Exit::Software,
+    }
+}
+
+impl From<StartError> for Failure {
+    fn from(error: StartError) -> Self {
+        Self::new(Exit::OsError, error.to_string())
     }
 }
 

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use hyper::Method;
-
 use super::Failure;
 use super::member::{CommonArgs, ask};
 use super::output::{json, print, show_progress};
+use litefs_py_api::requests::{Timeout, UpgradeFiles};
 use litefs_py_base::members::{FilesUpgrade, Told};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -26,8 +25,8 @@ enum Command {
 
 pub fn run(Args { command: Command::Upgrade(common) }: &Args) -> Result<(), Failure> {
     loop {
-        let told =
-            ask(common, Method::POST, "/files/upgrade", None).inspect_err(|_| show_progress(""))?;
+        let told = ask(common, &UpgradeFiles { timeout: Timeout::DEFAULT })
+            .inspect_err(|_| show_progress(""))?;
         let (is_done, text) = match &told {
             Told::Files { upgrade: FilesUpgrade::Done } => (true, "The files have format 3.".to_owned()),
             Told::Files { upgrade: FilesUpgrade::DoneWithoutRebuild } => (

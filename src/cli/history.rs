@@ -5,8 +5,8 @@ use std::fmt::Write as _;
 use super::output::{json, print, table, time, utc};
 use super::target::Target;
 use super::{Failure, block_on};
+use litefs_py_api::requests::{ListIncidents, ListLeaderChanges};
 use litefs_py_base::console::Incident;
-use litefs_py_base::history::LeaderChange;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -27,9 +27,9 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 pub async fn report(args: &Args) -> Result<String, Failure> {
     let client = args.target.client().await?;
     if args.json && !args.all {
-        return json(&client.get::<Vec<LeaderChange>>("/history").await?);
+        return json(&client.send(&ListLeaderChanges {}).await?);
     }
-    let incidents: Vec<Incident> = client.get("/incidents").await?;
+    let incidents = client.send(&ListIncidents {}).await?;
     if args.json {
         return json(&incidents);
     }

@@ -9,18 +9,19 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use hyper::{Method, StatusCode};
+use hyper::StatusCode;
 
-use super::client::{CHANGE_TIMEOUT, Client};
 use super::output::{json, print, size, tell};
 use super::progress::Progress;
 use super::target::Target;
 use super::{Exit, Failure, block_on, mount_path};
+use litefs_py_api::Client;
+use litefs_py_api::requests::{BeginBody, BeginImport, ForgetImport, ImportPiece, Json};
+use litefs_py_api::requests::{FinishImport, Timeout};
 use litefs_py_base::text;
 use litefs_py_base::transfer::{FilePermissions, Imported, Uploaded};
 use litefs_py_base::{DatabaseName, sha256_of};
 use litefs_py_litefs::LitefsDatabase;
-use litefs_py_mesh::http::percent_encode;
 use litefs_py_store::{SqliteFile, SqliteFileError};
 
 /// How many bytes are sent in one request.
@@ -127,28 +128,34 @@ async fn send(
     };
     let progress = Progress::start(format!("reading {name}"));
     let sha256 = sha256_of(outside.reader()).map_err(unread)?;
-    let begin = format!("/databases/{}/import", percent_encode(name.as_str()));
-    let mut body = serde_json::json!({ "bytes": outside.bytes(), "sha256": sha256 });
+    let mut body = BeginBody { bytes: outside.bytes(), sha256, permissions: None };
     let file = path.metadata().map_err(unread)?;
     // A private file stays private. Any other is there for all who may use the mount.
     if file.is_file() && file.mode() & libc::S_IROTH == 0 {
         let kept = FilePermissions { mode: file.mode() & 0o666, uid: file.uid(), gid: file.gid() };
-        body["permissions"] = serde_json::json!(kept);
+        body.permissions = Some(kept);
     }
-    let Uploaded { upload, mut received } = client.post(&begin, Some(&body)).await?;
-    let upload = format!("{begin}/{}", upload.as_str());
+    let Uploaded { upload, mut received } =
+        client.send(&BeginImport { name: name.clone(), body: Json(body) }).await?;
     while received < outside.bytes() {
         progress.set_bytes(&format!("sending {name}"), received, outside.bytes());
         let mut piece = vec![0; PIECE_BYTES];
         let read = outside.read_at(received, &mut piece).map_err(unread)?;
         piece.truncate(read);
-        let sent = client.put(&format!("{upload}?offset={received}"), Bytes::from(piece)).await;
-        let Uploaded { received: now, .. } = sent.map_err(|failure| broke(&failure, received))?;
+        let request = ImportPiece {
+            name: name.clone(),
+            upload: upload.clone(),
+            offset: received,
+            body: Bytes::from(piece),
+        };
+        let sent = client.send(&request).await;
+        let Uploaded { received: now, .. } =
+            sent.map_err(|error| broke(&error.into(), received))?;
         received = now;
     }
     if !outside.is_unchanged().map_err(|error| unusable(&error))? {
         // The node can discard what it received.
-        let _: Result<Uploaded, Failure> = client.delete(&upload).await;
+        let _ = client.send(&ForgetImport { name: name.clone(), upload }).await;
         let why = format!(
             "{} was written while it was read; stop the program that writes it, or import a copy: \
              sqlite3 FILE '.backup COPY'",
@@ -157,16 +164,15 @@ async fn send(
         return Err(Failure::new(Exit::TryAgain, why));
     }
     progress.set(format!("checking {name}, and copying it to all nodes"));
-    finish(client, &upload).await
+    finish(client, &FinishImport { name: name.clone(), upload, timeout: Timeout::MAX }).await
 }
 
 /// Asks until the import is finished: the node checks the database, and then all nodes have to get it.
-async fn finish(client: &Client, upload: &str) -> Result<Imported, Failure> {
+async fn finish(client: &Client, request: &FinishImport) -> Result<Imported, Failure> {
     loop {
-        let path = format!("{upload}?timeout=30s");
-        let answer = client.ask(Method::POST, &path, None, CHANGE_TIMEOUT).await?;
+        let answer = client.receive(request).await?;
         if answer.code != StatusCode::ACCEPTED {
-            return answer.read(&client.address);
+            return Ok(answer.decode()?);
         }
     }
 }

@@ -10,8 +10,9 @@ use super::config_file::{check_with_overrides, load_own_config};
 use super::output::{print, tell};
 use super::{CONFIG_PATH, Exit, Failure, block_on};
 use litefs_py_base::clock::{unix_ms, unix_seconds};
-use litefs_py_base::config::{self, Config, EngineKind, Member, Reach};
+use litefs_py_base::member_address::Reach;
 use litefs_py_base::text;
+use litefs_py_config::{self as config, Config, EngineKind, Member};
 use litefs_py_guard::normalize;
 use litefs_py_mesh::{
     Admission, CLOCK_OFF, Ca, CaError, JoinAnswer, JoinError, JoinRequest, JoinToken, ask_to_join,

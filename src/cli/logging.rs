@@ -10,7 +10,7 @@ use tracing_subscriber::reload;
 use tracing_subscriber::util::SubscriberInitExt;
 
 use super::{Exit, Failure};
-use litefs_py_base::config::{LogFormat, LogLevel, LogSettings};
+use litefs_py_config::{LogFormat, LogLevel, LogSettings};
 
 /// The filter of the running log.
 static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();

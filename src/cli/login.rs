@@ -2,12 +2,10 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use hyper::Method;
-
-use super::client::CHANGE_TIMEOUT;
+use super::Failure;
 use super::output::{print, tell};
 use super::target::Target;
-use super::{Failure, block_on};
+use litefs_py_api::requests::CreateLogin;
 use litefs_py_base::console::Login;
 
 #[derive(Debug, clap::Args)]
@@ -18,10 +16,7 @@ pub struct Args {
 
 pub fn run(args: &Args) -> Result<(), Failure> {
     let listen = args.target.running_config()?.api.listen;
-    let Login { token, valid_seconds } = block_on(async {
-        let client = args.target.client().await?;
-        client.ask(Method::POST, "/logins", None, CHANGE_TIMEOUT).await?.read(&client.address)
-    })?;
+    let Login { token, valid_seconds } = args.target.ask(&CreateLogin {})?;
     let local = SocketAddr::from((Ipv4Addr::LOCALHOST, listen.port()));
     let address = if listen.ip().is_unspecified() { local } else { listen };
     let named = args.target.api.as_deref().filter(|url| url.starts_with("http"));

@@ -6,13 +6,11 @@
 #![forbid(unsafe_code)]
 
 mod app;
-mod application_control;
 mod arguments;
 mod backup;
 mod barrier;
 mod can_stop;
 mod check;
-mod client;
 mod config;
 mod config_file;
 mod convert;
@@ -256,6 +254,15 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> ExitCode {
     let cli = match Cli::described().try_get_matches().and_then(|all| Cli::from_arg_matches(&all)) {
         Ok(cli) => cli,
+        Err(error) if error.use_stderr() && failure::is_json_wanted() => {
+            let text = error.render().to_string();
+            let problem =
+                text.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ");
+            let problem = problem.split_whitespace().collect::<Vec<_>>().join(" ");
+            let failure = Failure::new(Exit::Usage, format!("{problem}; --help lists the options"));
+            failure.print();
+            return failure.code();
+        }
         Err(answer) => {
             // clap also returns help and the version as errors. They go to standard output, and are a success.
             let wrong = answer.use_stderr();
@@ -267,7 +274,7 @@ fn main() -> ExitCode {
     match cli.run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            output::tell(&failure.to_string());
+            failure.print();
             failure.code()
         }
     }

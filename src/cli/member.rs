@@ -1,13 +1,14 @@
 //! `litefs-py member`: lists and changes the members of the cluster.
 
-use hyper::Method;
-
-use super::client::Client;
 use super::output::{json, or_dash, print, table, tell};
-use super::progress::Progress;
+use super::progress::while_showing;
 use super::target::Target;
-use super::{Failure, block_on, can_stop};
-use litefs_py_base::engine::MemberStatus;
+use super::{Failure, can_stop};
+use litefs_py_api::Request;
+use litefs_py_api::requests::{
+    AddBody, AddMember, AddWitness, AddressBody, DemoteMember, Json, ListMembers, PromoteMember,
+    RemoveMember, RemoveWitness, SetMemberAddress, Timeout, WitnessBody,
+};
 use litefs_py_base::members::Told;
 
 #[derive(Debug, clap::Args)]
@@ -81,45 +82,42 @@ pub struct CommonArgs {
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {
+    let timeout = Timeout::DEFAULT;
     let text = match &args.command {
         Command::List(common) => list(common)?,
         Command::CanStop(args) => return can_stop::run(args),
         Command::Add { name, address, learner, common } => {
-            let body = serde_json::json!({"name": name, "address": address, "learner": learner});
-            change(common, Method::POST, "/members", Some(&body), "was added")?
+            let body =
+                Json(AddBody { name: name.clone(), address: address.clone(), learner: *learner });
+            change(common, &AddMember { body, timeout }, "was added")?
         }
         Command::Address { name, address, common } => {
-            let body = serde_json::json!({"address": address});
-            let path = format!("/members/{name}/address");
-            change(common, Method::POST, &path, Some(&body), &format!("is reached at {address}"))?
+            let body = Json(AddressBody { address: address.clone() });
+            let request = SetMemberAddress { name: name.clone(), body, timeout };
+            change(common, &request, &format!("is reached at {address}"))?
         }
         Command::Remove(Named { name, common }) => {
-            change(common, Method::DELETE, &format!("/members/{name}"), None, "was removed")?
+            change(common, &RemoveMember { name: name.clone(), timeout }, "was removed")?
         }
         Command::Promote(Named { name, common }) => {
-            change(common, Method::POST, &format!("/members/{name}/promote"), None, "votes now")?
+            change(common, &PromoteMember { name: name.clone(), timeout }, "votes now")?
         }
-        Command::Demote(Named { name, common }) => change(
-            common,
-            Method::POST,
-            &format!("/members/{name}/demote"),
-            None,
-            "is a learner now",
-        )?,
+        Command::Demote(Named { name, common }) => {
+            change(common, &DemoteMember { name: name.clone(), timeout }, "is a learner now")?
+        }
         Command::AddWitness { address, token, common } => {
-            let body = serde_json::json!({"address": address, "token": token});
-            change(common, Method::POST, "/witness", Some(&body), "was added")?
+            let body = Json(WitnessBody { address: address.clone(), token: token.clone() });
+            change(common, &AddWitness { body, timeout }, "was added")?
         }
         Command::RemoveWitness(common) => {
-            change(common, Method::DELETE, "/witness", None, "was removed")?
+            change(common, &RemoveWitness { timeout }, "was removed")?
         }
     };
     print(&text)
 }
 
 fn list(common: &CommonArgs) -> Result<String, Failure> {
-    let members: Vec<MemberStatus> =
-        block_on(async { common.target.client().await?.get("/members").await })?;
+    let members = common.target.ask(&ListMembers {})?;
     if common.json {
         return json(&members);
     }
@@ -147,12 +145,10 @@ fn list(common: &CommonArgs) -> Result<String, Failure> {
 
 fn change(
     common: &CommonArgs,
-    method: Method,
-    path: &str,
-    body: Option<&serde_json::Value>,
+    request: &impl Request<Answer = Told>,
     done: &str,
 ) -> Result<String, Failure> {
-    let told = ask(common, method, path, body)?;
+    let told = ask(common, request)?;
     if common.json {
         return json(&told);
     }
@@ -167,15 +163,7 @@ fn change(
     })
 }
 
-pub fn ask(
-    common: &CommonArgs,
-    method: Method,
-    path: &str,
-    body: Option<&serde_json::Value>,
-) -> Result<Told, Failure> {
-    block_on(async {
-        let _progress = Progress::start("waiting for the cluster");
-        let client: Client = common.target.client().await?;
-        client.change(method, path, body).await
-    })
+/// Sends a request that the leader answers.
+pub fn ask(common: &CommonArgs, request: &impl Request<Answer = Told>) -> Result<Told, Failure> {
+    while_showing("waiting for the cluster", || common.target.ask(request))
 }

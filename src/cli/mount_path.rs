@@ -67,7 +67,7 @@ fn below_any(path: &Path, mounts: &[PathBuf]) -> Option<PathBuf> {
 
 #[cfg(test)]
 mod tests {
-    use litefs_py_base::config::{example, show};
+    use litefs_py_config::{example, show};
 
     use super::*;
 

@@ -11,7 +11,7 @@ use super::config_file::load_config;
 use super::output::tell;
 use super::target::ConfigFile;
 use super::{Exit, Failure, logging};
-use litefs_py_base::config::Config;
+use litefs_py_config::Config;
 use litefs_py_node::{Blame, NodeError};
 
 #[derive(Debug, clap::Args)]

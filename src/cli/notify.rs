@@ -1,11 +1,9 @@
 //! `litefs-py notify`: tests the messages that tell a person of problems.
 
-use hyper::Method;
-
-use super::client::CHANGE_TIMEOUT;
 use super::output::{json, or_dash, print, table};
 use super::target::Target;
-use super::{Exit, Failure, block_on};
+use super::{Exit, Failure};
+use litefs_py_api::requests::TestNotify;
 use litefs_py_base::console::TestDelivery;
 
 #[derive(Debug, clap::Args)]
@@ -28,10 +26,7 @@ enum What {
 }
 
 pub fn run(Args { what: What::Test { target, json: as_json } }: &Args) -> Result<(), Failure> {
-    let deliveries: Vec<TestDelivery> = block_on(async {
-        let client = target.client().await?;
-        client.ask(Method::POST, "/notify/test", None, CHANGE_TIMEOUT).await?.read(&client.address)
-    })?;
+    let deliveries = target.ask(&TestNotify {})?;
     let row = |TestDelivery { node, receiver, failure, is_command }: &TestDelivery| {
         let success = if *is_command { "handed over; see whether it arrives" } else { "sent" };
         [node.clone(), or_dash(receiver.as_ref()), failure.as_deref().unwrap_or(success).to_owned()]

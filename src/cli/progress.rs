@@ -7,11 +7,13 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use sd_notify::NotifyState;
 
-use super::output::{show_progress, size, tell, time};
+use super::output::{printable, show_progress, size, tell, time};
+use litefs_py_restore::Observer;
 
 const TERMINAL_PERIOD: Duration = Duration::from_millis(500);
-pub const LINE_PERIOD: Duration = Duration::from_mins(1);
+const LINE_PERIOD: Duration = Duration::from_mins(1);
 
 /// Shows a step with the time that it has taken, until this is dropped. Short work shows nothing.
 pub struct Progress {
@@ -72,6 +74,59 @@ impl Drop for Progress {
 pub fn while_showing<T>(step: impl Into<String>, work: impl FnOnce() -> T) -> T {
     let _progress = Progress::start(step);
     work()
+}
+
+/// Shows the steps of this process's restores.
+pub static RESTORE_PROGRESS: RestoreProgress =
+    RestoreProgress { step: Mutex::new(None), last_warning: Mutex::new(None) };
+
+/// The [`Progress`] of a restore's present step.
+pub struct RestoreProgress {
+    step: Mutex<Option<Progress>>,
+    /// When the user was last told that the restore waits for its target.
+    last_warning: Mutex<Option<Instant>>,
+}
+
+impl Observer for RestoreProgress {
+    fn warn(&self, line: &str) {
+        show_progress("");
+        tell(&printable(line));
+    }
+
+    fn waits(&self, why: &str) {
+        let mut last = self.last_warning.lock();
+        if last.is_none_or(|last| last.elapsed() >= LINE_PERIOD) {
+            *last = Some(Instant::now());
+            self.warn(&format!("warning: {why}; the restore keeps trying"));
+        }
+    }
+
+    fn progress(&self, step: &str, done_bytes: u64, all_bytes: u64) {
+        self.step
+            .lock()
+            .get_or_insert_with(|| Progress::start(step))
+            .set_bytes(step, done_bytes, all_bytes);
+    }
+
+    fn step_ended(&self) {
+        *self.step.lock() = None;
+    }
+}
+
+/// Says what a machine that nobody watches is waiting for, each time that changes.
+#[derive(Default)]
+pub struct StatusLine(String);
+
+impl StatusLine {
+    pub fn report(&mut self, status: &str) {
+        let status = status.replace('\n', "; ");
+        if status != self.0 {
+            tell(&status);
+            // Without systemd, the line above is enough.
+            let _ = sd_notify::notify(&[NotifyState::Status(&status)]);
+            self.0 = status;
+        }
+    }
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use super::config_file::load_config;
 use super::output::{json, or_dash, print, size, table, tell};
 use super::target::ConfigFile;
 use super::{Exit, Failure, block_on};
-use litefs_py_base::config::Config;
+use litefs_py_config::Config;
 use litefs_py_node::{BlockCount, DataDirectory, Recovered, Recovery, recover, who_answers};
 
 #[derive(Debug, clap::Args)]

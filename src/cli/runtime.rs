@@ -1,6 +1,14 @@
 //! Runs the asynchronous part of a subcommand.
 
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
 use super::{Exit, Failure};
+
+/// Replaces the default action of a signal, and returns the stream of its arrivals.
+pub fn listen_for(kind: SignalKind) -> Result<Signal, Failure> {
+    signal(kind)
+        .map_err(|error| Failure::new(Exit::OsError, format!("cannot listen for signals: {error}")))
+}
 
 /// Runs a task to its end, on this thread.
 pub fn block_on<T>(task: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {

@@ -6,6 +6,7 @@ use super::Failure;
 use super::output::{Size, cut, or_dash, printable, utc};
 use super::target::Target;
 use super::views::{applications, members, running, safety, summary};
+use litefs_py_api::requests::{GetStatus, ListDatabases, ListLeaderChanges};
 use litefs_py_base::engine::{DatabaseStatus, Status};
 use litefs_py_base::history::LeaderChange;
 
@@ -26,9 +27,9 @@ impl ClusterView {
     pub async fn of(target: &Target) -> Result<Self, Failure> {
         let client = target.client().await?;
         Ok(Self {
-            status: client.get("/cluster").await?,
-            databases: client.get("/databases").await?,
-            history: client.get("/history").await?,
+            status: client.send(&GetStatus {}).await?,
+            databases: client.send(&ListDatabases { tree: false, name: None }).await?,
+            history: client.send(&ListLeaderChanges {}).await?,
         })
     }
 }

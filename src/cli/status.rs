@@ -5,7 +5,8 @@ use std::time::Duration;
 use super::output::{json, print};
 use super::target::Target;
 use super::{Exit, Failure, block_on, views, watch};
-use litefs_py_base::engine::{DatabaseStatus, Safety, SafetyLevel, Status};
+use litefs_py_api::requests::{GetStatus, ListDatabases};
+use litefs_py_base::engine::{DatabaseStatus, Safety, SafetyLevel};
 
 const DATABASES_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -39,7 +40,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 
 pub async fn report(args: &Args) -> Result<String, Failure> {
     let client = args.target.client().await?;
-    let status: Status = client.get("/cluster").await?;
+    let status = client.send(&GetStatus {}).await?;
     if args.serving && !status.serving {
         let reasons = status.not_ready.iter().flat_map(|reason| ["; ", reason]).collect::<String>();
         let message = format!("{} does not serve its databases{reasons}", status.name);
@@ -52,7 +53,11 @@ pub async fn report(args: &Args) -> Result<String, Failure> {
         return json(&status);
     }
     // A node that cannot list its databases, for example because its disk hangs, still has a status.
-    let databases = tokio::time::timeout(DATABASES_TIMEOUT, client.get("/databases")).await;
+    let databases = tokio::time::timeout(
+        DATABASES_TIMEOUT,
+        client.send(&ListDatabases { tree: false, name: None }),
+    )
+    .await;
     let databases: Vec<DatabaseStatus> = databases.ok().and_then(Result::ok).unwrap_or_default();
     Ok(views::cluster(&status) + &views::long_holds(&databases))
 }

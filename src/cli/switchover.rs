@@ -3,6 +3,7 @@
 use super::output::{json, print};
 use super::target::Target;
 use super::{Failure, block_on};
+use litefs_py_api::requests::{Json, SwitchOver, SwitchoverBody, Timeout};
 use litefs_py_base::engine::Switchover;
 
 #[derive(Debug, clap::Args)]
@@ -22,8 +23,8 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 }
 
 pub async fn ask(args: &Args) -> Result<String, Failure> {
-    let body = serde_json::json!({ "to": args.to });
-    let done: Switchover = args.target.client().await?.post("/switchover", Some(&body)).await?;
+    let body = Json(SwitchoverBody { to: args.to.clone() });
+    let done = args.target.send(&SwitchOver { timeout: Timeout::DEFAULT, body }).await?;
     if args.json {
         return json(&done);
     }

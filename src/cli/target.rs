@@ -2,12 +2,16 @@
 
 use std::path::{Path, PathBuf};
 
-use super::client::{Address, Client};
+use hyper::Uri;
+use serde::de::DeserializeOwned;
+
 use super::config_file::{load_config, read_bytes};
 use super::dev::{Layout, Node};
 use super::{CONFIG_PATH, Exit, Failure, block_on};
-use litefs_py_base::config::{Config, ConfigView};
+use litefs_py_api::requests::GetConfig;
+use litefs_py_api::{Address, Client, Request};
 use litefs_py_base::text;
+use litefs_py_config::Config;
 
 /// Which node to ask.
 #[derive(Debug, Clone, clap::Args)]
@@ -64,12 +68,12 @@ impl Target {
             None => None,
         };
         if let Some(url) = &self.api {
-            return Ok(Client { address: Address::from_url(url)?, token });
+            return Ok(Client { address: address_at(url)?, token });
         }
         if let Some(dir) = &self.dir {
             let node = dev_node(dir, self.node.as_deref()).await?;
-            let client = Client { address: Address::Socket(node.socket()), token: None };
-            return match client.reachable().await {
+            let client = Client::of_socket(node.socket());
+            return match client.reachable().await.map_err(Failure::from) {
                 Err(Failure { exit: exit @ Exit::Unavailable, .. }) => {
                     let dev = format!("litefs-py dev --dir {}", dir.display());
                     let advice = match &self.node {
@@ -85,12 +89,28 @@ impl Target {
             };
         }
         let config = load_config(&self.config)?;
-        Ok(Client { address: Address::Socket(config.api.socket), token: None })
+        Ok(Client::of_socket(config.api.socket))
+    }
+
+    /// Sends a request to the node, and decodes its answer.
+    pub async fn send<R: Request<Answer: DeserializeOwned>>(
+        &self,
+        request: &R,
+    ) -> Result<R::Answer, Failure> {
+        Ok(self.client().await?.send(request).await?)
+    }
+
+    /// Like [`Self::send`], and blocks.
+    pub fn ask<R: Request<Answer: DeserializeOwned>>(
+        &self,
+        request: &R,
+    ) -> Result<R::Answer, Failure> {
+        block_on(self.send(request))
     }
 
     /// Asks the node for the configuration that is in effect.
     pub fn running_config(&self) -> Result<Config, Failure> {
-        let view: ConfigView = block_on(async { self.client().await?.get("/config").await })?;
+        let view = self.ask(&GetConfig {})?;
         serde_json::from_value(view.running).map_err(|error| {
             Failure::new(Exit::Software, format!("cannot read the node's configuration: {error}"))
         })
@@ -117,12 +137,36 @@ impl Target {
     }
 }
 
+/// Reads the option --api: `http://host:port`, or `unix:/path/of/api.sock`.
+pub fn address_at(url: &str) -> Result<Address, Failure> {
+    if let Some(path) = url.strip_prefix("unix:").filter(|path| path.starts_with('/')) {
+        return Ok(Address::Socket(path.into()));
+    }
+    let wrong = |why: &str| Failure::new(Exit::Usage, format!("--api {url}: {why}"));
+    let uri: Uri = url.parse().map_err(|_| wrong("this is not a URL; write http://host:port"))?;
+    match uri.scheme_str() {
+        Some("http") => {}
+        Some("https") => {
+            return Err(wrong("a node supports only http://; write http://host:port"));
+        }
+        _ if url.starts_with('/') => {
+            return Err(wrong("this is a path; --config names the node of this machine"));
+        }
+        _ => return Err(wrong(&format!("http:// is missing; write http://{url}"))),
+    }
+    let host = uri.host().ok_or_else(|| wrong("a host is missing"))?;
+    if !matches!(uri.path(), "" | "/") || uri.query().is_some() {
+        return Err(wrong("write it without a path"));
+    }
+    Ok(Address::Tcp(format!("{host}:{}", uri.port_u16().unwrap_or(8008))))
+}
+
 /// The node of this name. Without a name, it is the first one that runs, or else the first one.
 async fn dev_node(dir: &Path, name: Option<&str>) -> Result<Node, Failure> {
     let layout = Layout::open(dir)?;
     let mut wanted = layout.nodes().iter().filter(|node| name.is_none_or(|name| name == node.name));
     for node in wanted.clone() {
-        let client = Client { address: Address::Socket(node.socket()), token: None };
+        let client = Client::of_socket(node.socket());
         if client.reachable().await.is_ok() {
             return Ok(node.clone());
         }

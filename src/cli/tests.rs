@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use clap::{CommandFactory, Parser};
 
-use super::client::Address;
 use super::output::{size, table, time, utc};
+use super::target::address_at;
 use super::*;
 use litefs_py_api::fake::FakeEngine;
 use litefs_py_api::{Options, Serving, serve};
 use litefs_py_base::DatabaseName;
-use litefs_py_base::config::{example, show};
 use litefs_py_base::engine::{Switchover, SwitchoverError, Unavailable};
+use litefs_py_config::{example, show};
 
 struct Node {
     engine: Arc<FakeEngine>,
@@ -304,7 +304,7 @@ async fn the_answer_of_another_server_is_rejected() {
 
 #[test]
 fn urls() {
-    let read = |url| Address::from_url(url).map(|address| address.to_string());
+    let read = |url| address_at(url).map(|address| address.to_string());
     assert_eq!(read("http://10.0.0.1:80").unwrap(), "http://10.0.0.1:80");
     assert_eq!(read("http://n1/").unwrap(), "http://n1:8008");
     assert_eq!(read("http://[::1]:1").unwrap(), "http://[::1]:1");

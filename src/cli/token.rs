@@ -1,10 +1,11 @@
 //! `litefs-py token` manages the tokens that let nodes join, `litefs-py ca` the certificate authority.
 
-use hyper::Method;
-
 use super::member::{CommonArgs, ask};
 use super::output::{json, or_dash, print, table, time};
 use super::{Exit, Failure};
+use litefs_py_api::requests::{
+    CreateToken, GetCaStatus, Json, ListTokens, RevokeToken, RotateCa, Timeout, TokenBody,
+};
 use litefs_py_base::clock::unix_seconds;
 use litefs_py_base::members::{CaStep, TokenUse, Told};
 
@@ -55,8 +56,8 @@ enum CaCommand {
 pub fn run(args: &Args) -> Result<(), Failure> {
     match &args.command {
         Command::Create { ttl, learner, common } => {
-            let body = serde_json::json!({"ttl": ttl, "learner": learner});
-            let told = ask(common, Method::POST, "/tokens", Some(&body))?;
+            let body = Json(TokenBody { learner: *learner, ttl: Some(ttl.clone()) });
+            let told = ask(common, &CreateToken { body, timeout: Timeout::DEFAULT })?;
             if common.json {
                 return print(&json(&told)?);
             }
@@ -65,7 +66,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         }
         Command::List(common) => list(common),
         Command::Revoke { id, common } => {
-            let told = ask(common, Method::DELETE, &format!("/tokens/{id}"), None)?;
+            let told = ask(common, &RevokeToken { id: id.clone(), timeout: Timeout::DEFAULT })?;
             if common.json {
                 return print(&json(&told)?);
             }
@@ -79,7 +80,7 @@ pub fn run_ca(args: &CaArgs) -> Result<(), Failure> {
         CaCommand::Rotate(common) => common,
         CaCommand::Status(common) => return ca_status(common),
     };
-    let told = ask(common, Method::POST, "/ca/rotate", None)?;
+    let told = ask(common, &RotateCa { timeout: Timeout::DEFAULT })?;
     if common.json {
         return print(&json(&told)?);
     }
@@ -88,7 +89,7 @@ pub fn run_ca(args: &CaArgs) -> Result<(), Failure> {
 }
 
 fn ca_status(common: &CommonArgs) -> Result<(), Failure> {
-    let told = ask(common, Method::GET, "/ca", None)?;
+    let told = ask(common, &GetCaStatus { timeout: Timeout::DEFAULT })?;
     if common.json {
         return print(&json(&told)?);
     }
@@ -119,7 +120,7 @@ fn unexpected() -> Failure {
 }
 
 fn list(common: &CommonArgs) -> Result<(), Failure> {
-    let told = ask(common, Method::GET, "/tokens", None)?;
+    let told = ask(common, &ListTokens { timeout: Timeout::DEFAULT })?;
     if common.json {
         return print(&json(&told)?);
     }

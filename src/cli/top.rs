@@ -14,6 +14,7 @@ use super::screen::{ClusterView, drawing, page, wrapped};
 use super::target::Target;
 use super::views::{fits, long_holder};
 use super::{Exit, Failure, block_on};
+use litefs_py_api::requests::ListNodes;
 use litefs_py_base::console::ReportedNode;
 use litefs_py_base::engine::DatabaseStatus;
 
@@ -99,7 +100,7 @@ async fn sample(target: &Target, before: Option<&Sample>) -> Result<Sample, Fail
     let mut view = ClusterView::of(target).await?;
     let at = Instant::now();
     // Earlier versions have no such route.
-    let nodes: Vec<ReportedNode> = target.client().await?.get("/nodes").await.unwrap_or_default();
+    let nodes = target.send(&ListNodes {}).await.unwrap_or_default();
     add_locks(&mut view.databases, &nodes);
     let activity = match before {
         Some(before) => activity(&view.databases, &before.view.databases, at - before.at),
@@ -184,8 +185,8 @@ mod tests {
     use unicode_width::UnicodeWidthStr;
 
     use super::*;
+    use litefs_py_api::Engine;
     use litefs_py_api::fake::FakeEngine;
-    use litefs_py_base::engine::Engine;
     use litefs_py_base::{DatabaseName, Txid};
 
     fn database(name: &str, txid: u64, waiting: u32) -> DatabaseStatus {

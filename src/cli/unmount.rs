@@ -5,7 +5,7 @@ use super::config_file::load_config;
 use super::output::print;
 use super::target::ConfigFile;
 use super::{Exit, Failure};
-use litefs_py_base::config::EngineKind;
+use litefs_py_config::EngineKind;
 use litefs_py_node::{clear_litefs, clear_mount, is_followed};
 
 #[derive(Debug, clap::Args)]

@@ -105,9 +105,10 @@ fn now() -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use litefs_py_api::Engine;
     use litefs_py_api::fake::FakeEngine;
     use litefs_py_base::DatabaseName;
-    use litefs_py_base::engine::{DatabaseStatus, Engine};
+    use litefs_py_base::engine::DatabaseStatus;
 
     fn view_of(databases: usize, members: usize) -> ClusterView {
         let engine = FakeEngine::default();

@@ -10,7 +10,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::output::{print, tell};
 use super::{Exit, Failure, block_on, logging};
-use litefs_py_base::config::LogSettings;
+use litefs_py_config::LogSettings;
 use litefs_py_mesh::open_port;
 use litefs_py_witness::{Store, StoreError, TOKEN_FILE, serve};
 

@@ -11,9 +11,9 @@ use ureq::Agent;
 use ureq::http::StatusCode;
 
 use litefs_py_base::clock::unix_seconds;
-use litefs_py_base::config::WebhookSettings;
 use litefs_py_base::console::Event;
 use litefs_py_base::{hex, text};
+use litefs_py_config::WebhookSettings;
 use litefs_py_mesh::{agent_for, certificate_advice};
 
 /// The timeout of a whole request, up to the head of its response.

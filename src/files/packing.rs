@@ -38,6 +38,7 @@ fn replace_ranges(tables: &Tables<'_>, file: FileId, packed: &[Packed]) -> Resul
                 && let Some(moved) =
                     tables.pieces().moved(*piece, *old, in_block(block.id, index))?
             {
+                cov_mark::hit!(packing_moves_an_unchanged_range);
                 *piece = moved;
             }
         }
@@ -188,6 +189,7 @@ mod tests {
     /// Rule 67: a write during the packing must not be lost.
     #[test]
     fn a_piece_that_has_changed_during_the_packing_keeps_its_change() {
+        cov_mark::check!(packing_moves_an_unchanged_range);
         let sql = crate::tables::fixtures::tree();
         let tables = Tables::new(&sql, 1, 0);
         let permissions = Permissions { mode: libc::S_IFREG | 0o644, uid: 0, gid: 0 };

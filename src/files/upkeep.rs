@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::RangeInclusive;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::executor::block_on;
 
 use super::commit_times::CommitTimes;
-use super::error::{FileError, Result};
+use super::error::Result;
 use super::expiring::Expirer;
 use super::fetching::Rounds;
 use super::lost_holders::end_holder;
@@ -20,8 +19,8 @@ use super::state::Files;
 use super::sweeping::Sweeper;
 use super::tidying::Tidier;
 use super::writeback::{MAPPINGS_PERIOD, Writeback};
-use litefs_py_base::jobs::JobStatus;
 use litefs_py_base::panics;
+use litefs_py_supervision::Job;
 
 const FETCH_PERIOD: Duration = Duration::from_secs(1);
 
@@ -108,30 +107,14 @@ impl Files {
         mut job: impl FnMut(&Self) -> Result<()> + Send + 'static,
     ) -> io::Result<()> {
         let me = Arc::downgrade(self);
-        let run = move || {
-            let status = JobStatus::new(format!("the job {name}"));
-            while let Some(files) = me.upgrade().filter(|files| !files.tree.is_stopped()) {
-                let began = Instant::now();
-                // After a panic, whose message is already in the log, the job is retried like one that has failed.
-                let ended = catch_unwind(AssertUnwindSafe(|| job(&files)));
-                let ended = ended.unwrap_or_else(|_| Err(io::Error::other("it panicked").into()));
-                let failure = ended.err().filter(FileError::is_worth_logging);
-                if status.note(failure.as_ref())
-                    && let Some(error) = &failure
-                {
-                    tracing::warn!(job = name, %error, "a background job for files has failed, and will be retried");
-                }
-                drop(files);
-                // A large file that finds no room must not keep a processor busy.
-                let (shortest, longest) = (*periods.start(), *periods.end());
-                let rest = began.elapsed() * 10;
-                std::thread::sleep(if failure.is_some() {
-                    longest.max(rest.min(Duration::from_mins(1)))
-                } else {
-                    rest.clamp(shortest, longest)
-                });
-            }
+        let work = move || {
+            let files = me.upgrade().filter(|files| !files.tree.is_stopped())?;
+            Some(
+                job(&files)
+                    .or_else(|error| if error.is_worth_logging() { Err(error) } else { Ok(()) }),
+            )
         };
-        std::thread::Builder::new().name(name.into()).spawn(run).map(drop)
+        let runner = Job::new(format!("the job {name}"), *periods.start());
+        runner.with_period_max(*periods.end()).spawn_thread(name, work)
     }
 }

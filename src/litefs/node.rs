@@ -24,7 +24,7 @@ use super::sockets;
 use super::tunnel::Tunnels;
 use super::wal_indexes::WalIndexes;
 use litefs_py_base::NodeId;
-use litefs_py_base::config::EngineKind;
+use litefs_py_config::EngineKind;
 use litefs_py_logic::cluster::Lease;
 use litefs_py_mesh::Mesh;
 use litefs_py_raft::RaftNode;

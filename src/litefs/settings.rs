@@ -8,7 +8,7 @@ use serde_json::json;
 use super::access::Access;
 use super::sockets::{self, Socket};
 use super::timing::LITEFS_TTL;
-use litefs_py_base::config::{Config, LogLevel, StartCommand, show_duration};
+use litefs_py_config::{Config, LogLevel, StartCommand, show_duration};
 
 /// The part of the node's configuration that this crate uses.
 #[derive(Debug, Clone)]
@@ -136,7 +136,7 @@ const KEY: &str = "litefs/primary";
 #[cfg(test)]
 mod tests {
     use super::*;
-    use litefs_py_base::config::example;
+    use litefs_py_config::example;
 
     #[test]
     fn the_configuration_for_litefs_has_the_settings_of_the_node() {

@@ -3,7 +3,7 @@
 use super::membership::Membership;
 use super::roster::Known;
 use litefs_py_base::NodeId;
-use litefs_py_base::config::{Reach, check_member};
+use litefs_py_base::member_address::{Reach, check_member};
 use litefs_py_base::members::{MemberRefusal, Told};
 use litefs_py_logic::cluster::{Change, Node, Part};
 use litefs_py_mesh::Peer;

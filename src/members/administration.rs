@@ -14,6 +14,7 @@ use super::membership::{Membership, unavailable};
 use super::roster::Known;
 use litefs_py_base::NodeId;
 use litefs_py_base::clock::unix_seconds;
+use litefs_py_base::member_address::check_member;
 use litefs_py_base::members::{MemberRefusal, MemberRequest, TokenStatus, TokenUse, Told};
 use litefs_py_logic::cluster::{Change, Node, Part, TokenState};
 use litefs_py_mesh::{Call, JoinToken, secret_sha256};
@@ -162,7 +163,7 @@ impl Membership {
         address: String,
         learner: bool,
     ) -> Result<Told, MemberRefusal> {
-        litefs_py_base::config::check_member(&name, &address)?;
+        check_member(&name, &address)?;
         let known = self.current_members().await;
         if known.by_name(&name).is_some() {
             return Err(MemberRefusal::Conflict(format!(

@@ -9,6 +9,7 @@ use super::endpoints::JoinCall;
 use super::membership::{Membership, ca_of, unavailable};
 use litefs_py_base::NodeId;
 use litefs_py_base::clock::{unix_ms, unix_seconds};
+use litefs_py_base::member_address::check_member;
 use litefs_py_base::members::MemberRefusal;
 use litefs_py_logic::cluster::{Change, Part, Refused, State, TokenState};
 use litefs_py_mesh::{Admission, CLOCK_OFF, Call, JoinAnswer, JoinRequest, secret_sha256};
@@ -60,7 +61,7 @@ impl Membership {
         if token.secret_sha256 != secret_sha256(&request.secret) {
             return Err(MemberRefusal::Refused("the token's secret is wrong".into()));
         }
-        litefs_py_base::config::check_member(&request.name, &request.address)?;
+        check_member(&request.name, &request.address)?;
         let engine = self.engine_to_confirm()?;
         if request.engine != Some(engine) {
             return Ok(JoinAnswer::Engine(engine));

@@ -12,7 +12,7 @@ use super::membership::Membership;
 use super::proposing::propose_here;
 use super::witness;
 use litefs_py_base::NodeId;
-use litefs_py_base::config::check_member;
+use litefs_py_base::member_address::check_member;
 use litefs_py_mesh::{Call, HandlerError};
 
 impl Membership {

@@ -19,12 +19,12 @@ use super::roster::Known;
 use super::rotation::RotationDelay;
 use litefs_py_base::NodeId;
 use litefs_py_base::durable;
-use litefs_py_base::jobs::JobStatus;
 use litefs_py_base::members::{MemberRefusal, MemberRequest};
 use litefs_py_commit::Arbiter;
 use litefs_py_logic::cluster::Part;
 use litefs_py_mesh::{Call, Identity, LogMembers, request_certificate};
 use litefs_py_store::off_worker;
+use litefs_py_supervision::Job;
 
 /// The interval of the maintenance. Anything more urgent has an event of its own (docs/internals/decisions/few-wake-ups.md).
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -137,27 +137,27 @@ async fn is_current(membership: &Membership) -> bool {
     membership.raft.status().applied.is_some_and(|applied| applied.index >= committed.index)
 }
 
+/// Renews this node's certificate whenever that is due, until the node stops.
+pub async fn keep_certificate(membership: Arc<Membership>) {
+    let renew = || async {
+        update_trusted_cas(&membership);
+        membership.bridge_expiry();
+        renew_certificate_if_due(&membership).await
+    };
+    sleep(POLL_INTERVAL).await;
+    Job::new("renewing the certificate", CERTIFICATE_INTERVAL).repeat(renew).await;
+}
+
 /// Runs the periodic checks once a second, until the node stops.
 pub async fn maintain_membership(membership: Arc<Membership>) {
-    let mut certificate_checked: Option<Instant> = None;
     let mut clocks_compared: Option<Instant> = None;
     let mut rotation_delay = RotationDelay::default();
     let mut is_announced = false;
-    let renewal = JobStatus::new("renewing the certificate");
     loop {
         sleep(POLL_INTERVAL).await;
         tell_mesh(&membership);
         membership.tell_blocks_who_leaves();
         update_trusted_cas(&membership);
-        if certificate_checked.is_none_or(|at| at.elapsed() > CERTIFICATE_INTERVAL) {
-            certificate_checked = Some(Instant::now());
-            membership.bridge_expiry();
-            let failure = renew_certificate_if_due(&membership).await.err();
-            if let Some(error) = &failure {
-                tracing::warn!(%error, "cannot renew this node's certificate; trying again");
-            }
-            renewal.note(failure);
-        }
         if !is_announced {
             is_announced = announce_address(&membership).await.unwrap_or_else(|error| {
                 tracing::debug!(%error, "this node's address is not announced yet");

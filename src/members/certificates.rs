@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::tls_files::{TlsFileError, read};
 use litefs_py_base::clock::unix_ms;
-use litefs_py_base::config::{Config, TlsSettings};
+use litefs_py_config::{Config, TlsSettings};
 use litefs_py_logic::cluster::Root;
 use litefs_py_mesh::{
     Ca, Identity, Mesh, MeshError, ca_sha256, certificate_dates, is_signed_by, request_certificate,

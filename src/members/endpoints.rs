@@ -8,9 +8,9 @@ use super::certificates::Shown;
 use super::proposing::ChangeFailure;
 use super::roster::Known;
 use litefs_py_base::NodeId;
-use litefs_py_base::config::EngineKind;
 use litefs_py_base::history::{Cause, LeaderChange};
 use litefs_py_base::members::{MemberRefusal, MemberRequest, Told};
+use litefs_py_config::EngineKind;
 use litefs_py_logic::cluster::{Change, Registration};
 use litefs_py_mesh::{JoinAnswer, JoinRequest, calls};
 

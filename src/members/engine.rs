@@ -13,9 +13,9 @@ use super::endpoints::EngineCall;
 use super::membership::{ANSWER_TIMEOUT, Membership};
 use super::other_engine::OtherEngine;
 use litefs_py_base::NodeId;
-use litefs_py_base::config::EngineKind;
 use litefs_py_base::engine::{ProblemKind, SafetyProblem};
 use litefs_py_base::members::MemberRefusal;
+use litefs_py_config::EngineKind;
 use litefs_py_logic::cluster::{Change, ClusterEngine};
 use litefs_py_mesh::Call;
 

@@ -21,8 +21,8 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::roster::{Known, MEMBERS_FILE, Roster};
-use litefs_py_base::config::Config;
 use litefs_py_base::durable;
+use litefs_py_config::Config;
 use litefs_py_store::off_worker;
 
 /// The file beside the certificate.
@@ -123,7 +123,7 @@ pub fn first_step(found: Found) -> FirstStep {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use litefs_py_base::config::example;
+    use litefs_py_config::example;
 
     const CONFIGURED: bool = true;
     const FOUNDED: bool = true;

@@ -14,14 +14,14 @@ use super::commit_pause::CommitPause;
 use super::lag_meter::LagMeter;
 use super::raft_port::{RaftPort, leadership_of};
 use super::roster::Roster;
-use super::tasks::Tasks;
-use litefs_py_base::config::Config;
 use litefs_py_base::{DatabaseName, Incarnation, NodeId, QuorumSet};
 use litefs_py_commit::WRITE_METHOD;
 use litefs_py_commit::peers::{Group, GroupError, Leadership};
+use litefs_py_config::Config;
 use litefs_py_logic::cluster::Command;
 use litefs_py_mesh::{Mesh, PeerEventKind};
 use litefs_py_raft::{IncomingDatabase, RaftNode, StagedFiles};
+use litefs_py_supervision::Tasks;
 
 /// How often the node checks its contact with the leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

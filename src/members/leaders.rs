@@ -18,12 +18,12 @@ use tokio::time::Instant;
 use super::endpoints::{HandOverCall, Handover, HistoryCall, Report};
 use super::history::History;
 use super::roster::Roster;
-use super::tasks::Tasks;
 use litefs_py_base::NodeId;
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::history::{Cause, LeaderChange};
 use litefs_py_mesh::{Call, Mesh, PeerEventKind};
 use litefs_py_raft::{RaftError, RaftNode};
+use litefs_py_supervision::Tasks;
 
 /// How long another node may take to answer: only log messages and the history wait for it.
 const CALL_TIMEOUT: Duration = Duration::from_millis(500);

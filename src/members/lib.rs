@@ -38,12 +38,13 @@ mod rotation;
 mod stale_copy;
 mod steps;
 mod switchover;
-mod tasks;
 mod tls_files;
 mod versions;
 mod witness;
 
-pub use caretaker::{follow_members, listen_for_removal, maintain_membership, tell_mesh};
+pub use caretaker::{
+    follow_members, keep_certificate, listen_for_removal, maintain_membership, tell_mesh,
+};
 pub use certificates::Certificates;
 pub use founding::{FirstStep, Found, file_of, first_step, known_members, remember, remembered};
 pub use group::NodeGroup;
@@ -58,5 +59,4 @@ pub use proposing::ChangeFailure;
 pub use raft_port::{RaftPort, leadership_of};
 pub use roster::{Known, MEMBERS_FILE, Named, Roster};
 pub use stale_copy::DuplicateNode;
-pub use tasks::Tasks;
 pub use tls_files::TlsFileError;

@@ -18,11 +18,11 @@ use super::other_engine::OtherEngine;
 use super::peers::Peers;
 use super::roster::{Known, Roster};
 use litefs_py_base::NodeId;
-use litefs_py_base::config::Config;
 use litefs_py_base::history::Cause;
 use litefs_py_base::members::MemberRefusal;
 use litefs_py_blocks::Blocks;
 use litefs_py_commit::AllDatabases;
+use litefs_py_config::Config;
 use litefs_py_files::Files;
 use litefs_py_logic::cluster::{Authority, Change, Refused, Root};
 use litefs_py_mesh::{Ca, Call, CallError, Mesh};
@@ -43,7 +43,7 @@ pub type LateFiles = Arc<OnceLock<Arc<Files>>>;
 /// 2. [`crate::follow_members`] keeps the roster up to date with the log. [`crate::maintain_membership`] continues unfinished
 ///    changes whenever this node leads.
 /// 3. A mount with files sets [`Self::files`] once it serves them.
-/// 4. It needs no stop, because its tasks end with the node's [`crate::Tasks`]. [`Self::removal`] tells the node to stop when
+/// 4. It needs no stop, because its tasks end with the node's `Tasks`. [`Self::removal`] tells the node to stop when
 ///    it is no longer a member.
 ///
 /// # Invariants

@@ -3,7 +3,7 @@
 use super::certificates::Certificates;
 use super::roster::Roster;
 use litefs_py_base::NodeId;
-use litefs_py_base::config::Config;
+use litefs_py_config::Config;
 use litefs_py_mesh::{Mesh, MeshConfig, MeshError, Peer};
 
 pub fn make_mesh(

@@ -1,6 +1,6 @@
 //! Why a node with another engine than its cluster's stops.
 
-use litefs_py_base::config::EngineKind;
+use litefs_py_config::EngineKind;
 
 /// This node's engine is not that of its cluster.
 #[derive(Debug, Clone, thiserror::Error)]

@@ -15,9 +15,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use litefs_py_base::config::Config;
 use litefs_py_base::durable;
 use litefs_py_base::{NodeId, QuorumSet};
+use litefs_py_config::Config;
 use litefs_py_mesh::Peer;
 use litefs_py_raft::{Member, Members, Membership};
 use litefs_py_store::off_worker;
@@ -218,7 +218,7 @@ mod tests {
     const CURRENT: bool = true;
 
     fn config() -> Config {
-        let member = |id: u64| litefs_py_base::config::Member {
+        let member = |id: u64| litefs_py_config::Member {
             id,
             name: format!("n{id}"),
             address: format!("h{id}:1"),

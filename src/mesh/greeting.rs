@@ -32,6 +32,7 @@ impl LogMembers {
         if newest < ClusterVersion::OLDEST {
             Err(Outdated::TooOld)
         } else if newest < self.version {
+            cov_mark::hit!(outdated_release_is_refused);
             Err(Outdated::VersionRaised)
         } else {
             Ok(())

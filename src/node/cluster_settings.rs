@@ -13,8 +13,8 @@ use serde_json::Value;
 
 use crate::parts::Parts;
 use crate::runtime_config::RuntimeConfig;
-use litefs_py_base::config::{ChangeError, Receiver, flat, is_shared, live_keys, patch_of};
 use litefs_py_base::{ClusterVersion, NodeId, durable};
+use litefs_py_config::{ChangeError, Receiver, flat, is_shared, live_keys, patch_of};
 use litefs_py_logic::cluster::Change;
 use litefs_py_members::{ChangeFailure, Peers};
 use litefs_py_mesh::{Call, calls};

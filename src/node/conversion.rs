@@ -26,9 +26,9 @@ use serde::Serialize;
 
 use super::data_directory::{CONVERTING, DataDirectory, DataDirectoryError, NEWCOMER};
 use litefs_py_base::clock::{signed_unix_ms, unix_seconds};
-use litefs_py_base::config::{Config, EngineKind};
 use litefs_py_base::durable;
 use litefs_py_base::{Checksum, DatabaseName, EntryId, Incarnation, NodeId, Position};
+use litefs_py_config::{Config, EngineKind};
 use litefs_py_litefs::{LitefsDatabase, make_for_litefs};
 use litefs_py_logic::cluster::{DatabaseState, State};
 use litefs_py_members::remembered;
@@ -361,7 +361,7 @@ fn found_group(config: &Config, directory: &Path, state: &State) -> Result<(), C
 }
 
 pub(super) fn configured_members(config: &Config) -> Members {
-    let member = |member: &litefs_py_base::config::Member| {
+    let member = |member: &litefs_py_config::Member| {
         let name = member.name.clone();
         let address = member.address.clone();
         (NodeId(member.id), Member { name, address })

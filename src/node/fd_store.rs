@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use sd_notify::NotifyState;
 
 use crate::data_directory::DataDirectoryError;
-use litefs_py_base::config::{Config, EngineKind};
+use litefs_py_config::{Config, EngineKind};
 use litefs_py_mount::{InheritedMount, Mount, NotResumable, time_left_to_resume};
 
 /// The name of the mount's descriptors in the fd store.

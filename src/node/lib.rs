@@ -70,14 +70,14 @@ use signals::StopSignals;
 use wiring::Wiring;
 
 use litefs_py_base::NodeId;
-use litefs_py_base::config::{Config, LogLevel};
 use litefs_py_blocks::Blocks;
 use litefs_py_commit::AllDatabases;
+use litefs_py_config::{Config, LogLevel};
 pub use litefs_py_events::messages::read_url;
 pub use litefs_py_litefs::run_guard as run_litefs_guard;
 use litefs_py_members::{
     self as members, Certificates, FirstStep, History, Leaders, Membership, NodeGroup, Peers,
-    Roster, Tasks,
+    Roster,
 };
 pub use litefs_py_members::{file_of as founding_file, known_members};
 use litefs_py_mesh::{Listening, Mesh, listening_address};
@@ -87,6 +87,7 @@ pub use litefs_py_mount::{
 };
 use litefs_py_mount::{InheritedMount, PausedMount};
 use litefs_py_raft::{RaftError, RaftNode, has_log};
+use litefs_py_supervision::Tasks;
 
 /// How long a stopping node goes on applying what its log has.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -334,6 +335,7 @@ fn spawn_tasks(
     tasks.spawn(Arc::clone(leaders).follow());
     tasks.spawn(members::watch_peers(mesh, Arc::clone(raft), Arc::clone(arbiter)));
     tasks.spawn(members::maintain_membership(shared()));
+    tasks.spawn(members::keep_certificate(shared()));
     tasks.spawn(scrubber.clone().repair_on_reads());
     tasks.spawn(scrubber.clone().scrub_unread());
     tasks.spawn(scrubber.clone().scrub_on_schedule(config.scrub_interval));

@@ -7,8 +7,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 
-use litefs_py_base::config::Config;
 use litefs_py_base::engine::{Disk, Machine};
+use litefs_py_config::Config;
 use litefs_py_mesh::certificate_expires;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(10);

@@ -9,16 +9,17 @@ use tokio::sync::watch::Receiver;
 
 use super::data_directory::DataDirectory;
 use super::error::run_blocking;
-use litefs_py_base::config::Config;
 use litefs_py_base::history::Cause;
 use litefs_py_base::panics;
 use litefs_py_blocks::Blocks;
 use litefs_py_commit::{AllDatabases, Arbiter};
+use litefs_py_config::Config;
 use litefs_py_litefs::Litefs;
-use litefs_py_members::{LateFiles, Leaders, Membership, NodeGroup, Peers, Tasks};
+use litefs_py_members::{LateFiles, Leaders, Membership, NodeGroup, Peers};
 use litefs_py_mesh::Listening;
 use litefs_py_mount::PausedMount;
 use litefs_py_raft::RaftNode;
+use litefs_py_supervision::Tasks;
 
 /// How long a stopping leader waits for another node to take over.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);

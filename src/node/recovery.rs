@@ -12,9 +12,9 @@ use super::block_count::{BlockCount, count_blocks};
 use super::data_directory::DataDirectory;
 use super::error::NodeError;
 use super::upgrade::Files;
-use litefs_py_base::config::Config;
 use litefs_py_base::durable;
 use litefs_py_base::{DatabaseName, NodeId};
+use litefs_py_config::Config;
 use litefs_py_logic::cluster::Registration;
 use litefs_py_members::{
     self as members, Certificates, Known, MEMBERS_FILE, Named, Roster, make_mesh,

@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant};
 
 use super::data_directory::{DataDirectory, DataDirectoryError};
-use litefs_py_base::config::Config;
+use litefs_py_config::Config;
 use litefs_py_mount::end_by_force;
 
 /// How long a killed daemon may take to release its data directory, once its mount has ended.

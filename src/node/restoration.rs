@@ -6,8 +6,8 @@ use std::path::PathBuf;
 
 use super::conversion::{ConvertError, Part, configured_members, io, state_of};
 use super::data_directory::DataDirectory;
-use litefs_py_base::config::Config;
 use litefs_py_base::{DatabaseName, NodeId, Position, approvals};
+use litefs_py_config::Config;
 use litefs_py_logic::cluster::{Claims, Imported};
 use litefs_py_raft::found;
 use litefs_py_store::move_into_slot;

@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::data_directory::DataDirectory;
-use litefs_py_base::config::{ChangeError, Config, ConfigView, Overlay, hide_tokens};
 use litefs_py_base::durable;
+use litefs_py_config::{ChangeError, Config, ConfigView, Overlay, hide_tokens};
 
 /// The file of the changes, in the data directory.
 const FILE: &str = "config-changes.json";
@@ -122,7 +122,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use litefs_py_base::config::example;
+    use litefs_py_config::example;
 
     #[test]
     fn a_change_takes_effect_and_outlives_a_restart() {

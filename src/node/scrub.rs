@@ -15,8 +15,9 @@ use crate::parts::Parts;
 use litefs_py_base::engine::Copy;
 use litefs_py_base::{DatabaseName, Incarnation};
 use litefs_py_commit::AllDatabases;
-use litefs_py_members::{Peers, Tasks};
+use litefs_py_members::Peers;
 use litefs_py_mesh::{Call, HandlerError, calls};
+use litefs_py_supervision::Tasks;
 
 /// The pause after each MiB of a scheduled scrub. It limits the scrub to about 100 MB/s, which leaves most of the
 /// disk's time to others.

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use sd_notify::NotifyState;
 
-use litefs_py_base::engine::{DatabaseStatus, Engine, Role, Status};
+use litefs_py_api::Engine;
+use litefs_py_base::engine::{DatabaseStatus, Role, Status};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 

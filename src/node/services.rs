@@ -15,8 +15,8 @@ use super::parts::Parts;
 use super::runtime_config::RuntimeConfig;
 use super::scrub::Scrubber;
 use super::upgrade::{FILES_IMPORTED, Upgrade};
-use litefs_py_base::jobs::JobStatus;
 use litefs_py_raft::RaftNode;
+use litefs_py_supervision::Job;
 
 /// The pause after the disk has refused a setting or the approvals.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -93,24 +93,17 @@ async fn follow_log(
     let index = raft.catch_up().await;
     let mut changes = raft.changes();
     let mut followed = None;
-    let status = JobStatus::new("storing the cluster's settings and approvals");
+    let mut job = Job::new("storing the cluster's settings and approvals", RETRY_DELAY);
     loop {
         let state = raft.state();
         let now = Some((Arc::clone(state.settings()), Arc::clone(state.approvals())));
         drop(state);
         if followed != now {
-            let applied = settings.follow_log(index).await.map_err(|why| why.to_string());
-            let copied = approvals.copy().await.map_err(|why| why.to_string());
-            let failure = applied.and(copied).err();
-            status.note(failure.as_ref());
-            if let Some(why) = failure {
-                tracing::warn!(
-                    why,
-                    "cannot follow the cluster's settings and approvals; trying again"
-                );
-                tokio::time::sleep(RETRY_DELAY).await;
-                continue;
-            }
+            job.retry(|| async {
+                let applied = settings.follow_log(index).await.map_err(|why| why.to_string());
+                applied.and(approvals.copy().await.map_err(|why| why.to_string()))
+            })
+            .await;
             followed = now;
         }
         if changes.changed().await.is_err() {

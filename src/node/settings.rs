@@ -6,8 +6,8 @@ use tokio::sync::watch::Sender;
 
 use super::data_directory::DataDirectory;
 use litefs_py_base::NodeId;
-use litefs_py_base::config::{Config, JournalPolicy};
 use litefs_py_commit as commit;
+use litefs_py_config::{Config, JournalPolicy};
 use litefs_py_members::Roster;
 use litefs_py_raft::{Compaction, RaftConfig};
 

@@ -10,9 +10,9 @@ use litefs_py_backup::{
     self as backup, BackupError, Catalog, JointPlan, Plan, Shortfall, TOLERANCE_MS, Target, Wanted,
 };
 use litefs_py_base::DatabaseName;
-use litefs_py_base::config::BackupTarget;
 use litefs_py_base::date::utc;
 use litefs_py_blocks::{Block, BlockError, Content};
+use litefs_py_config::BackupTarget;
 
 pub struct Source {
     pub target: Target,

@@ -7,8 +7,8 @@ use tempfile::TempDir;
 
 use crate::{Contents, Item, Observer, Owner, RestoreError, Source, Workspace, copy_out, find};
 use litefs_py_backup::{BackupError, Shortfall, Wanted};
-use litefs_py_base::config::BackupTarget;
 use litefs_py_base::{DatabaseName, Txid};
+use litefs_py_config::BackupTarget;
 
 const SKIPS_DAMAGED: bool = true;
 

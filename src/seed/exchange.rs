@@ -163,7 +163,10 @@ pub fn next_step<'a>(own: &Machine, founder: &Machine, others: &States<'a>) -> S
     let missing = others.iter().filter_map(|(Machine { name, .. }, state)| match state {
         Ok(State::Blank) => None,
         Ok(_) => Some(format!("{name} (it is being set up)")),
-        Err(why) => Some(format!("{name} ({why})")),
+        Err(why) => {
+            cov_mark::hit!(silent_machine_is_not_blank);
+            Some(format!("{name} ({why})"))
+        }
     });
     match &missing.collect::<Vec<_>>()[..] {
         [] if own == founder => Step::Found,

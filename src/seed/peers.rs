@@ -6,7 +6,8 @@ use crate::description::host;
 use crate::error::SeedError;
 use crate::secret::Secret;
 use crate::seed::{Machine, Seed};
-use litefs_py_base::config::{self, Config, check_member};
+use litefs_py_base::member_address::check_member;
+use litefs_py_config::{self as config, Config};
 use litefs_py_mesh::SharedIdentity;
 
 fn input(why: impl std::fmt::Display) -> SeedError {

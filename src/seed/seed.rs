@@ -11,8 +11,8 @@ use crate::application::Application;
 use crate::error::{SeedError, damaged, failed};
 use crate::project::Content;
 use litefs_py_base::clock::unix_seconds;
-use litefs_py_base::config::{self, Config};
 use litefs_py_base::{date, durable};
+use litefs_py_config::{self as config, Config};
 use litefs_py_guard::address_bits;
 use litefs_py_mesh::{SharedIdentity, SharedTls};
 

@@ -8,7 +8,7 @@ use tempfile::TempDir;
 use crate::exchange::{self, Host, State, Step};
 use crate::files::SEED_BYTES_MAX;
 use crate::{Machine, Seed, SeedError, description, machine, warnings};
-use litefs_py_base::config::EngineKind;
+use litefs_py_config::EngineKind;
 use litefs_py_mesh::SharedIdentity;
 
 const KEY: &str =
@@ -364,6 +364,7 @@ fn a_blank_machine_gets_its_keys_its_name_and_its_network() {
 /// Rule 83: otherwise a reinstalled machine founds a second cluster while the members are down.
 #[test]
 fn only_the_first_machine_founds_and_only_if_all_others_are_blank() {
+    cov_mark::check!(silent_machine_is_not_blank);
     let Seed { machines, .. } = with("").unwrap();
     let answers =
         [Ok(State::Blank), Ok(State::Entering), Ok(State::Member), Err("silent".to_owned())];

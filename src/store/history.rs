@@ -393,6 +393,7 @@ impl History {
         let Some(tip) = self.unpublished()? else { return Ok(()) };
         let same_life = live.salts == tip.salts;
         if !(same_life && live.max_frame >= tip.frame) {
+            cov_mark::hit!(dead_writers_commit_is_published);
             // If the salts differ, the writer restarted the WAL and died before it updated the
             // wal-index.
             let first = if same_life { live.max_frame.saturating_add(1) } else { 1 };
@@ -462,6 +463,7 @@ impl History {
         }
         let found = Position { checksum: state.table.total(), ..expected };
         if found != expected || state.table.pages() != state.head.pages {
+            cov_mark::hit!(recovered_checksum_differs);
             return Err(self.location.diverged("the checksum of its file", expected, found));
         }
         if self.handles.is_open() {

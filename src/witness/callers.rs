@@ -18,7 +18,8 @@ struct Process {
     /// What it has reported as committed, unless it was refused.
     committed: Option<EntryId>,
     first_request: Duration,
-    previous_request: Duration,
+    /// The last moment at which it has certainly been running.
+    known_alive: Duration,
     last_request: Duration,
     expiry: Duration,
 }
@@ -33,9 +34,24 @@ impl Process {
         (self.is_current(record), self.credit, Reverse(self.first_request), self.id)
     }
 
+    /// The last moment at which it has certainly been running, given its next request. Any number of requests may arrive after
+    /// the end of a process, so only the receipt of an answer proves that.
+    fn alive_according_to(&self, next: &Caller) -> Duration {
+        if next.receipt.is_none_or(|receipt| receipt == receipt_at(self.last_request)) {
+            self.last_request
+        } else {
+            self.known_alive
+        }
+    }
+
     fn is_twin_of(&self, other: &Self) -> bool {
         self.node == other.node && self.id != other.id
     }
+}
+
+/// The receipt of the answer that the witness gives at this uptime.
+pub fn receipt_at(uptime: Duration) -> u64 {
+    uptime.as_nanos() as u64
 }
 
 #[derive(Default)]
@@ -53,7 +69,7 @@ impl Callers {
             voter: caller.voter.filter(|_| caller.last >= record.floor),
             committed: None,
             first_request: known.as_ref().map_or(now, |known| known.first_request),
-            previous_request: known.map_or(Duration::ZERO, |known| known.last_request),
+            known_alive: known.map_or(Duration::ZERO, |known| known.alive_according_to(caller)),
             last_request: now,
             expiry: now.saturating_add(caller.silence_max()),
         };
@@ -75,8 +91,7 @@ impl Callers {
         let mut rivals = current
             .clone()
             .filter(|other| other.is_twin_of(process) && other.rank(record) > process.rank(record));
-        // One request of a process may arrive after its end, so it takes two to prove that both are running.
-        let is_proven = rivals.clone().any(|rival| rival.previous_request > process.first_request);
+        let is_proven = rivals.clone().any(|rival| rival.known_alive > process.first_request);
         if is_proven || process.credit == Credit::Clone {
             Recognition::Clone
         } else if rivals.next().is_some() {

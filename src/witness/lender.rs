@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use crate::callers::Callers;
+use crate::callers::{Callers, receipt_at};
 use crate::{Answer, Caller, Question, Recognition, Record};
 use litefs_py_base::clock::signed_unix_ms;
 
@@ -69,7 +69,14 @@ impl Lender {
         }
         let record = self.record.clone();
         let fault = self.fault.clone();
-        Answer { record, is_swapped, unix_ms: signed_unix_ms(), fault, recognition }
+        Answer {
+            record,
+            is_swapped,
+            unix_ms: signed_unix_ms(),
+            fault,
+            recognition,
+            receipt: receipt_at(uptime),
+        }
     }
 
     /// The connection of this process has ended.
@@ -89,6 +96,7 @@ impl Lender {
         // Rule 109: each running node gets the time to tell what the witness has forgotten, or a restored witness could
         // lend its vote twice.
         if self.has_resumed && uptime < caller.silence_max() {
+            cov_mark::hit!(resumed_witness_waits);
             return Recognition::Starting;
         }
         // Rule 107: the floor keeps an older image of a node from borrowing. It includes what the nodes have reported

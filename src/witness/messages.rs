@@ -41,6 +41,8 @@ pub struct Caller {
     pub committed: Option<EntryId>,
     /// The record in the last answer that it got from this witness.
     pub seen: Option<Record>,
+    /// The receipt in that answer, or 0 before the first one. Nodes of 0.5.0 send none.
+    pub receipt: Option<u64>,
 }
 
 impl Caller {
@@ -116,6 +118,9 @@ pub struct Answer {
     pub fault: Option<String>,
     /// `None` if the question had no caller.
     pub recognition: Option<Recognition>,
+    /// A number that identifies this answer. The caller repeats it, which proves that it has lived to receive the answer.
+    #[serde(default)]
+    pub receipt: u64,
 }
 
 impl Answer {

@@ -85,10 +85,12 @@ impl Record {
     pub fn may_lend(&self, voter: NodeId, to: NodeId, last: Option<EntryId>) -> Result<(), NoLoan> {
         // Rule 95: an empty witness lends nothing, because it may have forgotten a loan.
         if self.voter != Some(voter) {
+            cov_mark::hit!(empty_witness_refuses);
             return Err(NoLoan::NoRecord);
         }
         // Rule 88: a loan never expires, because the other node may lack what the holder has committed.
         if let Some(other) = self.holder.filter(|holder| *holder != to) {
+            cov_mark::hit!(lent_vote_is_not_lent_again);
             return Err(NoLoan::Held(other));
         }
         // Rule 94: a node that is restored from an older image lacks commits, and must not lead.

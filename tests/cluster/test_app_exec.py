@@ -124,6 +124,16 @@ def test_access_to_the_api_runs_no_command(cluster, web):
     assert not list(Path(cluster.directory).glob("n*/data/exec-ticket-*"))
 
 
+def test_access_to_the_api_removes_no_application(cluster, web):
+    """Rule 80."""
+    node = cluster.nodes[1]
+    before = node.by_socket("/approvals")[1]
+    path = f"/approvals/web?revision={before['web']['revision']}&ticket={'0' * 32}"
+    code, answer = node.by_socket(path, "DELETE")
+    assert (code, "only root" in answer["error"]) == (412, True)
+    assert node.by_socket("/approvals") == (200, before)
+
+
 def test_a_job_that_no_machine_can_run_fails_on_each(web):
     run(*web("stop", "n1"), deadline=60)
     for verb, *rest in (["exec", "--", "true"], ["exec", "--if-active", "--", "true"], ["restart"]):

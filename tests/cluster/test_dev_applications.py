@@ -2,14 +2,16 @@
 
 import json
 import os
+import signal
 import socket
 from pathlib import Path
 
 import pytest
 
 from harness import wait_for
+from harness.processes import processes_of
 
-USAGE, UNAVAILABLE, CANNOT_CREATE, NO_PERMISSION = 64, 69, 73, 77
+USAGE, NO_INPUT, UNAVAILABLE, CANNOT_CREATE, NO_PERMISSION = 64, 66, 69, 73, 77
 # It says who it is, in its log and in a file that it names by a path on n1's mount.
 SAYS = 'echo "{word} on $LITEFS_PY_APP_NODE" | tee {file}; exec sleep 100000'
 
@@ -106,3 +108,32 @@ def test_a_command_that_fails_leaves_its_reason_in_the_log(app):
     assert (done.returncode, "litefs-py app logs bad" in done.stderr) == (UNAVAILABLE, True)
     assert " n1 no such table\n" in app("logs", "bad").stdout
     app("remove", "bad", "--yes")
+
+
+def test_an_agent_that_has_died_is_started_again_with_its_guards(cluster, app):
+    def agents():
+        return {pid for pid, line in processes_of(cluster.directory) if " app serve " in line}
+
+    app("add", "web", "--data", "own", "--yes", "--", "sleep", "1000")
+    killed = agents()
+    assert len(killed) == 3
+    for pid in killed:
+        os.kill(pid, signal.SIGKILL)
+    wait_for(lambda: len(agents() - killed) == 3 and instances(cluster), 30, "the next instance")
+    app("remove", "web", "--yes")
+    assert not instances(cluster)
+
+
+def test_with_json_an_error_has_a_code_a_message_and_advice(app):
+    def error_of(*words):
+        done = app(*words, "--json", check=False)
+        assert done.stdout == ""
+        return done.returncode, json.loads(done.stderr)
+
+    unknown = {
+        "message": 'there is no application "shop"',
+        "advice": "litefs-py app list shows them",
+    }
+    assert error_of("history", "shop") == (NO_INPUT, {"code": "no_input", **unknown})
+    code, error = error_of("move", "--too", "n2")
+    assert (code, error["code"], "'--too'" in error["message"]) == (USAGE, "usage", True)

@@ -240,7 +240,7 @@ def test_a_node_outlives_a_checkpoint_for_which_its_disk_has_no_room(tmp_path):
 
             def postpones_the_purge():
                 client.run("INSERT INTO t VALUES (1)")
-                return "the log cannot be purged yet" in node.log()
+                return "purging the log has failed" in node.log()
 
             wait_for(postpones_the_purge, LONG, "a checkpoint that fails")
             client.run("INSERT INTO t VALUES ('still served')")

@@ -198,6 +198,12 @@ def applications(node, cluster):
     report = {"guard": 1, "options": options, "instance": {"type": "unknown"}, "is_leaving": False}
     assert node.ask("POST", path + "/reports", report, name="other") == 200
     assert node.ask("POST", path + "/reports", report, name="-") == 400
+    # The second request names a revision that the first one has replaced.
+    for code in (200, 503):
+        (node.node.data / f"exec-ticket-{'1' * 32}").touch()
+        assert (
+            node.ask("DELETE", f"/approvals/{{name}}?revision=0&ticket={'1' * 32}", **web) == code
+        )
 
 
 def witness(node, tmp_path):

@@ -312,7 +312,7 @@ def test_an_idle_holder_does_not_stop_its_node(cluster, db):
                         "INSERT INTO t SELECT randomblob(9000) FROM pragma_function_list LIMIT 90",
                         timeout=25 * TIMEOUT_FACTOR,
                     )
-            return "the log cannot be purged yet" in frozen.log()
+            return "purging the log has failed" in frozen.log()
 
         wait_for(has_to_wait, 60, "a purge that has to wait")
         assert frozen.sql(db, "SELECT n FROM c") == [[0]]

@@ -5,7 +5,7 @@
 //!
 //! `tests/scripts/fuzz.py` runs the targets. `tests/fuzz_corpus.rs` checks the corpus, which has every input that once failed.
 
-use litefs_py_base::config;
+use litefs_py_config as config;
 use litefs_py_logic::{capture, cluster, ltx, sqlite};
 use {
     litefs_py_commit as commit, litefs_py_mesh as mesh, litefs_py_raft as raft,

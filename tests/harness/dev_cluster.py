@@ -149,7 +149,7 @@ class DevCluster(Cluster):
         for pid in reversed(children.split()):
             with contextlib.suppress(OSError):
                 line = Path(f"/proc/{pid}/cmdline").read_text()
-                if int(pid) != node.pid and str(node.directory) in line:
+                if int(pid) != node.pid and f"\0node\0--config\0{node.config}" in line:
                     return int(pid)
         return None
 

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant, SystemTime};
 
-use litefs_py_base::config::{Config, Member, Passthrough, show};
+use litefs_py_config::{Config, Member, Passthrough, show};
 use litefs_py_mesh::Ca;
 use litefs_py_mesh::output_gate::find_counters;
 use serde_json::Value;

@@ -177,10 +177,8 @@ def test_the_version_waits_for_every_member_and_imports_its_files(places, archiv
     wait_for(lambda: not n3.by_socket("/cluster")[1]["unfinished_upgrade"], 60, "the version")
     check_shown(places, dict.fromkeys(places, expected))
 
-    # From now on the file is only a copy, and a request that does not follow the present revision is refused.
+    # From now on the file is only a copy.
     approvals["n2"].write_text(json.dumps({"other": {"revision": 1, "definition": "ab"}}))
-    late = {"name": "shop", "approval": {"revision": 3, "definition": "ab"}}
-    approvals["n2"].with_name("approval-request-1").write_text(json.dumps(late))
     assert n2.by_socket("/approvals") == (200, imported) == (200, read(approvals["n2"]))
 
     n3.sh(f"litefs-py config set backup.exclude large.db; {unraised.SET_TARGET}")

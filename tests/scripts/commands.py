@@ -23,20 +23,25 @@ HEAD = """# Commands
 
 The exit codes up to 78 are those of sysexits(3). A command that succeeds exits with 0.
 
-| Code | Meaning |
-|---|---|
-| 64 | The command line is wrong. |
-| 65 | The input is not valid. |
-| 66 | The input does not exist. |
-| 69 | The node cannot be reached, or refuses the request. |
-| 70 | There was an internal error. |
-| 71 | The operating system refused an operation. |
-| 73 | The name is taken, or cannot be created. |
-| 74 | A file cannot be read or written. |
-| 75 | The failure is temporary, so retry later. |
-| 77 | Permission was denied. |
-| 78 | The configuration is wrong. |
-| 79 | A release has failed, and the one before does not run again. |
+| Code | Meaning | In JSON |
+|---|---|---|
+| 64 | The command line is wrong. | `usage` |
+| 65 | The input is not valid. | `data` |
+| 66 | The input does not exist. | `no_input` |
+| 69 | The node cannot be reached, or refuses the request. | `unavailable` |
+| 70 | There was an internal error. | `software` |
+| 71 | The operating system refused an operation. | `os_error` |
+| 73 | The name is taken, or cannot be created. | `cannot_create` |
+| 74 | A file cannot be read or written. | `io` |
+| 75 | The failure is temporary, so retry later. | `try_again` |
+| 77 | Permission was denied. | `no_permission` |
+| 78 | The configuration is wrong. | `config` |
+| 79 | A release has failed, and the one before does not run again. | `release_failed` |
+
+With `--json`, the last line on the standard error of a command that has failed is an object with a `code` from this table, a `message`,
+and `advice`, which may be null:
+
+    {"code":"no_input","message":"there is no application \\"shop\\"","advice":"litefs-py app list shows them"}
 """
 PATHS = """## Paths
 

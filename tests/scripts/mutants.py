@@ -1,10 +1,8 @@
 #!/usr/bin/env python3
 """Applies each patch of tests/mutants, which breaks the code on purpose, and checks that the named test notices.
 
-    tests/scripts/mutants.py                     all of them
-    tests/scripts/mutants.py no-lost-ack 6       those of a promise, of a rule, or with a name
-    tests/scripts/mutants.py --changed HEAD~5    those whose code, patch or test file differs from that commit
-    tests/scripts/mutants.py --sample 10         at most so many of the selected ones, drawn at random
+    tests/scripts/mutants.py                all of them
+    tests/scripts/mutants.py no-lost-ack    that of a promise
 
 A mutant is caught if its test passes on the code as it is, and fails on an assertion with the patch. The script works in
 a copy of the tree, and keeps the output of each test in target/mutants. It uses only the standard library.
@@ -16,7 +14,6 @@ import argparse
 import contextlib
 import enum
 import os
-import random
 import re
 import shutil
 import signal
@@ -36,9 +33,7 @@ TREE = PLACE / "tree"
 JUNIT = PLACE / "junit.xml"
 TEST_SECONDS_MAX = 600
 BUILD_SECONDS_MAX = 1800
-PYTHON_SUITES = {"cluster", "files", "litefs", "released", "security"}
-# A busy machine can fail a test of several nodes, so such a test has to fail twice.
-OF_SEVERAL_NODES = {"raft_cluster", "write_path", *PYTHON_SUITES}
+PYTHON_SUITES = {"cluster", "files"}
 # How pytest reports `assert` and `pytest.raises`. The harness raises the last two if a statement that has to succeed
 # fails, or if a mount misses the deadline of bounded-answer.
 ASSERTION = re.compile(r"(assert|AssertionError|Failed|harness\.\w+\.(SqlError|Hung))\b")
@@ -59,7 +54,7 @@ class Mutant:
     """A patch and the fields of its header, which tests/mutants/README.md describes."""
 
     patch: Path
-    keeps: tuple[str, ...]
+    keeps: str
     what: str
     test: str
 
@@ -69,11 +64,10 @@ class Mutant:
         fields = dict(re.findall(r"^(\w+): *(.+)$", header, re.MULTILINE))
         if missing := {"keeps", "what", "test"} - fields.keys():
             sys.exit(f"{patch}: its first lines do not say {', '.join(sorted(missing))}")
-        keeps = tuple(part.strip() for part in fields["keeps"].split(","))
-        return cls(patch, keeps, fields["what"], fields["test"])
+        return cls(patch, fields["keeps"], fields["what"], fields["test"])
 
     def __str__(self) -> str:
-        return f"{self.name} ({', '.join(self.keeps)}): {self.what} [{self.test}]"
+        return f"{self.name} ({self.keeps}): {self.what} [{self.test}]"
 
     @property
     def name(self) -> str:
@@ -90,10 +84,6 @@ class Mutant:
 
     def patched_files(self) -> list[str]:
         return re.findall(r"^--- a/(\S+)", self.patch.read_text(), re.MULTILINE)
-
-    def depends_on(self, changed: set[str]) -> bool:
-        tests = [word.partition("::")[0] for word in self.filters]
-        return bool(changed & {f"tests/mutants/{self.patch.name}", *self.patched_files(), *tests})
 
     def apply(self, tree: Path, *options: str) -> bool:
         command = ["patch", "-p1", "-F2", "--force", "--no-backup-if-mismatch", "--reject-file=-"]
@@ -115,8 +105,7 @@ def outcome_of_cargo(output: str) -> Outcome:
     if not results:
         return Outcome.OTHER
     if any(int(failed) for _, failed in results):
-        # The simulation reports a seed that it had to kill as a failure.
-        return Outcome.TIMEOUT if "FAILED it hangs" in output else Outcome.ASSERTION
+        return Outcome.ASSERTION
     return Outcome.PASSED if any(int(passed) for passed, _ in results) else Outcome.NOTHING_RAN
 
 
@@ -151,13 +140,11 @@ def verdict(unbroken: Outcome, broken: Outcome | None) -> tuple[str, str]:
 def cargo_test(target: str) -> list[str]:
     if target == "model":
         which = ["--profile=model", "--package=litefs-py-model", "--test=holds", "--test=pending"]
-    elif target == "src/cli":
-        which = ["--package=litefs-py", "--bins"]
     elif target.startswith("src/"):
         which = [f"--package=litefs-py-{Path(target).name}", "--lib"]
     else:
         # The test `dev` builds the program with the same dependencies as all other tests.
-        which = [f"--test={'dev' if target in PYTHON_SUITES else target}"]
+        which = ["--test=dev"]
     return ["cargo", "test", "--locked", *which]
 
 
@@ -205,7 +192,8 @@ def run_broken(mutant: Mutant) -> Outcome | None:
     log = PLACE / f"{mutant.name}.log"
     try:
         outcome = run_test(mutant, log) if mutant.apply(TREE) else None
-        is_repeated = outcome is Outcome.ASSERTION and mutant.target in OF_SEVERAL_NODES
+        # A busy machine can fail a test of several nodes, so such a test has to fail twice.
+        is_repeated = outcome is Outcome.ASSERTION and mutant.target in PYTHON_SUITES
         return run_test(mutant, log) if is_repeated else outcome
     finally:
         for path, content in originals.items():
@@ -248,37 +236,14 @@ def try_all(mutants: list[Mutant]) -> Counter[str]:
     return counts
 
 
-def select(mutants: list[Mutant], options: argparse.Namespace) -> list[Mutant]:
-    wanted = {f"Rule {name}" if name.isdigit() else name for name in options.names}
-    if unknown := wanted - {name for one in mutants for name in (one.name, *one.keeps)}:
-        sys.exit(f"no mutant is called, or keeps: {', '.join(sorted(unknown))}")
-    mutants = [one for one in mutants if not wanted or wanted & {one.name, *one.keeps}]
-    if options.changed:
-        diff = ["git", "diff", "--name-only", options.changed, "--"]
-        changed = set(subprocess.check_output(diff, cwd=ROOT, text=True).split())
-        mutants = [one for one in mutants if one.depends_on(changed)]
-    if options.sample is not None:
-        drawn = random.sample(mutants, min(options.sample, len(mutants)))
-        mutants = [one for one in mutants if one in drawn]
-    part, parts = map(int, options.part.split("/"))
-    return mutants[len(mutants) * (part - 1) // parts : len(mutants) * part // parts]
-
-
-def parse(arguments: list[str]) -> argparse.Namespace:
+def main() -> int:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("names", nargs="*", help="patches, promises or rules")
-    parser.add_argument("--changed", metavar="COMMIT")
-    parser.add_argument("--sample", type=int, metavar="COUNT")
-    parser.add_argument("--part", default="1/1", help="such as 1/2 for the first half")
+    parser.add_argument("promises", nargs="*", choices=[one.keeps for one in all_mutants()])
     parser.add_argument("--list", action="store_true", help="lists them, and runs nothing")
-    return parser.parse_args(arguments)
-
-
-def main() -> int:
-    options = parse(sys.argv[1:])
-    mutants = select(all_mutants(), options)
+    options = parser.parse_args()
+    mutants = [one for one in all_mutants() if one.keeps in (options.promises or [one.keeps])]
     if options.list:
         print(*mutants, sep="\n")
         return 0

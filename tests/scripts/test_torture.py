@@ -17,7 +17,7 @@ def test_samples_fit_their_time_and_reach_every_part_that_can_fit():
     minutes = [sum(table[name].minutes for name in names) for names in samples]
     assert max(minutes) <= torture["SAMPLE_MINUTES"]
     missed = set(table).difference(*samples)
-    assert missed == {"mutants", "backup-year"}
+    assert missed == {"backup-year"}
     assert all(names[: len(ALWAYS)] == ALWAYS for names in samples)
 
 

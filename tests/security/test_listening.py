@@ -24,6 +24,7 @@ DATA += [
     ("POST", f"/applications/web/{verb}") for verb in ("stop", "reports", "connections?epoch=1")
 ]
 DATA += [("POST", "/barrier"), ("POST", "/switchover")]
+DATA += [("DELETE", "/approvals/web?revision=1&ticket=0")]
 AT_ONCE = 2000
 
 

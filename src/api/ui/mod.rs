@@ -5,13 +5,15 @@
 
 use std::sync::LazyLock;
 
-use axum::extract::Request;
-use axum::http::{HeaderMap, HeaderValue, Method, header};
-use axum::middleware::Next;
-use axum::response::{Html, IntoResponse, Redirect, Response};
+use axum::http::header;
+use axum::response::Html;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use sha2::{Digest, Sha256};
+
+use crate::context::Context;
+use crate::reply::{Outcome, Reply};
+use crate::request::{Body, Content, INFORMATION, requests};
 
 const STYLE: &str = include_str!("style.css");
 const SCRIPT: &str = concat!(
@@ -45,29 +47,31 @@ static POLICY: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
-pub(super) async fn page() -> Response {
+requests! {
+    /// The cluster's web page, which contains no data
+    GetPage = ui: GET "/ui", Health {} => Page [200: INFORMATION];
+}
+
+/// The answer with the web page.
+pub struct Page;
+
+impl Body for Page {
+    const CONTENT: Content = Content::Other("text/html");
+}
+
+async fn ui(_: GetPage, _: Context) -> Outcome<Reply<Page>> {
     let headers = [
         (header::CONTENT_SECURITY_POLICY, POLICY.as_str()),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::REFERRER_POLICY, "no-referrer"),
         (header::CACHE_CONTROL, "no-cache"),
     ];
-    (headers, Html(PAGE.as_str())).into_response()
+    Ok(Reply::raw((headers, Html(PAGE.as_str()))))
 }
 
-/// The middleware in front of `/`: a browser goes to the page, and a load balancer gets its health check.
-pub(super) async fn redirect_browsers(request: Request, next: Next) -> Response {
-    let mut response = if request.method() == Method::GET && is_browser(request.headers()) {
-        Redirect::to("/ui").into_response()
-    } else {
-        next.run(request).await
-    };
-    response.headers_mut().insert(header::VARY, HeaderValue::from_static("accept, user-agent"));
-    response
-}
-
-/// Java's `HttpURLConnection` asks for HTML unless it is told otherwise (its `acceptString`).
-fn is_browser(headers: &HeaderMap) -> bool {
-    let text = |name| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    text(header::ACCEPT).contains("text/html") && !text(header::USER_AGENT).starts_with("Java/")
+/// Whether a request comes from a browser. Java's `HttpURLConnection` asks for HTML too, unless it is told otherwise (its
+/// `acceptString`).
+pub(crate) fn is_browser(context: &Context) -> bool {
+    context.header(header::ACCEPT).contains("text/html")
+        && !context.header(header::USER_AGENT).starts_with("Java/")
 }

@@ -193,6 +193,7 @@ impl ProjectCloner<'_> {
                 }
             };
             if is_shared && !std::mem::replace(&mut entry.read_only, true) {
+                cov_mark::hit!(shared_path_becomes_read_only);
                 let target = entry.target.plain();
                 notes.push(format!(
                     "{name} can only read {target}, because the original has that too"
@@ -226,6 +227,7 @@ mod tests {
     /// Rule 165.
     #[test]
     fn a_cloned_project_has_no_name_port_network_or_writable_path_of_its_original() {
+        cov_mark::check!(shared_path_becomes_read_only);
         let volume = |key| json!({"type": "volume", "source": key, "target": "/b"});
         let mut model = json!({
             "name": "shop",

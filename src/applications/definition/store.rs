@@ -148,6 +148,7 @@ impl Store {
         let file = File::open(&path).map_err(&cannot_read)?;
         let found = copy(&mut file.take(bytes_max), to).map_err(&cannot_read)?;
         if found != id {
+            cov_mark::hit!(changed_definition_is_refused);
             let why = "its content has been changed; restore it from the backup";
             return Err(cannot_read(io::Error::other(why)));
         }
@@ -263,6 +264,7 @@ mod tests {
     /// Rule 80: otherwise whoever can write to the mount runs code as root on all machines.
     #[test]
     fn a_definition_that_was_changed_on_the_mount_is_refused() {
+        cov_mark::check!(changed_definition_is_refused);
         let mount = tempfile::tempdir().unwrap();
         let store = Store::new(mount.path(), "web");
         let [id, other] =

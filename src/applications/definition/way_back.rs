@@ -79,8 +79,9 @@ impl WayBack {
 
 impl StoredWayBack {
     /// The names of the applications that have one on this machine.
-    pub fn applications() -> Vec<String> {
-        let directory = Installation::new("any").undo_directory().with_file_name("");
+    pub fn applications(installations: &Path) -> Vec<String> {
+        let directory =
+            Installation::without_service(installations, "any").undo_directory().with_file_name("");
         let names = fs::read_dir(directory).into_iter().flatten().flatten();
         names
             .filter_map(|it| Some(it.file_name().to_str()?.strip_suffix(".add")?.to_owned()))

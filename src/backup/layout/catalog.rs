@@ -229,6 +229,7 @@ impl Catalog {
         let format = if keeps_states { FORMAT } else { FORMAT_WITHOUT_KEPT_STATES };
         let revision = Revision { format, full, summary: self.summary.clone(), databases };
         if !target.storage.create(&name, &record::encode(target, &name, &revision)?)? {
+            cov_mark::hit!(catalog_revision_is_taken);
             return Err(displaced(target));
         }
         // The name was also free if a later leader had used it, and removed it since.

@@ -57,7 +57,10 @@ pub fn decode<T: DeserializeOwned>(
 ) -> Result<T, BackupError> {
     match json.split_at_checked(FIELD_BYTES) {
         Some((field, rest)) if field == field_for(path, rest) => parse(target, path, json),
-        _ => Err(target.damaged(path, "its checksum is wrong")),
+        _ => {
+            cov_mark::hit!(record_checksum_is_wrong);
+            Err(target.damaged(path, "its checksum is wrong"))
+        }
     }
 }
 

@@ -37,7 +37,10 @@ impl JointPlan {
         let search = Search::new(target, catalog, at_ms, is_needed)?;
         let joint =
             match (&search.moment, at_ms.and_then(|ms| Some((ms, catalog.kept_before(ms)?)))) {
-                (Some(moment), _) => Self::of_moment(target, catalog, moment, is_needed)?,
+                (Some(moment), _) => {
+                    cov_mark::hit!(restore_takes_one_moment);
+                    Self::of_moment(target, catalog, moment, is_needed)?
+                }
                 (None, Some((ms, state))) if state.covers(ms) => {
                     return Self::of_kept(target, catalog, state, is_needed);
                 }

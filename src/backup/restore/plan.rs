@@ -205,6 +205,7 @@ fn chain(
     }
     let is_exact = matches!(wanted, Wanted::Position(txid, _) if txid == reached);
     if reached < end && !goes_on && !is_exact {
+        cov_mark::hit!(restore_finds_a_gap);
         return Err(BackupError::Gap { place: target.place(directory), after: reached.0 });
     }
     Ok(chain)

@@ -80,6 +80,7 @@ impl Offer<'_> {
         }
         Ok(match since_ms.zip(at_ms) {
             Some((since_ms, at_ms)) if at_ms > since_ms + margin_ms => {
+                cov_mark::hit!(restore_time_is_in_an_outage);
                 Verdict::Older(Shortfall::Outage { since_ms })
             }
             _ => Verdict::Current,

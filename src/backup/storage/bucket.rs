@@ -24,9 +24,9 @@ use super::signature::Request;
 use super::xml::find;
 use crate::error::{BackupError, io_at};
 use litefs_py_base::clock::signed_unix_ms;
-use litefs_py_base::config::BackupTarget;
 use litefs_py_base::date::{iso8601_basic, rfc3339};
 use litefs_py_base::hex;
+use litefs_py_config::BackupTarget;
 use litefs_py_mesh::http::{percent_encode, percent_encode_path};
 use litefs_py_mesh::{agent_for, certificate_advice};
 

@@ -6,8 +6,8 @@ use std::path::Path;
 
 use super::signature::Credentials;
 use crate::error::{BackupError, io_at};
-use litefs_py_base::config::BackupTarget;
 use litefs_py_base::text;
+use litefs_py_config::BackupTarget;
 
 const SECRET_BYTES_MAX: u64 = 1 << 20;
 

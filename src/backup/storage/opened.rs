@@ -11,7 +11,7 @@ use super::interface::{ALL, LevelNames, Reader, Storage};
 use super::proxy::{Proxied, Proxy};
 use super::retry::Patience;
 use crate::error::{BackupError, io_at};
-use litefs_py_base::config::BackupTarget;
+use litefs_py_config::BackupTarget;
 
 #[derive(Clone)]
 pub struct Target {

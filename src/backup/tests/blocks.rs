@@ -84,6 +84,7 @@ fn blocks_leave_the_backup_with_the_last_line_that_needs_them() {
 /// The leader wakes up when the next leader has sent blocks of its own, and has removed others.
 #[test]
 fn each_stored_tree_has_its_blocks_wherever_a_leader_is_paused() {
+    cov_mark::check!(blocks_are_sent_before_the_tree);
     let world = World::new();
     States::default().run_rounds(&world, &mut world.leader(View::default()));
     let requests = world.storage.state.lock().requests;

@@ -208,6 +208,7 @@ fn older(world: &World, at_ms: i64) -> Option<(i64, Shortfall)> {
 /// Rule 170: without its checksum, such a moment restores `shop` as an empty file.
 #[test]
 fn every_wrong_bit_in_a_record_is_noticed() {
+    cov_mark::check!(record_checksum_is_wrong);
     let (world, leader) = two_rounds();
     for number in 0..70 {
         world.write(&leader, &format!("db{number}"), 1);
@@ -249,6 +250,7 @@ fn a_moment_without_a_checksum_is_read_unless_it_names_an_unknown_database() {
 /// Rule 171.
 #[test]
 fn a_time_in_an_outage_needs_a_confirmation() {
+    cov_mark::check!(restore_time_is_in_an_outage);
     for is_replaced in [false, true] {
         let (world, mut leader) = two_rounds();
         idle(&world, &mut leader, HOUR_MS);
@@ -349,7 +351,7 @@ fn a_backup_that_was_copied_from_a_bucket_is_restored_and_continued() {
 fn a_huge_record_and_an_endless_key_are_not_read_to_their_ends() {
     let directory = tempfile::tempdir().unwrap();
     let mut settings =
-        litefs_py_base::config::BackupTarget::at(&format!("file://{}", directory.path().display()));
+        litefs_py_config::BackupTarget::at(&format!("file://{}", directory.path().display()));
     std::fs::File::create(directory.path().join("huge")).unwrap().set_len(3 << 40).unwrap();
     let error = Target::open(&settings).unwrap().read_all("huge", 1000).unwrap_err();
     assert!(error.is_damage() && error.to_string().contains("larger than"), "{error}");

@@ -19,9 +19,9 @@ use crate::layout::{Positions, stored_blocks};
 use crate::upload::job::Route;
 use crate::upload::tenure::Tenure;
 use crate::{BackupError, BlockCheck, Catalog, Findings, JointPlan, Shortfall, Target, drill};
-use litefs_py_base::config::{BackupSettings, BackupTarget};
 use litefs_py_base::date::{parse_utc, utc};
 use litefs_py_base::engine::Naming;
+use litefs_py_config::{BackupSettings, BackupTarget};
 
 /// The clock begins at noon on Sunday, 2026-11-29.
 fn begin(settings: BackupSettings) -> (Arc<World>, Leader) {
@@ -130,6 +130,7 @@ fn a_year_of_a_gigabyte() {
 /// Rule 172. The databases grow, shrink, and are deleted and recreated, and the leader changes.
 #[test]
 fn each_kept_state_is_restored_with_its_files_after_all_merges() {
+    cov_mark::check!(expiring_copy_is_merged);
     let settings = BackupSettings { keep_weekly: 2, keep_monthly: 2, ..short(2) };
     let (world, mut leader) = begin(settings.clone());
     let states = States::default();

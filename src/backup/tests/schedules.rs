@@ -9,7 +9,7 @@ use super::storage::{Fault, Files};
 use super::world::{DAY_MS, HOUR_MS, Leader, World, name};
 use crate::{BackupError, BlockCheck, JointPlan, Plan, Wanted, drill};
 use litefs_py_base::Txid;
-use litefs_py_base::config::BackupSettings;
+use litefs_py_config::BackupSettings;
 
 /// Rounds: the time that passes before each, and the sizes that databases get. They grow, shrink, and are deleted and
 /// recreated; all levels get files, and lines expire.
@@ -94,6 +94,7 @@ fn inject(world: &World, request: usize, fault: Fault) {
 /// removed all that it knew.
 #[test]
 fn a_leader_is_paused_at_every_request() {
+    cov_mark::check!(catalog_revision_is_taken);
     for (writes, is_long) in [(false, false), (true, false), (true, true)] {
         at_every_request(|world, mut paused, request| {
             let next = Arc::new(Mutex::new(None));
@@ -159,6 +160,7 @@ fn every_request_loses_its_answer_or_arrives_late() {
 /// Rule 23: Litestream would join the files of both incarnations, and a position would name two states of one line.
 #[test]
 fn a_recreated_database_gets_a_new_line() {
+    cov_mark::check!(line_ends_with_its_database);
     let (world, mut leader) = begin(8);
     for pages in [0, 3, 3] {
         world.write(&leader, "a", pages);
@@ -326,6 +328,7 @@ fn expired_files_are_removed_and_the_newest_state_stays() {
 
 #[test]
 fn a_restore_needs_few_files_and_never_skips_a_missing_one() {
+    cov_mark::check!(restore_finds_a_gap);
     let (world, mut leader) = begin(8);
     for round in 0..250 {
         world.pass(if round < 200 { 20_000 } else { 0 });
@@ -374,6 +377,7 @@ fn a_database_that_fails_a_drill_is_uploaded_again() {
 /// Rule 51: a restore mixes no states of different times. The leader dies when one of two changed databases has arrived.
 #[test]
 fn a_restore_of_all_takes_no_part_of_a_round() {
+    cov_mark::check!(restore_takes_one_moment);
     let (world, mut leader) = begin(8);
     let before = leader.positions();
     world.write(&leader, "a", 8);

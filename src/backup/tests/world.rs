@@ -13,8 +13,8 @@ use crate::upload::claim::ClaimContext;
 use crate::upload::job::Route;
 use crate::upload::tenure::Tenure;
 use crate::{BackupError, Catalog, Cluster, JointPlan, Plan, Target, Wanted, download};
-use litefs_py_base::config::BackupSettings;
 use litefs_py_base::{DatabaseName, Position};
+use litefs_py_config::BackupSettings;
 
 const DOWNLOADS: bool = true;
 const ONLY_PLANS: bool = false;

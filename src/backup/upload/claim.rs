@@ -14,8 +14,8 @@ use crate::error::BackupError;
 use crate::layout::{Catalog, DrillCursor, LineRecord, files_of, header_of, position_after};
 use crate::storage::Target;
 use litefs_py_base::DatabaseName;
-use litefs_py_base::config::BackupTarget;
 use litefs_py_base::date::utc;
+use litefs_py_config::BackupTarget;
 use litefs_py_logic::cluster::{Claim, Claims};
 use litefs_py_logic::ltx::Header;
 

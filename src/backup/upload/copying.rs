@@ -208,6 +208,7 @@ fn drop_copy(route: &Route, chain: &mut Vec<KeptCopy>, at: usize) -> Result<(), 
         chain.get_mut(at..at + 2)
         && let Some(newer) = next.as_mut().filter(|newer| !newer.is_whole)
     {
+        cov_mark::hit!(expiring_copy_is_merged);
         match merge(route, older, newer, *position) {
             Ok(content) => *newer = content,
             Err(error) => {

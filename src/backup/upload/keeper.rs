@@ -14,8 +14,8 @@ use crate::layout::{
     Catalog, HOUR_MS, KeptState, Moment, Search, Stage, find_unneeded, mark_damaged,
 };
 use crate::restore::{Offer, Verdict};
-use litefs_py_base::config::BackupSettings;
 use litefs_py_base::date::{clock_at, unix_ms_of};
+use litefs_py_config::BackupSettings;
 
 const DAY_MS: i64 = 24 * HOUR_MS;
 

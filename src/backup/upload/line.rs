@@ -198,6 +198,7 @@ impl Line {
         let Some(image) = image? else { return Ok(false) };
         let now = image.version();
         if !now.covers(&self.stored) || now.page_size != self.stored.page_size {
+            cov_mark::hit!(line_ends_with_its_database);
             return Ok(false);
         }
         let list = if self.database.is_tree() {
@@ -241,6 +242,7 @@ impl Line {
         }
         drop(image);
         if let Some(list) = list {
+            cov_mark::hit!(blocks_are_sent_before_the_tree);
             let is_retry = std::mem::replace(&mut self.has_failed, true);
             self.skipped.extend(if is_retry && !list.blocks.is_empty() {
                 blocks::send_missing(route, &list, &BTreeSet::new())?

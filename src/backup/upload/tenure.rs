@@ -19,10 +19,10 @@ use crate::drill::Findings;
 use crate::error::BackupError;
 use crate::layout::{Catalog, Drill, HOUR_MS, History, Moment, mark_damaged};
 use litefs_py_base::DatabaseName;
-use litefs_py_base::config::BackupSettings;
 use litefs_py_base::engine::Naming;
-use litefs_py_base::jobs::JobStatus;
 use litefs_py_blocks::BlockId;
+use litefs_py_config::BackupSettings;
+use litefs_py_supervision as supervision;
 
 /// A database that changes gets a new whole copy, and so a new line, when its last one is this old.
 const WHOLE_PERIOD_MS: i64 = 24 * 3_600_000;
@@ -90,7 +90,7 @@ pub struct Tenure {
     removals: Vec<(DatabaseName, i64)>,
     removal_ms: Option<i64>,
     /// The outcomes of the jobs that remove something, by their kind.
-    removal_statuses: HashMap<Discriminant<Job>, JobStatus>,
+    removal_statuses: HashMap<Discriminant<Job>, supervision::Job>,
     /// The blocks that a drill could not read. The next line of the tree sends them again.
     damaged_blocks: BTreeSet<BlockId>,
     block_retries: BlockRetries,
@@ -335,10 +335,11 @@ impl Tenure {
 
     pub fn finish(&mut self, job: Job, outcome: Result<(), BackupError>) {
         if matches!(job, Job::Sweep { .. } | Job::MomentRemoval { .. } | Job::Removal { .. }) {
+            let name = "removing what has expired from the backup";
             let status = self.removal_statuses.entry(discriminant(&job));
             status
-                .or_insert_with(|| JobStatus::new("removing what has expired from the backup"))
-                .note(outcome.as_ref().err());
+                .or_insert_with(|| supervision::Job::new(name, std::time::Duration::ZERO))
+                .record(&outcome);
         }
         let now_ms = self.route.cluster.now_ms();
         match (job, outcome) {

@@ -18,9 +18,9 @@ use crate::drill::Findings;
 use crate::error::{BackupError, io_at};
 use crate::layout::Drill;
 use crate::storage::Target;
-use litefs_py_base::config::{BackupSettings, BackupTarget};
 use litefs_py_base::engine::Naming;
 use litefs_py_base::panics;
+use litefs_py_config::{BackupSettings, BackupTarget};
 use litefs_py_logic::cluster::Claim;
 
 /// How many databases are sent at once. Those that only add to their line must all begin within one pause, so more of

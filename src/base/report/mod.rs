@@ -5,6 +5,7 @@ pub(crate) mod actions;
 pub mod applications;
 pub(crate) mod backup;
 pub(crate) mod check;
+mod command_error;
 pub(crate) mod database;
 pub mod doctor;
 pub(crate) mod events;
@@ -22,4 +23,5 @@ mod size;
 pub(crate) mod status;
 pub mod transfer;
 
+pub use command_error::CommandError;
 pub use size::size;

@@ -126,8 +126,7 @@ pub enum EntryKind {
 }
 
 /// Which contents of the backup are asked for.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ContentsRequest {
     pub path: Option<String>,
     pub at: Option<String>,

@@ -1,9 +1,9 @@
 //! The flag with which the same cron line can stand on every machine.
 
-use crate::client::Client;
 use crate::{Exit, Failure};
+use litefs_py_api::Client;
+use litefs_py_api::requests::{Barrier, GetApplication, GetStatus, Timeout};
 use litefs_py_base::applications::ApplicationStatus;
-use litefs_py_base::engine::Status;
 
 #[derive(Debug, clap::Args)]
 pub struct IfActive {
@@ -22,8 +22,8 @@ impl IfActive {
         name: &str,
     ) -> Result<Option<ApplicationStatus>, Failure> {
         // A node that is behind would name an earlier machine.
-        client.post::<serde_json::Value>("/barrier", None).await?;
-        let status: ApplicationStatus = client.get(&format!("/applications/{name}")).await?;
+        client.send(&Barrier { timeout: Timeout::DEFAULT }).await?;
+        let status = client.send(&GetApplication { name: name.to_owned(), after: None }).await?;
         if !self.if_active {
             return Ok(Some(status));
         }
@@ -31,7 +31,7 @@ impl IfActive {
             let why = format!("{name} is {}, so no machine runs this", status.state.word());
             return Err(Failure::new(Exit::Unavailable, why));
         };
-        let is_here = *active == client.get::<Status>("/cluster").await?.name;
+        let is_here = *active == client.send(&GetStatus {}).await?.name;
         Ok(is_here.then_some(status))
     }
 }

@@ -10,12 +10,13 @@ use tokio::time::{Instant, timeout};
 
 use super::active::IfActive;
 use super::local_node;
-use crate::client::Client;
 use crate::run::application_name;
 use crate::target::Target;
 use crate::{Exit, Failure, block_on, file_failure};
+use litefs_py_api::Client;
+use litefs_py_api::requests::{ExecInInstance, GetApplication};
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
-use litefs_py_base::exec_ticket::ExecTicket;
+use litefs_py_base::root_ticket::RootTicket;
 use litefs_py_guard::exec::{ExecRequest, Frame, PIECE_BYTES};
 
 /// How long the command waits for an application that is starting or moving.
@@ -56,7 +57,7 @@ async fn await_instance(client: &Client, mut status: ApplicationStatus) -> Resul
             let why = format!("{name} is {}, so the command has not run", state.word());
             return Err(Failure::new(Exit::Unavailable, why));
         }
-        status = client.get(&format!("/applications/{name}?after={index}")).await?;
+        status = client.send(&GetApplication { name: name.clone(), after: Some(*index) }).await?;
     }
 }
 
@@ -104,9 +105,8 @@ struct Session<'a> {
 
 impl Session<'_> {
     async fn is_over(&self) -> bool {
-        let path = format!("/applications/{}", self.name);
         self.client
-            .get::<ApplicationStatus>(&path)
+            .send(&GetApplication { name: self.name.to_owned(), after: None })
             .await
             .is_ok_and(|it| it.epoch != Some(self.epoch))
     }
@@ -155,11 +155,14 @@ impl Session<'_> {
         }
     }
 
-    async fn run(&self, ticket: &ExecTicket, request: ExecRequest) -> Result<u8, Failure> {
+    async fn run(&self, ticket: &RootTicket, request: ExecRequest) -> Result<u8, Failure> {
         let Self { client, name, epoch } = self;
-        let path =
-            format!("/applications/{name}/commands?epoch={epoch}&ticket={}", ticket.secret());
-        let stream = client.upgrade(&path, "tcp", None).await?;
+        let exec = ExecInInstance {
+            name: (*name).to_owned(),
+            epoch: *epoch,
+            ticket: ticket.secret().to_owned(),
+        };
+        let stream = client.upgrade(&exec, "tcp", None).await?;
         let (from, mut to) = tokio::io::split(stream);
         Frame::Request(request).write(&mut to).await.map_err(|_| self.broken())?;
         let wanted = Notify::new();
@@ -178,9 +181,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         let client = args.target.client().await?;
         let Some(status) = args.if_active.status(&client, name).await? else { return Ok(0) };
         let epoch = await_instance(&client, status).await?;
-        let data_dir = &cluster.config.data_dir;
-        let ticket = ExecTicket::issue(data_dir, rand::random())
-            .map_err(|error| file_failure("write to", data_dir, &error))?;
+        let ticket = cluster.issue_ticket()?;
         let request = ExecRequest { command: args.command.clone(), service: args.service.clone() };
         Session { client: &client, name, epoch }.run(&ticket, request).await
     })?;

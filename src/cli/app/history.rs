@@ -2,11 +2,10 @@
 
 use super::arguments::Named;
 use crate::output::{json, print, table, utc};
-use crate::{Exit, Failure, block_on};
-use litefs_py_base::applications::ApplicationStatus;
+use crate::{Exit, Failure};
+use litefs_py_api::requests::{GetReleaseHistory, ListApplications};
 use litefs_py_base::date::utc_seconds;
 use litefs_py_base::releases::{Release, ReleaseHistory, ReleaseKind};
-use litefs_py_mesh::http::percent_encode;
 
 /// When it began, to the second.
 fn time_of(release: &Release) -> String {
@@ -41,12 +40,9 @@ fn describe(history: &ReleaseHistory) -> String {
 }
 
 pub fn run(Named { name, common }: &Named) -> Result<(), Failure> {
-    let path = format!("/applications/{}/history", percent_encode(name));
-    let history: ReleaseHistory =
-        block_on(async { common.target.client().await?.get(&path).await })?;
+    let history = common.target.ask(&GetReleaseHistory { name: name.clone() })?;
     if history.releases.is_empty() {
-        let all: Vec<ApplicationStatus> =
-            block_on(async { common.target.client().await?.get("/applications").await })?;
+        let all = common.target.ask(&ListApplications {})?;
         if history.operation.is_none() && all.iter().all(|one| one.name != *name) {
             let why = format!("there is no application {name:?}; litefs-py app list shows them");
             return Err(Failure::new(Exit::NoInput, why));

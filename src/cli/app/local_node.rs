@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use serde_json::Value;
 
 use crate::backup::source::SourceArgs;
 use crate::backup::{LiveMount, back_up_within_timeout, failure_of, node_error};
@@ -13,7 +12,8 @@ use crate::output::{show_progress, size, tell};
 use crate::progress::Progress;
 use crate::target::Target;
 use crate::{Exit, Failure, block_on, dev};
-use litefs_py_applications::{Cluster, Error, Method, Node, Observer};
+use litefs_py_api::Client;
+use litefs_py_applications::{Cluster, Error, Node, Observer};
 use litefs_py_backup::Moment;
 use litefs_py_base::engine::BackupRequest;
 use litefs_py_restore::{Mount, Source};
@@ -62,8 +62,12 @@ impl From<Error> for Failure {
             Error::TryAgain(_) => Exit::TryAgain,
             Error::System(_) => Exit::OsError,
             Error::ReleaseFailed(_) => Exit::ReleaseFailed,
-            Error::WithAdvice { source, .. } => Self::from(*source).exit,
+            Error::WithAdvice { source, advice } => {
+                let Self { exit, message } = Self::from(*source);
+                return Self::new(exit, format!("{message}; {advice}"));
+            }
             Error::Node(error) => return failure_of(&error),
+            Error::Api(error) => return error.into(),
             Error::Guard(error) => return error.into(),
             Error::Restore(error) => return error.into(),
             Error::Backup(error) => return error.into(),
@@ -81,15 +85,8 @@ impl From<Failure> for Error {
 struct LocalNode(SourceArgs);
 
 impl Node for LocalNode {
-    fn request(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value, Error> {
-        Ok(block_on(async {
-            let client = self.0.node.client().await?;
-            match method {
-                Method::Get => client.get(path).await,
-                Method::Post => client.post(path, body).await,
-                Method::Delete => client.delete(path).await,
-            }
-        })?)
+    fn client(&self) -> Result<Client, Error> {
+        Ok(block_on(self.0.node.client())?)
     }
 
     fn mount(&self) -> Result<Mount, Error> {
@@ -132,7 +129,7 @@ impl Observer for Terminal {
     }
 
     fn abort(&self, why: &str) -> ! {
-        tell(&format!("litefs-py: {why}"));
+        Failure::new(Exit::TryAgain, why).print();
         std::process::exit(Exit::TryAgain as i32)
     }
 

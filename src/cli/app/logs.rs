@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::client::Client;
 use crate::output::{tell, utc, write_out};
 use crate::run::application_name;
 use crate::target::Target;
 use crate::{Exit, Failure, block_on};
+use litefs_py_api::requests::{GetApplicationLog, GetStatus};
+use litefs_py_api::{Client, ClientError};
 use litefs_py_base::applications::{ApplicationLog, LogLine};
-use litefs_py_base::engine::Status;
-use litefs_py_mesh::http::percent_encode;
 
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
 const LINES_MAX: u16 = 1000;
@@ -38,12 +37,19 @@ struct Machine {
 }
 
 /// The last `count` lines of one machine. Long lines take several answers.
-async fn last_lines(client: &Client, path: &str, count: usize) -> Result<ApplicationLog, Failure> {
-    let mut log: ApplicationLog = client.get(&format!("{path}&lines={count}")).await?;
+async fn last_lines(
+    client: &Client,
+    request: GetApplicationLog,
+    count: u16,
+) -> Result<ApplicationLog, ClientError> {
+    let count = usize::from(count);
+    let mut log =
+        client.send(&GetApplicationLog { lines: Some(count as u64), ..request.clone() }).await?;
     while let Some(cursor) = log.first_cursor.take().filter(|_| log.lines.len() < count) {
-        let (before, missing) = (percent_encode(&cursor), count - log.lines.len());
-        let earlier: ApplicationLog =
-            client.get(&format!("{path}&lines={missing}&before={before}")).await?;
+        let lines = Some((count - log.lines.len()) as u64);
+        let earlier = client
+            .send(&GetApplicationLog { before: Some(cursor), lines, ..request.clone() })
+            .await?;
         log.lines.splice(..0, earlier.lines);
         log.first_cursor = earlier.first_cursor;
     }
@@ -58,15 +64,18 @@ async fn read(
 ) -> Result<Vec<(String, LogLine)>, Failure> {
     let mut all = Vec::new();
     for (node, machine) in machines {
-        let path = format!("/applications/{}/log?node={}", args.name, percent_encode(node));
-        let log = match &machine.cursor {
-            Some(cursor) => {
-                let after = percent_encode(cursor);
-                client.get(&format!("{path}&lines={LINES_MAX}&after={after}")).await
-            }
-            None => last_lines(client, &path, args.lines.into()).await,
+        let request = GetApplicationLog {
+            name: args.name.clone(),
+            node: Some(node.clone()),
+            after: machine.cursor.clone(),
+            before: None,
+            lines: Some(LINES_MAX.into()),
         };
-        match log {
+        let log = match &machine.cursor {
+            Some(_) => client.send(&request).await,
+            None => last_lines(client, request, args.lines).await,
+        };
+        match log.map_err(Failure::from) {
             Ok(log) => {
                 *machine = Machine {
                     cursor: log.cursor.or(machine.cursor.take()),
@@ -102,7 +111,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     block_on(async {
         let client = args.target.client().await?;
         let name = &args.name;
-        let status: Status = client.get("/cluster").await?;
+        let status = client.send(&GetStatus {}).await?;
         let mut machines = BTreeMap::new();
         for member in &status.members {
             if !member.reachable {

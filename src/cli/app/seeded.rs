@@ -9,7 +9,7 @@ use crate::target::Target;
 use crate::{Failure, block_on};
 use litefs_py_applications::add::check_command;
 use litefs_py_applications::definition::{Pull, provide_images};
-use litefs_py_base::config::Config;
+use litefs_py_config::Config;
 use litefs_py_guard::OptionsError;
 use litefs_py_guard::compose::Invocation;
 use litefs_py_seed::{Application, Seed};

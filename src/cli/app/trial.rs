@@ -4,18 +4,16 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
-use serde_json::json as to_json;
 
 use super::arguments::Named;
-use crate::application_control::request_with_progress;
-use crate::client::Client;
+use super::control::move_to;
 use crate::output::{json, print};
 use crate::progress::Progress;
 use crate::{Exit, Failure, block_on, views};
+use litefs_py_api::Client;
+use litefs_py_api::requests::{GetApplication, GetStatus};
 use litefs_py_applications::start::Proof;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
-use litefs_py_base::engine::Status;
-use litefs_py_mesh::http::percent_encode;
 
 /// A guard gives up a start long before this, unless it has an unusual --start-timeout.
 const MOVE_TIMEOUT: Duration = Duration::from_mins(30);
@@ -32,15 +30,14 @@ struct Trial {
 
 async fn try_move(client: &Client, named: &Named, node: &str) -> Result<(), Failure> {
     let began = Instant::now();
-    let body = to_json!({ "to": node });
-    let mut status =
-        request_with_progress(&named.common.target, &named.name, "move", Some(&body)).await?;
+    let mut status = move_to(named, Some(node.to_owned())).await?;
     let _progress = Progress::start(format!("waiting for {} on {node}", named.name));
     while matches!(status.state, ApplicationState::Starting | ApplicationState::Stopping)
         && began.elapsed() < MOVE_TIMEOUT
     {
-        let path = format!("/applications/{}?after={}", percent_encode(&named.name), status.index);
-        status = client.get(&path).await?;
+        status = client
+            .send(&GetApplication { name: named.name.clone(), after: Some(status.index) })
+            .await?;
     }
     if status.state == ApplicationState::Running && status.node.as_deref() == Some(node) {
         return Ok(());
@@ -55,7 +52,7 @@ async fn await_proof(client: &Client, name: &str, node: &str) -> Result<(), Fail
     let mut proofs: BTreeMap<String, Proof> = BTreeMap::new();
     let began = Instant::now();
     loop {
-        let status: Status = client.get("/cluster").await?;
+        let status = client.send(&GetStatus {}).await?;
         let ties = status
             .applications
             .iter()
@@ -101,8 +98,7 @@ pub fn run(named: &Named) -> Result<(), Failure> {
     block_on(async {
         let client = named.common.target.client().await?;
         let name = &named.name;
-        let status: ApplicationStatus =
-            client.get(&format!("/applications/{}", percent_encode(name))).await?;
+        let status = client.send(&GetApplication { name: name.clone(), after: None }).await?;
         let unavailable = |why: String| Failure::new(Exit::Unavailable, why);
         let home = status.node.filter(|_| status.state == ApplicationState::Running);
         let home = home.ok_or_else(|| {

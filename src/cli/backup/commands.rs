@@ -12,10 +12,11 @@ use super::time;
 use crate::output::{json, print, size};
 use crate::progress::while_showing;
 use crate::target::Target;
-use crate::{Exit, Failure, block_on, views};
+use crate::{Exit, Failure, views};
+use litefs_py_api::requests::GetStatus;
 use litefs_py_backup::{BlockCheck, Findings};
-use litefs_py_base::config::parse_duration;
 use litefs_py_base::engine::{BackupRequest, BackupStatus, Naming, PointName, Status};
+use litefs_py_config::parse_duration;
 use litefs_py_files::TreeCopy;
 use litefs_py_restore::private_directory;
 
@@ -103,19 +104,18 @@ struct DrilledTarget {
 pub fn run(args: &Args) -> Result<(), Failure> {
     match &args.command {
         Command::Status { node } => {
-            let status: Status = block_on(async { node.client().await?.get("/cluster").await })?;
+            let status = node.ask(&GetStatus {})?;
             show(&status.backups, args.json)
         }
         Command::Now { take_over, timeout, node } => {
             let request = BackupRequest { take_over: *take_over, ..BackupRequest::default() };
             show(&back_up(node, &request, *timeout)?, args.json)?;
-            let status: Status = block_on(async { node.client().await?.get("/cluster").await })?;
+            let status = node.ask(&GetStatus {})?;
             check_complete(&status)
         }
         Command::Keep(named) => {
             change_name(named, Naming::Keep, "is kept until you forget it", args.json)?;
-            let status: Status =
-                block_on(async { named.node.client().await?.get("/cluster").await })?;
+            let status = named.node.ask(&GetStatus {})?;
             check_complete(&status)
         }
         Command::Forget(named) => change_name(named, Naming::Forget, "is forgotten", args.json),

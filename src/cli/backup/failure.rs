@@ -3,7 +3,7 @@
 use crate::output::printable;
 use crate::{Exit, Failure};
 use litefs_py_backup::BackupError;
-use litefs_py_restore::{NodeError, RestoreError};
+use litefs_py_restore::{Damage, NodeError, RestoreError};
 
 /// Carries a failure through a restore, with its exit code.
 #[derive(Debug, thiserror::Error)]
@@ -18,6 +18,13 @@ pub fn node_error(failure: Failure) -> NodeError {
 pub fn failure_of(error: &NodeError) -> Failure {
     let unknown = || Failure::new(Exit::Unavailable, error.to_string());
     error.downcast_ref().map_or_else(unknown, |Carried(failure)| failure.clone())
+}
+
+/// One line for each path. A name may contain control characters, which a terminal would interpret.
+pub fn damage_lines(damage: &Damage) -> Vec<String> {
+    let lines =
+        damage.iter().map(|(path, why)| format!("{} was not restored: {why}", path.display()));
+    lines.map(|line| printable(&line)).collect()
 }
 
 /// The failure of a restore whose downloads are kept.

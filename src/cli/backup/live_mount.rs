@@ -2,14 +2,11 @@
 
 use std::path::Path;
 
-use hyper::Method;
-
 use super::failure::node_error;
 use super::source::SourceArgs;
-use crate::client::CHANGE_TIMEOUT;
 use crate::dev::mounts::at_or_below;
-use crate::{Exit, Failure, block_on};
-use litefs_py_base::engine::{BarrierPassed, DatabaseStatus};
+use crate::{Exit, Failure};
+use litefs_py_api::requests::{Barrier, ListDatabases, Timeout};
 use litefs_py_restore::{Mount, NodeError, Undo, UndoPoint};
 use litefs_py_store::opens_as_database;
 
@@ -26,12 +23,8 @@ impl<'a> LiveMount<'a> {
             let why = "is not mounted; run this on a machine whose node runs";
             return Err(Failure::new(Exit::Unavailable, format!("{} {why}", path.display())));
         }
-        let databases: Vec<DatabaseStatus> = block_on(async {
-            let client = args.node.client().await?;
-            let answer = client.ask(Method::POST, "/barrier", None, CHANGE_TIMEOUT).await?;
-            answer.read::<BarrierPassed>(&client.address)?;
-            client.get("/databases").await
-        })?;
+        args.node.ask(&Barrier { timeout: Timeout::DEFAULT })?;
+        let databases = args.node.ask(&ListDatabases { tree: false, name: None })?;
         let databases = databases.into_iter().map(|one| (one.name.as_str().into(), one.position));
         Ok(Self { args, mount: Mount { config, path, databases: databases.collect() } })
     }

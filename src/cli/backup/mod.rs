@@ -6,7 +6,6 @@ mod listing;
 mod live_mount;
 pub mod new_cluster;
 mod now;
-mod progress;
 mod proxy;
 pub mod restore;
 pub mod source;

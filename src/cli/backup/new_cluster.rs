@@ -2,17 +2,17 @@
 
 use std::path::PathBuf;
 
+use super::failure::damage_lines;
 use super::failure::with_advice;
-use super::progress::damage_lines;
 use super::source::Secrets;
 use super::time::{self, Output, read_at};
 use crate::failure::file_failure;
 use crate::output::{print, size, tell, utc};
 use crate::{Exit, Failure};
 use litefs_py_backup::Claims;
-use litefs_py_base::config::{BackupTarget, Config, EngineKind};
 use litefs_py_base::durable;
 use litefs_py_blocks::BlockStore;
+use litefs_py_config::{BackupTarget, Config, EngineKind};
 use litefs_py_node::{BLOCKS, DataDirectory, FirstDatabase, found_with};
 use litefs_py_restore::{NewCluster, as_of};
 

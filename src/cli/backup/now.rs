@@ -2,12 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use hyper::{Method, StatusCode};
+use hyper::StatusCode;
 
-use crate::client::CHANGE_TIMEOUT;
 use crate::output::show_progress;
 use crate::target::Target;
 use crate::{Failure, block_on};
+use litefs_py_api::ClientError;
+use litefs_py_api::requests::{BackUp, Json, Timeout};
 use litefs_py_base::engine::{BackupRequest, BackupStatus};
 
 /// How long one request waits. The first copy of a large database takes many requests.
@@ -30,19 +31,24 @@ pub fn back_up(
     timeout: Duration,
 ) -> Result<Vec<BackupStatus>, Failure> {
     let began = Instant::now();
-    let body = serde_json::json!(request).to_string();
     block_on(async {
         let client = node.client().await?;
         loop {
             let left = timeout.saturating_sub(began.elapsed());
-            let path = format!("/backup?timeout={}ms", left.min(REQUEST_TIMEOUT).as_millis());
-            let answer = client.ask(Method::POST, &path, Some(body.clone()), CHANGE_TIMEOUT).await;
+            let request =
+                BackUp { timeout: Timeout(left.min(REQUEST_TIMEOUT)), body: Json(request.clone()) };
+            let answer = client.send(&request).await;
             show_progress("");
-            let answer = answer?;
-            if answer.code != StatusCode::SERVICE_UNAVAILABLE || began.elapsed() >= timeout {
-                return answer.read(&client.address);
+            match answer {
+                Err(ClientError::Refused {
+                    code: StatusCode::SERVICE_UNAVAILABLE,
+                    message,
+                    ..
+                }) if began.elapsed() < timeout => {
+                    show_progress(&format!("{} s: {message}", began.elapsed().as_secs()));
+                }
+                answer => return Ok(answer?),
             }
-            show_progress(&format!("{} s: {}", began.elapsed().as_secs(), answer.message()));
             tokio::time::sleep(RETRY_DELAY).await;
         }
     })

@@ -2,25 +2,23 @@
 
 use std::path::{Path, PathBuf};
 
-use hyper::Method;
 use serde::Serialize;
 
+use super::failure::damage_lines;
 use super::failure::{node_error, with_advice};
 use super::live_mount::LiveMount;
-use super::progress::damage_lines;
 use super::source::SourceArgs;
 use super::time::{self, Output, names_time, open_at_text};
 use crate::app::local_node;
-use crate::client::CHANGE_TIMEOUT;
 use crate::export::NewFile;
 use crate::output::{json, print, printable, size, tell};
-use crate::{Exit, Failure, block_on, mount_path};
+use crate::{Exit, Failure, mount_path};
+use litefs_py_api::requests::{GetStatus, Json, NoteRestore};
 use litefs_py_applications::restoring::{Affected, affected_by};
 use litefs_py_backup::Wanted;
 use litefs_py_base::applications::DEFINITIONS_DIRECTORY;
-use litefs_py_base::console::{Incident, RestoreNote, SkippedPath};
+use litefs_py_base::console::{RestoreNote, SkippedPath};
 use litefs_py_base::date::rfc3339;
-use litefs_py_base::engine::Status;
 use litefs_py_base::{Checksum, DatabaseName, Position, Txid};
 use litefs_py_restore::{
     Contents, InPlace, Item, Mount, Options, Outcome, Owner, RestoreError, Source, Workspace,
@@ -240,7 +238,7 @@ fn with_applications_stopped(
 ) -> Result<(Outcome, Vec<String>), Error> {
     let root = &contents.root;
     let node = &args.source.node;
-    let status: Status = block_on(async { node.client().await?.get("/cluster").await })?;
+    let status = node.ask(&GetStatus {})?;
     let clusters = affected_by(&status, root).map(|it| local_node::open(node, &it.name));
     let clusters = clusters.collect::<Result<Vec<_>, _>>()?;
     let affected = Affected::begin(&clusters, &status).map_err(Failure::from)?;
@@ -390,13 +388,7 @@ impl Report<'_> {
             undo: before.map(|before| format!("to take that back, restore the {before}")),
             path,
         };
-        let noted = block_on(async {
-            let client = args.source.node.client().await?;
-            let answer =
-                client.ask(Method::POST, "/incidents/restores", Some(json(&note)?), CHANGE_TIMEOUT);
-            answer.await?.read::<Incident>(&client.address)
-        });
-        if let Err(failure) = noted {
+        if let Err(failure) = args.source.node.ask(&NoteRestore { body: Json(note) }) {
             tell(&format!("warning: the restore is not in the history: {}", failure.message));
         }
     }

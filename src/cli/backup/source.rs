@@ -6,15 +6,16 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::now::{BACKUP_TIMEOUT, back_up_within_timeout};
-use super::progress::STANDARD_ERROR;
 use super::proxy::NodeProxy;
 use crate::output::tell;
+use crate::progress::RESTORE_PROGRESS;
 use crate::target::Target;
 use crate::{Exit, Failure, block_on};
+use litefs_py_api::requests::GetStatus;
 use litefs_py_backup::Moment;
 use litefs_py_base::clock::signed_unix_ms;
-use litefs_py_base::config::BackupTarget;
-use litefs_py_base::engine::{BackupRequest, BackupStatus, Status};
+use litefs_py_base::engine::{BackupRequest, BackupStatus};
+use litefs_py_config::BackupTarget;
 use litefs_py_files::Permissions;
 use litefs_py_guard::is_mounted;
 use litefs_py_restore::{Source, is_needed_for};
@@ -32,7 +33,7 @@ pub struct Secrets {
 
 impl Secrets {
     pub fn open(&self, settings: BackupTarget) -> Result<Source, Failure> {
-        Ok(Source::open(&self.added_to(settings), &STANDARD_ERROR)?)
+        Ok(Source::open(&self.added_to(settings), &RESTORE_PROGRESS)?)
     }
 
     fn added_to(&self, mut settings: BackupTarget) -> BackupTarget {
@@ -165,7 +166,7 @@ impl SourceArgs {
         if !own.iter().any(|target| urls.contains(&target.url)) {
             return Vec::new();
         }
-        let status = block_on(async { self.node.client().await?.get::<Status>("/cluster").await });
+        let status = self.node.ask(&GetStatus {});
         status.map_or_default(|status| status.backups)
     }
 
@@ -196,7 +197,7 @@ impl SourceArgs {
             Some(proxy) => litefs_py_backup::Target::through(&target, Arc::new(proxy))?,
             None => litefs_py_backup::Target::open(&target)?,
         };
-        Ok(Source { exclude: settings.exclude, ..Source::of(target, &STANDARD_ERROR)? })
+        Ok(Source { exclude: settings.exclude, ..Source::of(target, &RESTORE_PROGRESS)? })
     }
 
     /// The permissions of the mount's top directory and of those above it. They are known if this is the node's own backup,

@@ -12,9 +12,9 @@ use crate::target::Target;
 use crate::{Exit, Failure};
 use litefs_py_backup::Moment;
 use litefs_py_base::clock::signed_unix_ms;
-use litefs_py_base::config::parse_duration;
 use litefs_py_base::date::{clock_at, millis_of, parse_offset, parse_utc, unix_ms_of, with_offset};
 use litefs_py_base::engine::PointName;
+use litefs_py_config::parse_duration;
 use litefs_py_restore::Source;
 
 const DAY_MS: i64 = 86_400_000;

@@ -7,9 +7,8 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::files::replace;
-use crate::supervision::NodeProgram;
 use crate::{Exit, Failure, file_failure};
-use litefs_py_base::config::{Config, EngineKind, Immutable, Member, show};
+use litefs_py_config::{Config, EngineKind, Immutable, Member, show};
 use litefs_py_mesh::Ca;
 
 const CLUSTER: &str = "dev";
@@ -89,14 +88,18 @@ impl Node {
         self.dir.join("mount")
     }
 
-    pub fn program(&self) -> NodeProgram {
-        let applications = Some(self.applications());
-        NodeProgram { applications, ..NodeProgram::node(&self.config(), Some(self.log())) }
-    }
-
     /// Each added application has a subdirectory here, with its definition and its log.
     pub fn applications(&self) -> PathBuf {
         self.dir.join("apps")
+    }
+
+    pub fn agent_log(&self) -> PathBuf {
+        self.dir.join("agent.log")
+    }
+
+    /// Whether its engine can run applications.
+    pub fn runs_applications(&self) -> bool {
+        self.litefs_port.is_none()
     }
 
     pub fn log(&self) -> PathBuf {

@@ -2,7 +2,7 @@
 
 use super::layout::Layout;
 use litefs_py_applications::DevMachine;
-use litefs_py_base::config::Config;
+use litefs_py_config::Config;
 
 /// Returns `None` unless this is the configuration of a node of a `dev` cluster.
 pub fn machine_of(config: &Config) -> Option<DevMachine> {
@@ -12,6 +12,7 @@ pub fn machine_of(config: &Config) -> Option<DevMachine> {
         data_dir: node.data(),
         mount: node.mount(),
         installations: node.applications(),
+        agent_log: node.agent_log(),
         mounts: layout.mounts(),
     })
 }

@@ -15,12 +15,13 @@ use super::arguments::duration;
 use super::{Exit, Failure, block_on, output};
 use control::Request;
 use layout::Shape;
-use litefs_py_base::config::EngineKind;
+use litefs_py_config::EngineKind;
 
+mod agent;
 mod control;
 mod files;
-mod guards;
 mod layout;
+mod logs;
 mod machine;
 mod messages;
 pub mod mounts;

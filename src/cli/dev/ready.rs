@@ -37,7 +37,7 @@ pub fn write<'a>(
 ) -> Result<(), Failure> {
     let witness = witness.and_then(|witness| {
         Some(ReadyWitness {
-            pid: witness.process.as_ref()?.pid,
+            pid: witness.process.as_ref()?.child.pid(),
             address: witness.address.to_string(),
         })
     });

@@ -3,31 +3,31 @@
 use std::path::Path;
 use std::time::Duration;
 
-use hyper::Method;
 use rustix::process::Signal;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::SignalKind;
 use tokio::time::Instant;
 
+use super::agent::Agent;
 use super::control::{self, Order, Request};
 use super::files::remove;
-use super::guards::{Guards, newest_approvals};
 use super::layout::{Layout, Node};
+use super::logs::LoggedChild;
 use super::messages::say;
 use super::witness::{self, Witness};
 use super::{mounts, ready};
-use crate::client::{Address, Client};
-use crate::supervision::{End, FdStore, Process};
+use crate::runtime::listen_for;
+use crate::supervision::{FdStore, node_program};
 use crate::{Exit, Failure, file_failure};
-use litefs_py_base::QuorumSet;
-use litefs_py_node::{DataDirectory, Hangup};
+use litefs_py_api::requests::CheckReadiness;
+use litefs_py_api::{Address, Client, ClientError};
+use litefs_py_base::{QuorumSet, approvals};
+use litefs_py_node::{DEV_APPLICATIONS_VARIABLE, DataDirectory, Hangup};
+use litefs_py_supervision::{Child, STOP_TIMEOUT};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long a node may take to say whether it is ready.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// How long a node may take to stop, before it is killed.
-const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a killed process may take to exit. One that takes longer is stuck in the kernel (bounded-answer).
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -46,12 +46,42 @@ fn keep_time() -> Duration {
 /// A node and its process, once it was started.
 struct Slot<'a> {
     node: &'a Node,
-    process: Option<Process>,
+    process: Option<LoggedChild>,
     /// Holds the node's mount while it is down.
     fd_store: FdStore,
     /// When its end was reported.
     ended: Option<Instant>,
-    guards: Guards,
+    /// It runs from when the node is ready until the node ends.
+    agent: Option<Agent>,
+}
+
+impl Slot<'_> {
+    fn child(&self) -> Option<&Child> {
+        self.process.as_ref().map(|process| &process.child)
+    }
+
+    /// Starts the node, and returns its process id.
+    fn start(&mut self) -> Result<u32, Failure> {
+        let mut program = node_program(&self.node.config(), &self.fd_store)?;
+        program.command.env(DEV_APPLICATIONS_VARIABLE, self.node.applications());
+        self.ended = None;
+        Ok(self.process.insert(LoggedChild::start(program, self.node.log())?).child.pid())
+    }
+
+    fn has_agent(&self) -> bool {
+        self.agent.as_ref().is_some_and(|agent| !agent.has_ended())
+    }
+
+    fn stop_agent(&self, signal: Signal) {
+        if let Some(agent) = &self.agent {
+            agent.stop(signal);
+        }
+    }
+
+    fn has_applications(&self) -> bool {
+        approvals::read(&self.node.data())
+            .is_ok_and(|all| all.values().any(|it| it.definition.is_some()))
+    }
 }
 
 /// Runs the cluster until a signal ends it.
@@ -64,7 +94,7 @@ pub async fn run(layout: &Layout, timeout: Duration) -> Result<(), Failure> {
             process: None,
             fd_store: FdStore::start(node.dir()).map_err(failed)?,
             ended: None,
-            guards: Guards::default(),
+            agent: None,
         })
     });
     let slots = slots.collect::<Result<Vec<_>, Failure>>()?;
@@ -105,8 +135,8 @@ impl Signals {
         let failed =
             |error| Failure::new(Exit::OsError, format!("cannot listen for signals: {error}"));
         Ok(Self {
-            interrupt: signal(SignalKind::interrupt()).map_err(failed)?,
-            terminate: signal(SignalKind::terminate()).map_err(failed)?,
+            interrupt: listen_for(SignalKind::interrupt())?,
+            terminate: listen_for(SignalKind::terminate())?,
             hangup: Hangup::new().map_err(failed)?,
         })
     }
@@ -145,7 +175,7 @@ impl Cluster<'_> {
             witness.start().await?;
         }
         for slot in &mut self.slots {
-            slot.process = Some(Process::start(&slot.node.program(), &slot.fd_store)?);
+            slot.start()?;
         }
         let all: Vec<usize> = (0..self.slots.len()).collect();
         self.until_ready(&all).await?;
@@ -179,16 +209,18 @@ impl Cluster<'_> {
                 },
                 () = tokio::time::sleep(POLL_INTERVAL) => {
                     self.report_ends();
-                    self.follow_approvals();
+                    self.start_agents();
                 }
             }
         }
     }
 
-    fn follow_approvals(&mut self) {
-        let approvals = newest_approvals(self.layout);
+    /// Gives each running node an agent, once an earlier one has ended.
+    fn start_agents(&mut self) {
         for slot in &mut self.slots {
-            slot.guards.follow(slot.node, slot.ended.is_none(), &approvals);
+            if slot.node.runs_applications() && slot.ended.is_none() && !slot.has_agent() {
+                slot.agent = Some(Agent::start(slot.node));
+            }
         }
     }
 
@@ -200,13 +232,12 @@ impl Cluster<'_> {
             if slot.ended.is_some_and(|ended| ended.elapsed() > self.keep_time) {
                 slot.fd_store.clear();
             }
-            let end = slot.process.as_ref().and_then(Process::ended);
-            if let Some(End { how, .. }) = end
+            if let Some(how) = slot.child().and_then(Child::exit)
                 && slot.ended.is_none()
             {
                 slot.ended = Some(Instant::now());
-                if !slot.guards.is_empty() {
-                    slot.guards.kill();
+                slot.stop_agent(Signal::USR1);
+                if slot.has_applications() {
                     // A killed instance could wait for the mount, and would keep the port that its successor needs.
                     slot.fd_store.clear();
                 }
@@ -228,18 +259,18 @@ impl Cluster<'_> {
     }
 
     async fn kill(&mut self, name: &str) -> Result<u32, Failure> {
-        let process = if let Some(witness) = self.witness.as_mut().filter(|_| name == witness::NAME)
+        let process = if let Some(witness) = self.witness.as_ref().filter(|_| name == witness::NAME)
         {
-            witness.process.as_mut()
+            witness.process.as_ref().map(|process| &process.child)
         } else {
             let index = self.index_of(name)?;
-            self.slots.get_mut(index).and_then(|slot| slot.process.as_mut())
+            self.slots.get(index).and_then(Slot::child)
         };
-        let Some(process) = process.filter(|process| process.ended().is_none()) else {
+        let Some(process) = process.filter(|process| process.exit().is_none()) else {
             return Err(Failure::new(Exit::Unavailable, format!("{name} is down already")));
         };
         process.signal(Signal::KILL);
-        let pid = process.pid;
+        let pid = process.pid();
         if tokio::time::timeout(KILL_TIMEOUT, process.wait()).await.is_err() {
             let why =
                 format!("{name} has not ended though it was killed; ps shows what it waits for");
@@ -248,11 +279,7 @@ impl Cluster<'_> {
         self.report_ends();
         // A guard that is still dying would reset the next client's connection.
         let guards_ended = async {
-            while self
-                .slots
-                .iter_mut()
-                .any(|slot| slot.ended.is_some() && !slot.guards.have_ended())
-            {
+            while self.slots.iter().any(|slot| slot.ended.is_some() && slot.has_agent()) {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
@@ -272,10 +299,9 @@ impl Cluster<'_> {
         let Some(slot) = self.slots.get_mut(index) else {
             return Err(Failure::new(Exit::Software, "the node is not in the cluster's list"));
         };
-        if let Some(process) = &mut slot.process {
-            // On SIGUSR2, the daemon leaves its mount to the next daemon.
+        if let Some(process) = slot.child() {
             let is_stored = slot.fd_store.has_mount();
-            process.signal(if is_stored { Signal::USR2 } else { Signal::TERM });
+            process.signal(slot.fd_store.restart_signal());
             let data = slot.node.data();
             if !ends_by_itself(process, (!is_stored).then_some(&data)).await {
                 process.signal(Signal::KILL);
@@ -288,10 +314,7 @@ impl Cluster<'_> {
         if !slot.fd_store.has_mount() {
             mounts::detach(&slot.node.mount());
         }
-        let process = Process::start(&slot.node.program(), &slot.fd_store)?;
-        let pid = process.pid;
-        slot.process = Some(process);
-        slot.ended = None;
+        let pid = slot.start()?;
         self.until_ready(&[index]).await?;
         self.write_ready()?;
         let writes = match (self.has_majority(), &self.witness) {
@@ -304,8 +327,8 @@ impl Cluster<'_> {
     }
 
     fn has_majority(&self) -> bool {
-        let nodes = self.slots.iter().filter_map(|slot| slot.process.as_ref());
-        let running = nodes.filter(|process| process.ended().is_none()).count();
+        let nodes = self.slots.iter().filter_map(Slot::child);
+        let running = nodes.filter(|process| process.exit().is_none()).count();
         running >= QuorumSet::size(self.slots.len())
     }
 
@@ -322,10 +345,11 @@ impl Cluster<'_> {
             for (_, slot) in slots.filter(|(index, _)| indexes.contains(index)) {
                 let Some(process) = &slot.process else { continue };
                 let name = &slot.node.name;
-                if let Some(End { how, .. }) = process.ended() {
+                if let Some(how) = process.child.exit() {
                     slot.ended = Some(Instant::now());
+                    slot.stop_agent(Signal::USR1);
                     let log = slot.node.log();
-                    let tail = process.tail(&log);
+                    let tail = process.tail();
                     let why = format!(
                         "{name} ended while starting ({how}); the end of {}:",
                         log.display()
@@ -353,8 +377,7 @@ impl Cluster<'_> {
     }
 
     fn write_ready(&self) -> Result<(), Failure> {
-        let nodes =
-            self.slots.iter().filter_map(|slot| Some((slot.node, slot.process.as_ref()?.pid)));
+        let nodes = self.slots.iter().filter_map(|slot| Some((slot.node, slot.child()?.pid())));
         ready::write(&self.layout.ready_file(), nodes, self.witness.as_ref())
     }
 
@@ -371,8 +394,8 @@ impl Cluster<'_> {
         for process in self.processes() {
             process.signal(Signal::KILL);
         }
-        for slot in &mut self.slots {
-            slot.guards.kill();
+        for slot in &self.slots {
+            slot.stop_agent(Signal::USR1);
         }
         detach_all(self.layout);
         let all_ended = async {
@@ -386,8 +409,8 @@ impl Cluster<'_> {
 
     /// The applications stop first, because they need their nodes for that. Returns whether the nodes ended in time.
     async fn stop_in_order(&mut self) -> bool {
-        for slot in &mut self.slots {
-            slot.guards.stop();
+        for slot in &self.slots {
+            slot.stop_agent(Signal::TERM);
         }
         if tokio::time::timeout(STOP_TIMEOUT, self.until_guards_ended()).await.is_err() {
             say(&format!("not all applications ended within {STOP_TIMEOUT:?}"));
@@ -398,18 +421,18 @@ impl Cluster<'_> {
         tokio::time::timeout(STOP_TIMEOUT, self.until_ended()).await.is_ok()
     }
 
-    async fn until_guards_ended(&mut self) {
-        while !self.slots.iter_mut().all(|slot| slot.guards.have_ended()) {
+    async fn until_guards_ended(&self) {
+        while self.slots.iter().any(Slot::has_agent) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn processes(&mut self) -> impl Iterator<Item = &mut Process> {
-        let witness = self.witness.as_mut().and_then(|witness| witness.process.as_mut());
-        self.slots.iter_mut().filter_map(|slot| slot.process.as_mut()).chain(witness)
+    fn processes(&self) -> impl Iterator<Item = &Child> {
+        let witness = self.witness.as_ref().and_then(|witness| witness.process.as_ref());
+        self.slots.iter().filter_map(Slot::child).chain(witness.map(|process| &process.child))
     }
 
-    async fn until_ended(&mut self) {
+    async fn until_ended(&self) {
         for process in self.processes() {
             process.wait().await;
         }
@@ -418,7 +441,7 @@ impl Cluster<'_> {
 
 /// Waits for the process to exit, and returns false if it is stuck. `data` is its data directory if the fd store does
 /// not hold its mount, because a killed process may then wait forever for that mount.
-async fn ends_by_itself(process: &mut Process, data: Option<&Path>) -> bool {
+async fn ends_by_itself(process: &Child, data: Option<&Path>) -> bool {
     let deadline = Instant::now() + STOP_TIMEOUT;
     while Instant::now() < deadline {
         if tokio::time::timeout(POLL_INTERVAL, process.wait()).await.is_ok() {
@@ -433,9 +456,9 @@ async fn ends_by_itself(process: &mut Process, data: Option<&Path>) -> bool {
 
 async fn why_not_ready(node: &Node, has_majority: bool) -> Option<String> {
     let client = Client { address: Address::Tcp(node.api.to_string()), token: None };
-    match client.ask(Method::GET, "/readiness", None, PROBE_TIMEOUT).await {
-        Ok(answer) if answer.code.is_success() || !has_majority => None,
-        Ok(answer) => Some(answer.message()),
+    match client.receive_within(&CheckReadiness { lag: None }, PROBE_TIMEOUT).await {
+        Ok(_) => None,
+        Err(ClientError::Refused { message, .. }) => has_majority.then_some(message),
         Err(_) => Some("not up yet".to_owned()),
     }
 }

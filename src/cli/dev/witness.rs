@@ -6,14 +6,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use serde_json::json;
 use tokio::net::TcpStream;
 
 use super::layout::{Layout, Node};
-use crate::client::{Address, Client};
-use crate::supervision::{FdStore, NodeProgram, Process};
+use super::logs::LoggedChild;
+use crate::supervision::unmanaged_command;
 use crate::{Exit, Failure, file_failure};
-use litefs_py_base::members::Told;
+use litefs_py_api::Client;
+use litefs_py_api::requests::{AddWitness, Json, Timeout, WitnessBody};
+use litefs_py_supervision::{Program, StartError};
 use litefs_py_witness::TOKEN_FILE;
 
 pub const NAME: &str = "witness";
@@ -23,41 +24,39 @@ const ADDED_FILE: &str = "added";
 
 pub struct Witness {
     pub address: SocketAddr,
-    pub process: Option<Process>,
+    pub process: Option<LoggedChild>,
     dir: PathBuf,
-    /// It stays empty, because a witness has no mount.
-    fd_store: FdStore,
 }
 
 impl Witness {
     pub fn of(layout: &Layout) -> Result<Option<Self>, Failure> {
         let Some(port) = layout.witness_port else { return Ok(None) };
         let dir = layout.dir().join(NAME);
-        let fd_store = fs::create_dir_all(&dir).and_then(|()| FdStore::start(&dir));
-        let fd_store = fd_store.map_err(|error| file_failure("listen in", &dir, &error))?;
-        Ok(Some(Self { address: (Ipv4Addr::LOCALHOST, port).into(), process: None, dir, fd_store }))
+        fs::create_dir_all(&dir).map_err(|error| file_failure("make", &dir, &error))?;
+        Ok(Some(Self { address: (Ipv4Addr::LOCALHOST, port).into(), process: None, dir }))
     }
 
     /// Ends the present process, if there is one. Returns the id of the next one when that listens.
     pub async fn start(&mut self) -> Result<u32, Failure> {
-        if let Some(process) = &mut self.process {
-            process.signal(Signal::KILL);
-            process.wait().await;
+        if let Some(LoggedChild { child, .. }) = &self.process {
+            child.signal(Signal::KILL);
+            child.wait().await;
         }
         let data = self.dir.join("data");
         let listen = format!("--listen={}", self.address);
-        let arguments = vec![NAME.into(), "--data-dir".into(), data.into(), listen.into()];
-        let log = self.dir.join("log");
-        let program = NodeProgram { arguments, log: Some(log.clone()), applications: None };
-        let process = self.process.insert(Process::start(&program, &self.fd_store)?);
+        let arguments = [NAME.as_ref(), "--data-dir".as_ref(), data.as_os_str(), listen.as_ref()];
+        let command = unmanaged_command(&arguments).map_err(StartError::of("the witness"))?;
+        let process =
+            LoggedChild::start(Program::new("the witness", command), self.dir.join("log"))?;
+        let process = self.process.insert(process);
         while TcpStream::connect(self.address).await.is_err() {
-            if process.ended().is_some() {
-                let why = format!("the witness ended while starting:\n{}", process.tail(&log));
+            if process.child.exit().is_some() {
+                let why = format!("the witness ended while starting:\n{}", process.tail());
                 return Err(Failure::new(Exit::Unavailable, why));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        Ok(process.pid)
+        Ok(process.child.pid())
     }
 
     pub async fn add_once(&self, through: &Node) -> Result<(), Failure> {
@@ -68,9 +67,10 @@ impl Witness {
         }
         let token =
             fs::read_to_string(&file).map_err(|error| file_failure("read", &file, &error))?;
-        let client = Client { address: Address::Socket(through.socket()), token: None };
-        let body = json!({"address": self.address.to_string(), "token": token});
-        client.post::<Told>("/witness", Some(&body)).await?;
+        let body = Json(WitnessBody { address: self.address.to_string(), token });
+        Client::of_socket(through.socket())
+            .send(&AddWitness { body, timeout: Timeout::DEFAULT })
+            .await?;
         fs::write(&added, "").map_err(|error| file_failure("write", &added, &error))
     }
 }

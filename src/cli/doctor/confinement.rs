@@ -5,8 +5,8 @@ use std::path::Path;
 
 use rustix::process::geteuid;
 
-use litefs_py_base::config::{Config, EngineKind};
 use litefs_py_base::report::doctor::Check;
+use litefs_py_config::{Config, EngineKind};
 
 const PROFILE: &str = "etc/apparmor.d/fusermount3";
 /// The profile includes this file, which is for the administrator's own rules.

@@ -6,16 +6,15 @@
 
 use std::path::{Path, PathBuf};
 
-use hyper::Method;
-
-use super::client::{Address, Client, READ_TIMEOUT};
 use super::config_file::load_config;
 use super::output::{json, print, table};
 use super::target::Target;
 use super::{Exit, Failure, block_on};
-use litefs_py_base::config::{Config, ConfigView};
+use litefs_py_api::Client;
+use litefs_py_api::requests::{GetConfig, GetMetrics, GetStatus, ListMembers};
 use litefs_py_base::engine::{MemberStatus, Status};
 use litefs_py_base::report::doctor::{Check, State};
+use litefs_py_config::Config;
 use litefs_py_node::setup::{self, identity, named_files, network};
 
 pub mod cluster;
@@ -83,7 +82,7 @@ impl Environment {
             let config = Config::new("", 0, Vec::new());
             return Ok(Self { config, missing: Some(path), node: None, others: Vec::new() });
         };
-        let client = Client { address: Address::Socket(config.api.socket.clone()), token: None };
+        let client = Client::of_socket(config.api.socket.clone());
         let node = block_on(async { Ok(Running::ask(&client).await) })?;
         // The configuration file lists only the members from the time when it was written.
         let members: Vec<(String, String)> = match &node {
@@ -102,17 +101,17 @@ impl Running {
     /// Returns `None` if no node answers.
     async fn ask(client: &Client) -> Option<Self> {
         client.reachable().await.ok()?;
-        let members = client.get("/members").await.unwrap_or_default();
-        let metrics = client.ask(Method::GET, "/metrics", None, READ_TIMEOUT).await.ok();
+        let members = client.send(&ListMembers {}).await.unwrap_or_default();
+        let metrics = client.receive(&GetMetrics {}).await.ok();
         let metrics = metrics.map(|answer| String::from_utf8_lossy(&answer.body).into_owned());
         let number = |name: &str| -> Option<u64> {
             let line = metrics.as_deref()?.lines().find_map(|line| line.strip_prefix(name))?;
             line.trim().parse().ok()
         };
         let files = number("process_open_fds ").zip(number("process_max_fds "));
-        let view = client.get::<ConfigView>("/config").await.ok();
+        let view = client.send(&GetConfig {}).await.ok();
         let config = view.and_then(|view| serde_json::from_value(view.running).ok());
-        Some(Self { members, files, status: client.get("/cluster").await.ok(), config })
+        Some(Self { members, files, status: client.send(&GetStatus {}).await.ok(), config })
     }
 }
 

@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use crate::dev::machine_of;
-use litefs_py_base::config::{Config, EngineKind, Immutable};
 use litefs_py_base::report::doctor::Check;
+use litefs_py_config::{Config, EngineKind, Immutable};
 use litefs_py_node::{BareRecord, Protection, aside_of, is_fuse_mounted};
 use litefs_py_store::bare;
 

@@ -1,8 +1,8 @@
 //! Checks that somebody would hear of a problem.
 
-use litefs_py_base::config::Config;
 use litefs_py_base::engine::{ProblemKind, Safety};
 use litefs_py_base::report::doctor::Check;
+use litefs_py_config::Config;
 
 pub fn inspect(config: &Config, safety: &Safety) -> Vec<Check> {
     let mut checks = Vec::new();

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use litefs_py_base::config::{Config, EngineKind};
 use litefs_py_base::report::doctor::Check;
+use litefs_py_config::{Config, EngineKind};
 
 const NAME: &str = "requests";
 const SAMPLING_TIME: Duration = Duration::from_millis(30);

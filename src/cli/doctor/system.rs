@@ -4,9 +4,9 @@ use std::path::Path;
 
 use rustix::process::{Resource, geteuid, getrlimit};
 
-use litefs_py_base::config::{Config, Passthrough};
 use litefs_py_base::procfs::{pids, program_of};
 use litefs_py_base::report::doctor::Check;
+use litefs_py_config::{Config, Passthrough};
 
 /// The first version of Linux with FUSE passthrough.
 const PASSTHROUGH: (u32, u32) = (6, 9);

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use super::*;
-use litefs_py_base::config::{Immutable, example};
+use litefs_py_config::{Immutable, example};
 
 const NODE_IS_STOPPED: bool = false;
 const NODE_RUNS: bool = true;
@@ -153,7 +153,7 @@ fn the_members_come_from_the_cluster() {
     config.mesh.listen.set_port(1);
     config.api.listen.set_port(2);
     let path = directory.path().join("config.yml");
-    fs::write(&path, litefs_py_base::config::show(&config).unwrap()).unwrap();
+    fs::write(&path, litefs_py_config::show(&config).unwrap()).unwrap();
     fs::create_dir(&config.data_dir).unwrap();
     let members = r#"{"members": {"1": {"name": "n1", "address": "127.0.0.1:1"},
                                   "4": {"name": "n4", "address": "127.0.0.1:9"}},

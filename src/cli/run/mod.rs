@@ -6,12 +6,13 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use hyper::{Method, StatusCode};
+use hyper::StatusCode;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use super::client::READ_TIMEOUT;
 use super::target::Target;
 use super::{Exit, Failure, block_on, logging};
+use litefs_py_api::ClientError;
+use litefs_py_api::requests::{Barrier, GetApplication, Timeout};
 use litefs_py_base::applications::check_name;
 use litefs_py_guard::{
     self as guard, Departure, GuardError, Isolation, Options, Payload, Running, Settings, Station,
@@ -120,7 +121,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 }
 
 pub async fn open_station(target: &Target, name: &str) -> Result<Station, Failure> {
-    let api = ApiNode { client: target.client().await?, path: format!("/applications/{name}") };
+    let api = ApiNode { client: target.client().await?, name: name.to_owned() };
     Ok(Station::new(Arc::new(api))?)
 }
 
@@ -164,10 +165,10 @@ pub fn check_permit(args: &PermitArgs) -> Result<(), Failure> {
     let is_forgotten = |name: &String| {
         let asked = block_on(async {
             let client = args.target.client().await?;
-            client.post::<serde_json::Value>("/barrier", None).await?;
-            client.ask(Method::GET, &format!("/applications/{name}"), None, READ_TIMEOUT).await
+            client.send(&Barrier { timeout: Timeout::DEFAULT }).await?;
+            Ok(client.send(&GetApplication { name: name.clone(), after: None }).await)
         });
-        asked.is_ok_and(|answer| answer.code == StatusCode::NOT_FOUND)
+        matches!(asked, Ok(Err(ClientError::Refused { code: StatusCode::NOT_FOUND, .. })))
     };
     if let Some(name) = &args.application {
         guard::holding::await_firewall(name).map_err(|error| {

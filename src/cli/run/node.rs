@@ -3,11 +3,15 @@
 use std::io;
 use std::net::IpAddr;
 
-use hyper::{Method, StatusCode};
+use hyper::StatusCode;
 use serde::de::DeserializeOwned;
 
-use crate::client::{Address, Answer, Client, READ_TIMEOUT};
-use crate::{Exit, Failure};
+use crate::Failure;
+use litefs_py_api::requests::{
+    ConnectToInstance, GetApplication, Json, ReportInstance, SettleChanges,
+};
+use litefs_py_api::{Address, Client, ClientError, READ_TIMEOUT};
+use litefs_py_api::{Received, Request};
 use litefs_py_base::applications::{
     ApplicationError, ApplicationStatus, CHUNKED_TUNNEL, GuardAnswer, GuardReport, SettleRequest,
     Settled,
@@ -20,21 +24,26 @@ use litefs_py_mesh::relay::Side;
 /// The node's API, for one application.
 pub struct ApiNode {
     pub client: Client,
-    pub path: String,
+    pub name: String,
 }
 
 impl ApiNode {
-    fn read<T: DeserializeOwned>(
+    async fn send<R: Request<Answer: DeserializeOwned>>(
         &self,
-        answer: Result<Answer, Failure>,
-    ) -> Result<T, ApplicationError> {
-        let answer = answer.map_err(|failure| ApplicationError::Unavailable(failure.message))?;
-        answer.read(&self.client.address).map_err(|failure| match failure.exit {
-            Exit::TryAgain | Exit::Software => ApplicationError::Unavailable(answer.message()),
-            Exit::NoInput => ApplicationError::Refused(
-                "this node runs a version of litefs-py that has no applications; upgrade all members first".into(),
-            ),
-            _ => ApplicationError::Refused(answer.message()),
+        request: R,
+    ) -> Result<R::Answer, ApplicationError> {
+        let received = self.client.receive_within(&request, READ_TIMEOUT).await;
+        received.and_then(Received::decode).map_err(|error| match error {
+            ClientError::Refused { code: StatusCode::NOT_FOUND, message, .. } => {
+                ApplicationError::Unknown(message)
+            }
+            ClientError::Refused { code, message, .. }
+                if code.is_server_error() || code == StatusCode::REQUEST_TIMEOUT =>
+            {
+                ApplicationError::Unavailable(message)
+            }
+            ClientError::Refused { message, .. } => ApplicationError::Refused(message),
+            error => ApplicationError::Unavailable(Failure::from(error).message),
         })
     }
 }
@@ -44,11 +53,7 @@ impl Node for ApiNode {
         &'a self,
         report: &'a GuardReport,
     ) -> BoxedFuture<'a, Result<GuardAnswer, ApplicationError>> {
-        Box::pin(async move {
-            let body = serde_json::to_string(report).ok();
-            let path = format!("{}/reports", self.path);
-            self.read(self.client.ask(Method::POST, &path, body, READ_TIMEOUT).await)
-        })
+        Box::pin(self.send(ReportInstance { name: self.name.clone(), body: Json(report.clone()) }))
     }
 
     fn counters(&self, epoch: u64) -> io::Result<Counters> {
@@ -61,18 +66,11 @@ impl Node for ApiNode {
     }
 
     fn settle(&self, request: SettleRequest) -> BoxedFuture<'_, Result<Settled, ApplicationError>> {
-        Box::pin(async move {
-            let body = serde_json::to_string(&request).ok();
-            let path = format!("{}/syncs", self.path);
-            self.read(self.client.ask(Method::POST, &path, body, READ_TIMEOUT).await)
-        })
+        Box::pin(self.send(SettleChanges { name: self.name.clone(), body: Json(request) }))
     }
 
     fn watch(&self, after: u64) -> BoxedFuture<'_, Result<ApplicationStatus, ApplicationError>> {
-        Box::pin(async move {
-            let path = format!("{}?after={after}", self.path);
-            self.read(self.client.ask(Method::GET, &path, None, READ_TIMEOUT).await)
-        })
+        Box::pin(self.send(GetApplication { name: self.name.clone(), after: Some(after) }))
     }
 
     fn other<'a>(
@@ -80,13 +78,9 @@ impl Node for ApiNode {
         name: &'a str,
     ) -> BoxedFuture<'a, Result<Option<ApplicationStatus>, ApplicationError>> {
         Box::pin(async move {
-            match self
-                .client
-                .ask(Method::GET, &format!("/applications/{name}"), None, READ_TIMEOUT)
-                .await
-            {
-                Ok(answer) if answer.code == StatusCode::NOT_FOUND => Ok(None),
-                answer => self.read(answer).map(Some),
+            match self.send(GetApplication { name: name.to_owned(), after: None }).await {
+                Err(ApplicationError::Unknown(_)) => Ok(None),
+                status => status.map(Some),
             }
         })
     }
@@ -98,10 +92,11 @@ impl Node for ApiNode {
         client: IpAddr,
     ) -> BoxedFuture<'_, Result<Side, ApplicationError>> {
         Box::pin(async move {
-            let path = format!("{}/connections?epoch={epoch}&port={port}", self.path);
-            let upgraded = self.client.upgrade(&path, CHUNKED_TUNNEL, Some(client)).await;
-            let tunnel =
-                upgraded.map_err(|failure| ApplicationError::Unavailable(failure.message))?;
+            let request =
+                ConnectToInstance { name: self.name.clone(), epoch, port: Some(port as u64) };
+            let upgraded = self.client.upgrade(&request, CHUNKED_TUNNEL, Some(client)).await;
+            let tunnel = upgraded
+                .map_err(|error| ApplicationError::Unavailable(Failure::from(error).message))?;
             Ok(Side::tunnel(tunnel))
         })
     }

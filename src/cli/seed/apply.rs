@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use super::entry::{Entry, enter, has_joined};
 use super::host::OwnMachine;
-use super::progress::Progress;
 use crate::app::seeded;
 use crate::config_file::load_config;
+use crate::progress::StatusLine;
 use crate::{CONFIG_PATH, Exit, Failure, block_on, file_failure};
+use litefs_py_api::requests::{AddWitness, Json, Timeout, WitnessBody};
 use litefs_py_base::engine::Status;
-use litefs_py_base::members::Told;
 use litefs_py_base::not_added::{self, NotAdded};
 use litefs_py_guard::{systemctl, tool};
 use litefs_py_seed::exchange::{self, Host, State};
@@ -62,7 +62,7 @@ fn read(path: &Path) -> Result<Seed, Failure> {
 
 pub fn run(args: &Args) -> Result<(), Failure> {
     args.file.metadata().map_err(|error| file_failure("read", &args.file, &error))?;
-    let mut progress = Progress::default();
+    let mut progress = StatusLine::default();
     while let Some(version) = version_of(&args.file) {
         let is_current = || version_of(&args.file) == Some(version);
         let followed = read(&args.file).and_then(|seed| {
@@ -92,7 +92,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 fn follow(
     args: &Args,
     seed: Seed,
-    progress: &mut Progress,
+    progress: &mut StatusLine,
     is_current: impl Fn() -> bool,
 ) -> Result<(), Failure> {
     let sets_up_machine = args.whole_machine && !args.config.exists();
@@ -159,7 +159,7 @@ fn set_up_machine(seed: &Seed, machine: &Machine) -> Result<(), Failure> {
 }
 
 /// Takes the next step. Returns what the machine waits for, or `None` if nothing is left.
-fn advance(own: &OwnMachine, progress: &mut Progress) -> Result<Option<String>, Failure> {
+fn advance(own: &OwnMachine, progress: &mut StatusLine) -> Result<Option<String>, Failure> {
     if own.state().map_err(|why| Failure::new(Exit::Config, why))? == State::Blank {
         if let Entry::Waiting(why) = enter(own)? {
             return Ok(Some(why));
@@ -183,15 +183,17 @@ fn add_witness(own: &OwnMachine, status: &Status) -> Result<(), Failure> {
     let Some(witness) = own.seed.witness.as_ref().filter(|_| status.witness.is_none()) else {
         return Ok(());
     };
-    let body = serde_json::json!(witness);
-    let added =
-        block_on(async { own.target.client().await?.post::<Told>("/witness", Some(&body)).await });
+    let body = Json(WitnessBody { address: witness.address.clone(), token: witness.token.clone() });
+    let added = own.target.ask(&AddWitness { body, timeout: Timeout::DEFAULT });
     added.map(drop).map_err(|Failure { exit, message }| {
         Failure::new(exit, format!("cannot add the witness: {message}; it is tried again"))
     })
 }
 
-fn add_applications(own: &OwnMachine, progress: &mut Progress) -> Result<Option<String>, Failure> {
+fn add_applications(
+    own: &OwnMachine,
+    progress: &mut StatusLine,
+) -> Result<Option<String>, Failure> {
     let missing = seeded::serve_and_list_missing(&own.seed, &own.target)?;
     let data_dir = load_config(&own.target.config)?.data_dir;
     let mut reasons = not_added::read(&data_dir);

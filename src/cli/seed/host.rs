@@ -5,16 +5,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
-use serde_json::json;
 use tokio::sync::{Mutex, oneshot};
 
 use crate::config_file::load_config;
 use crate::output::tell;
 use crate::target::Target;
 use crate::{Exit, Failure, block_on};
-use litefs_py_base::config::{Config, EngineKind};
-use litefs_py_base::engine::{MemberStatus, Role, Status, Switchover};
+use litefs_py_api::requests::{
+    CreateToken, GetStatus, Json, ListMembers, RemoveMember, SwitchOver, SwitchoverBody, Timeout,
+    TokenBody,
+};
+use litefs_py_base::engine::{MemberStatus, Role, Status};
 use litefs_py_base::members::{MemberChange, Told};
+use litefs_py_config::{Config, EngineKind};
 use litefs_py_mesh::{SharedTls, listening_address, open_port};
 use litefs_py_node::DataDirectory;
 use litefs_py_seed::exchange::{self, Host, State};
@@ -51,7 +54,7 @@ impl OwnMachine {
     }
 
     pub async fn status(&self) -> Result<Status, Failure> {
-        self.target.client().await?.get("/cluster").await
+        self.target.send(&GetStatus {}).await
     }
 
     /// Passes the role of LiteFS's primary to this member, or else to any.
@@ -63,15 +66,15 @@ impl OwnMachine {
         if !is_litefs || self.status().await?.role != Role::Primary {
             return Err(later("is not the primary"));
         }
-        let body = json!({"to": to});
-        self.target.client().await?.post::<Switchover>("/switchover", Some(&body)).await.map(drop)
+        let body = Json(SwitchoverBody { to: to.map(str::to_owned) });
+        self.target.send(&SwitchOver { timeout: Timeout::DEFAULT, body }).await.map(drop)
     }
 
     async fn token_for(&self, machine: &Machine) -> Result<String, Failure> {
         let client = self.target.client().await?;
         let name = &machine.name;
         let later = |why: String| Err(Failure::new(Exit::TryAgain, why));
-        let members: Vec<MemberStatus> = client.get("/members").await?;
+        let members = client.send(&ListMembers {}).await?;
         match members.iter().find(|member| member.name == *name) {
             Some(old) if old.reachable => {
                 return later(format!("a member {name} is running at {}", old.address));
@@ -92,13 +95,15 @@ impl OwnMachine {
                     ));
                 }
                 tell(&format!("{name} has been reinstalled; removing the member that it was"));
-                if let Told::Accepted { what } = client.delete(&format!("/members/{name}")).await? {
+                let remove = RemoveMember { name: name.clone(), timeout: Timeout::DEFAULT };
+                if let Told::Accepted { what } = client.send(&remove).await? {
                     return later(what);
                 }
             }
             None => {}
         }
-        match client.post("/tokens", Some(&json!({"ttl": TOKEN_VALIDITY}))).await? {
+        let body = Json(TokenBody { learner: false, ttl: Some(TOKEN_VALIDITY.to_owned()) });
+        match client.send(&CreateToken { body, timeout: Timeout::DEFAULT }).await? {
             Told::Token { token, .. } => Ok(token),
             _ => Err(Failure::new(Exit::Software, "the node has not answered with a token")),
         }

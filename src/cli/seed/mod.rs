@@ -3,7 +3,6 @@
 mod apply;
 pub mod entry;
 pub mod host;
-pub mod progress;
 
 use std::path::PathBuf;
 

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use litefs_py_base::config::EngineKind;
+use litefs_py_config::EngineKind;
 
 #[derive(Debug, clap::Args)]
 #[group(skip)]

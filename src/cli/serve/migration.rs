@@ -1,4 +1,4 @@
-//! Runs the migration of `litefs-py serve` on one node at a time (Rule 190).
+//! Keeps the migrations of `litefs-py serve` on several nodes apart (Rule 190).
 //!
 //! With the embedded engine, a lock on the mount keeps the nodes apart. LiteFS has none, and only its primary can write. So
 //! there the primary's role is the lock: a node asks for it, and the primary keeps it until its own migration has ended.
@@ -7,72 +7,89 @@ use std::fs::File;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use tokio::sync::MutexGuard;
 use tokio::time::{sleep, timeout};
 
-use super::arguments::Args;
-use super::children::{Children, End};
 use super::readiness::{POLL_INTERVAL, wait_until_current};
-use super::setup::Setup;
-use crate::output::tell;
+use crate::progress::StatusLine;
 use crate::runtime::in_thread;
 use crate::seed::host::OwnMachine;
-use crate::seed::progress::Progress;
 use crate::{Failure, file_failure};
-use litefs_py_base::config::{Config, EngineKind};
 use litefs_py_base::engine::{Role, Status};
+use litefs_py_config::{Config, EngineKind};
 use litefs_py_seed::exchange::{Host, ask_for_handover};
+use litefs_py_supervision::Turn;
 
 const LOCK_FILE: &str = "litefs-py-migrate.lock";
 pub const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub async fn run(
-    args: &Args,
-    Setup { own, user, .. }: &Setup,
-    config: &Config,
-    children: &mut Children,
-) -> Result<(), End> {
-    let Some(command) = &args.migrate else { return Ok(()) };
-    if let Some(check) = &args.migrate_unless
-        && children.run("the check of the migration", &["sh", "-c", check], user).await? == 0
-    {
-        return Ok(());
-    }
-    let what = "the migration";
-    let migrate = async |children: &mut Children| {
-        // The node must show what the migration before this one has committed.
-        children.during(wait_until_current(own)).await?;
-        tell("migrating");
-        children.run(what, &["sh", "-c", command], user).await
-    };
-    let code = match config.engine {
-        EngineKind::Embedded => {
-            let _lock = children.during(lock(config.mount.path.join(LOCK_FILE))).await?;
-            migrate(children).await?
-        }
-        EngineKind::Litefs => {
-            let role = children.during(own.primary_role.lock()).await?;
-            let (lender, code) = loop {
-                let lender = children.during(become_primary(own)).await?;
-                let code = migrate(children).await?;
-                if code == 0 || own.status().await.is_ok_and(|it| it.role == Role::Primary) {
-                    break (lender, code);
-                }
-                tell("the migration has failed, and this node is no longer the primary");
-            };
-            drop(role);
-            if let Some(lender) = lender {
-                // Its application may be running, unlike ours. If this fails, the role stays here, which works too.
-                let _ = timeout(HANDOVER_TIMEOUT, own.give_up_primary_role(Some(&lender))).await;
+/// This node's turn to migrate, with what it holds meanwhile.
+pub struct MigrationTurn<'a> {
+    own: &'a OwnMachine,
+    exclusion: Exclusion<'a>,
+}
+
+enum Exclusion<'a> {
+    FileLock {
+        path: PathBuf,
+        held: Option<File>,
+    },
+    /// `lender` is the node that has handed the role over.
+    PrimaryRole {
+        held: Option<MutexGuard<'a, ()>>,
+        lender: Option<String>,
+    },
+}
+
+impl<'a> MigrationTurn<'a> {
+    pub fn new(own: &'a OwnMachine, config: &Config) -> Self {
+        let exclusion = match config.engine {
+            EngineKind::Embedded => {
+                Exclusion::FileLock { path: config.mount.path.join(LOCK_FILE), held: None }
             }
-            code
+            EngineKind::Litefs => Exclusion::PrimaryRole { held: None, lender: None },
+        };
+        Self { own, exclusion }
+    }
+}
+
+impl Turn for MigrationTurn<'_> {
+    async fn take(&mut self) {
+        match &mut self.exclusion {
+            Exclusion::FileLock { path, held } => *held = Some(lock(path.clone()).await),
+            Exclusion::PrimaryRole { held, lender } => {
+                if held.is_none() {
+                    *held = Some(self.own.primary_role.lock().await);
+                }
+                *lender = become_primary(self.own).await;
+            }
         }
-    };
-    if code == 0 { Ok(()) } else { Err(End::Exited { what, code }) }
+        wait_until_current(self.own).await;
+    }
+
+    async fn is_lost(&mut self) -> bool {
+        matches!(self.exclusion, Exclusion::PrimaryRole { .. })
+            && !self.own.status().await.is_ok_and(|status| status.role == Role::Primary)
+    }
+
+    async fn end(&mut self, _: i32) {
+        match &mut self.exclusion {
+            Exclusion::FileLock { held, .. } => *held = None,
+            Exclusion::PrimaryRole { held, lender } => {
+                *held = None;
+                if let Some(lender) = lender {
+                    // Its application may be running, unlike ours. If this fails, the role stays here, which works too.
+                    let _ = timeout(HANDOVER_TIMEOUT, self.own.give_up_primary_role(Some(lender)))
+                        .await;
+                }
+            }
+        }
+    }
 }
 
 /// If this node loses the lock, the children of this process can no longer write (docs/reference/files.md, "A lost lock").
 async fn lock(path: PathBuf) -> File {
-    let mut progress = Progress::default();
+    let mut progress = StatusLine::default();
     progress.report("waiting for the turn to migrate");
     loop {
         let path = path.clone();
@@ -92,7 +109,7 @@ async fn lock(path: PathBuf) -> File {
 
 /// Returns the node that has handed the role over, if one has.
 async fn become_primary(own: &OwnMachine) -> Option<String> {
-    let mut progress = Progress::default();
+    let mut progress = StatusLine::default();
     let mut lender = None;
     loop {
         match own.status().await {

@@ -4,17 +4,18 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
+use crate::progress::StatusLine;
 use crate::seed::entry::has_joined;
 use crate::seed::host::OwnMachine;
-use crate::seed::progress::Progress;
-use litefs_py_base::engine::{BarrierPassed, MemberRole, Status};
+use litefs_py_api::requests::{Barrier, Timeout};
+use litefs_py_base::engine::{MemberRole, Status};
 
 pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Waits until the node has all data, and is one of a cluster that most peers belong to. Before that, the application would
 /// show an empty database, or accept writes that the founder alone has.
 pub async fn wait_until_current(own: &OwnMachine) {
-    let mut progress = Progress::default();
+    let mut progress = StatusLine::default();
     loop {
         match check_current(own).await {
             Ok(()) => return,
@@ -32,7 +33,9 @@ async fn check_current(own: &OwnMachine) -> Result<(), &'static str> {
     if 2 * voters <= own.seed.machines.len() {
         return Err("most peers have joined");
     }
-    let barrier =
-        async { own.target.client().await?.post::<BarrierPassed>("/barrier", None).await };
-    barrier.await.map(drop).map_err(|_| "the node has caught up")
+    own.target
+        .send(&Barrier { timeout: Timeout::DEFAULT })
+        .await
+        .map(drop)
+        .map_err(|_| "the node has caught up")
 }

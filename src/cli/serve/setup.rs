@@ -9,7 +9,7 @@ use super::arguments::Args;
 use crate::config_file::{config_failure, load_config, load_own_config, read_bytes, read_file};
 use crate::seed::host::OwnMachine;
 use crate::{Exit, Failure, file_failure};
-use litefs_py_base::config::{self, Config, EngineKind, TlsSettings};
+use litefs_py_config::{self as config, Config, EngineKind, TlsSettings};
 use litefs_py_guard::{User, normalize};
 use litefs_py_mesh::write_private;
 use litefs_py_node::DataDirectory;

@@ -14,6 +14,7 @@ use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };
+use rustix::process::Signal;
 
 /// The most descriptors that a node may store. It has one for each FUSE worker.
 pub const DESCRIPTORS_MAX: usize = 8;
@@ -56,6 +57,11 @@ impl FdStore {
 
     pub fn has_mount(&self) -> bool {
         !self.stored.lock().is_empty()
+    }
+
+    /// The signal that ends the daemon for a restart. On SIGUSR2, it leaves its mount to the next daemon.
+    pub fn restart_signal(&self) -> Signal {
+        if self.has_mount() { Signal::USR2 } else { Signal::TERM }
     }
 
     /// Closes the stored descriptors. Programs that still wait for the mount get errors.

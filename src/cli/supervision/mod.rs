@@ -1,12 +1,12 @@
-//! Runs nodes as child processes, for `litefs-py dev` and `litefs-py node --restart`.
+//! Runs a node as a child process, for `litefs-py dev` and `litefs-py node --restart`.
 //!
-//! [`process`] is one such process, which dies with this one. [`fd_store`] holds its mount while it is down, and
-//! [`restarting`] starts it again.
+//! [`fd_store`] holds the node's mount while it is down, and [`inheriting`] gives that to the next daemon. [`restarting`] is
+//! `node --restart` itself. The crate `supervision` starts, signals and restarts the processes.
 
 mod fd_store;
-mod process;
+mod inheriting;
 mod restarting;
 
 pub use fd_store::FdStore;
-pub use process::{ChildArgs, End, NOT_INHERITED, NodeProgram, Process, run_child};
+pub use inheriting::{ChildArgs, node_program, run_child, unmanaged_command};
 pub use restarting::run;

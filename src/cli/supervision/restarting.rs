@@ -2,31 +2,23 @@
 
 use std::fs::{File, TryLockError};
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use rustix::process::{Signal, WaitOptions, wait};
-use tokio::signal::unix::{SignalKind, signal};
+use rustix::process::Signal;
+use tokio::signal::unix::SignalKind;
+use tokio::sync::mpsc;
 
 use super::fd_store::FdStore;
-use super::process::{NodeProgram, Process};
+use super::inheriting::node_program;
 use crate::config_file::load_config;
 use crate::output::tell;
-use crate::{Exit, Failure, block_on, file_failure};
-use litefs_py_base::Backoff;
+use crate::runtime::listen_for;
+use crate::{Exit, Failure, block_on, file_failure, logging};
+use litefs_py_config::LogLevel;
+use litefs_py_supervision::{Order, Service, reap_orphans};
 
-/// The delay before a node that exited by itself is restarted (`RestartSec` in the unit).
+/// The delay before a node that has ended by itself is restarted, as in its unit.
 const RESTART_DELAY: Duration = Duration::from_millis(100);
-
-/// The delay doubles up to this, until a node has run for as long.
-const RESTART_DELAY_MAX: Duration = Duration::from_secs(5);
-
-/// What a signal asks the supervisor to do with the node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Request {
-    /// The node gets this signal.
-    Stop(Signal),
-    Restart,
-}
 
 /// Runs the node until it is told to stop, or ends for good.
 ///
@@ -40,8 +32,8 @@ pub fn run(config: &Path) -> Result<(), Failure> {
     let fd_store = FdStore::start(&directory).map_err(|error| {
         Failure::new(Exit::OsError, format!("cannot listen in {}: {error}", directory.display()))
     })?;
-    let program = NodeProgram::node(config, None);
-    block_on(supervise(&program, &fd_store))
+    logging::init_plain(LogLevel::Info)?;
+    block_on(supervise(config, &fd_store))
 }
 
 /// Locks the data directory, because a second supervisor would take the socket to which the daemon sends its mount. On a
@@ -55,59 +47,37 @@ fn lock(directory: &Path) -> Result<File, Failure> {
     Ok(file)
 }
 
-async fn supervise(program: &NodeProgram, fd_store: &FdStore) -> Result<(), Failure> {
-    let listen = |kind| {
-        signal(kind).map_err(|error| {
-            Failure::new(Exit::OsError, format!("cannot listen for signals: {error}"))
-        })
+async fn supervise(config: &Path, fd_store: &FdStore) -> Result<(), Failure> {
+    let mut terminations = listen_for(SignalKind::terminate())?;
+    let mut interrupts = listen_for(SignalKind::interrupt())?;
+    let mut failures = listen_for(SignalKind::user_defined1())?;
+    let mut restarts = listen_for(SignalKind::user_defined2())?;
+    let (sender, orders) = mpsc::unbounded_channel();
+    let pass_signals_on = async {
+        loop {
+            // The service has the receiver for as long as this runs.
+            let _ = sender.send(tokio::select! {
+                _ = terminations.recv() => Order::Stop(Signal::TERM),
+                _ = interrupts.recv() => Order::Stop(Signal::TERM),
+                _ = failures.recv() => Order::Stop(Signal::USR1),
+                _ = restarts.recv() => Order::Restart(fd_store.restart_signal()),
+            });
+        }
     };
-    let mut term = listen(SignalKind::terminate())?;
-    let mut int = listen(SignalKind::interrupt())?;
-    let mut again = listen(SignalKind::user_defined2())?;
-    let mut failure = listen(SignalKind::user_defined1())?;
-    let mut backoff = Backoff::new(RESTART_DELAY, RESTART_DELAY_MAX);
-    loop {
-        // The first process of a container inherits the helpers of earlier daemons. tokio has no child at this moment.
-        while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}
-        let mut node = Process::start(program, fd_store)?;
-        let started = Instant::now();
-        let request = tokio::select! {
-            () = node.wait() => None,
-            _ = term.recv() => Some(Request::Stop(Signal::TERM)),
-            _ = int.recv() => Some(Request::Stop(Signal::TERM)),
-            _ = failure.recv() => Some(Request::Stop(Signal::USR1)),
-            _ = again.recv() => Some(Request::Restart),
-        };
-        match request {
-            Some(Request::Restart) if fd_store.has_mount() => node.signal(Signal::USR2),
-            Some(Request::Restart) => node.signal(Signal::TERM),
-            Some(Request::Stop(signal)) => node.signal(signal),
-            None => {}
-        }
-        node.wait().await;
-        let Some(end) = node.ended() else { continue };
-        if matches!(request, Some(Request::Stop(_))) || end.code == Some(Exit::Config as i32) {
-            return match end.code {
-                Some(0) => Ok(()),
-                code => std::process::exit(code.unwrap_or(Exit::Software as i32)),
-            };
-        }
-        if started.elapsed() >= RESTART_DELAY_MAX {
-            backoff.reset();
-        }
-        if request.is_none() {
-            let delay = backoff.next_delay();
-            tell(&format!(
-                "litefs-py: the node ended ({}); starting it again in {delay:?}",
-                end.how
-            ));
-            tokio::select! {
-                () = tokio::time::sleep(delay) => {}
-                _ = again.recv() => {}
-                _ = term.recv() => return Ok(()),
-                _ = int.recv() => return Ok(()),
-                _ = failure.recv() => return Ok(()),
-            }
-        }
+    let program = || node_program(config, fd_store);
+    let service = Service {
+        program,
+        final_code: Some(Exit::Config as i32),
+        restart_delay: RESTART_DELAY,
+        orders,
+    };
+    let exit = tokio::select! {
+        exit = service.run() => exit?,
+        never = pass_signals_on => never,
+        never = reap_orphans() => match never {},
+    };
+    match exit.map(litefs_py_supervision::ChildExit::code) {
+        None | Some(0) => Ok(()),
+        Some(code) => std::process::exit(code),
     }
 }

@@ -5,18 +5,15 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use hyper::Method;
-use serde::de::DeserializeOwned;
-use serde_json::Value;
-
 use super::turns::{Move, next_move};
 use crate::output::{print, tell};
 use crate::target::Target;
-use crate::{Exit, Failure, block_on, file_failure};
+use crate::{Exit, Failure, file_failure};
+use litefs_py_api::requests::{CanStop, Drain, GetStatus, ListApplications, Timeout, Undrain};
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
-use litefs_py_base::config::show_duration;
-use litefs_py_base::engine::{Status, StopCheck, UpgradeStage};
+use litefs_py_base::engine::{StopCheck, UpgradeStage};
 use litefs_py_base::upgrade::UpgradeClaim;
+use litefs_py_config::show_duration;
 use litefs_py_guard::systemctl;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -62,26 +59,16 @@ fn passing<T>(result: Result<T, Failure>) -> Result<Result<T, String>, Failure> 
 }
 
 impl Machine {
-    fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
-        block_on(async { self.target.client().await?.get(path).await })
-    }
-
     fn check_stop(&self) -> Result<StopCheck, Failure> {
-        self.get(&format!("/members/{}/can-stop", self.name))
+        self.target.ask(&CanStop { name: self.name.clone(), wipe: false })
     }
 
     fn ask_to_drain(&self) -> Result<(), Failure> {
-        self.change_drain(Method::POST)
+        self.target.ask(&Drain { name: self.name.clone(), timeout: Timeout::MAX }).map(drop)
     }
 
     fn ask_to_undrain(&self) -> Result<(), Failure> {
-        self.change_drain(Method::DELETE)
-    }
-
-    fn change_drain(&self, method: Method) -> Result<(), Failure> {
-        let path = format!("/members/{}/drain?timeout=60s", self.name);
-        block_on(async { self.target.client().await?.change::<Value>(method, &path, None).await })
-            .map(drop)
+        self.target.ask(&Undrain { name: self.name.clone(), timeout: Timeout::MAX }).map(drop)
     }
 
     pub fn turn_failure(&self, error: &std::io::Error) -> Failure {
@@ -143,7 +130,8 @@ impl Machine {
         }
         // An earlier attempt may have broken the node. Nothing relies on it then, and the command may repair it.
         let is_ready = || {
-            self.get::<Status>("/cluster")
+            self.target
+                .ask(&GetStatus {})
                 .is_ok_and(|it| it.stuck.is_none() && it.not_ready.is_empty())
         };
         let is_down = held.is_some() && !is_ready();
@@ -179,7 +167,7 @@ impl Machine {
             }
             // Another machine may have failed while the command ran.
             if is_ready()
-                || (!is_down && self.get::<Status>("/cluster").is_ok_and(|it| it.stuck.is_none()))
+                || (!is_down && self.target.ask(&GetStatus {}).is_ok_and(|it| it.stuck.is_none()))
             {
                 can_stop()?;
             }
@@ -213,7 +201,7 @@ impl Machine {
                     return Err(Failure::new(Exit::Unavailable, why));
                 }
                 (Move::Go | Move::Claim, None) => {
-                    let status: Status = self.get("/cluster")?;
+                    let status = self.target.ask(&GetStatus {})?;
                     let guarded =
                         status.applications.into_iter().filter(|it| it.guards.contains(&self.name));
                     let stage = UpgradeStage::Asking;
@@ -250,7 +238,7 @@ impl Machine {
         if !self.target.running_config()?.has_files() {
             return Ok(());
         }
-        let applications = || self.get::<Vec<ApplicationStatus>>("/applications");
+        let applications = || self.target.ask(&ListApplications {});
         let own = applications()?.into_iter().filter(|it| {
             matches!(it.state, ApplicationState::Running | ApplicationState::Starting)
         });
@@ -287,7 +275,7 @@ impl Machine {
     /// Waits until the machine serves as it did before, and passes the turn on.
     pub fn finish(&self, claim: &UpgradeClaim, outcome: &str) -> Result<(), Failure> {
         self.wait_for(|| {
-            let status: Status = self.get("/cluster")?;
+            let status = self.target.ask(&GetStatus {})?;
             if let Some(why) = status.stuck.as_ref().or(status.not_ready.first()) {
                 return Ok(Some(format!("the node is not ready: {why}")));
             }

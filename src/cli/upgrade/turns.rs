@@ -31,6 +31,7 @@ pub fn next_move(name: &str, check: &StopCheck) -> Move {
     {
         Move::GiveUp(stage.describe(other))
     } else if !check.can_stop || !check.unknown.is_empty() || !others.is_empty() {
+        cov_mark::hit!(upgrade_waits_for_the_others);
         // Of machines that ask at the same time, only the one with the first name keeps its claim.
         let yields =
             |(other, stage): (&String, _)| stage == &UpgradeStage::Asking && other.as_str() > name;
@@ -55,6 +56,7 @@ mod tests {
 
     #[test]
     fn a_machine_goes_only_when_all_have_answered_after_its_claim() {
+        cov_mark::check!(upgrade_waits_for_the_others);
         let keeps = |next| match next {
             Move::Wait { keeps_claim, .. } => keeps_claim,
             other => panic!("{other:?}"),

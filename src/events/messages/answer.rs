@@ -6,8 +6,8 @@ use serde_json::Value;
 use ureq::http::{StatusCode, Uri};
 
 use super::formats::shortened;
-use litefs_py_base::config::Format;
 use litefs_py_base::text::printable;
+use litefs_py_config::Format;
 
 const REASON_BYTES_MAX: usize = 200;
 

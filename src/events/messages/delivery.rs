@@ -12,8 +12,8 @@ use super::Message;
 use super::answer::Answer;
 use super::command::{self, CommandError};
 use super::formats::Post;
-use litefs_py_base::config::{Channel, Format, SecretUrl, UrlError};
 use litefs_py_base::text;
+use litefs_py_config::{Channel, Format, SecretUrl, UrlError};
 use litefs_py_mesh::{agent_for, certificate_advice};
 
 /// The timeout of a request or a command.

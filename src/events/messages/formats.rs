@@ -5,8 +5,8 @@ use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 
 use super::Message;
-use litefs_py_base::config::Format;
 use litefs_py_base::engine::SafetyLevel;
+use litefs_py_config::Format;
 
 /// ntfy makes an attachment of a text of 4,096 bytes, and Telegram refuses more than 4,096 characters.
 const TEXT_BYTES_MAX: usize = 4000;

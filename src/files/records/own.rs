@@ -104,6 +104,7 @@ impl OwnRecords {
     pub fn strand(&self, has_lost_commits: impl Fn(u64) -> bool) {
         let State { by_writer, stranded, .. } = &mut *self.state.lock();
         for (writer, records) in by_writer.iter().filter(|(it, _)| has_lost_commits(it.epoch)) {
+            cov_mark::hit!(records_follow_a_lost_commit);
             let first = records.iter().find(|record| record.follows_commit);
             stranded.extend(first.map(|first| (writer.clone(), first.number)));
         }

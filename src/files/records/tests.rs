@@ -88,6 +88,7 @@ fn the_next_daemon_has_a_prefix_of_the_records_whatever_is_left_of_the_journal()
 
 #[test]
 fn rule_211_no_record_outlives_a_commit_before_it_that_a_reboot_has_taken() {
+    cov_mark::check!(records_follow_a_lost_commit);
     let directory = tempfile::tempdir().unwrap();
     let records = load(&directory);
     for (number, follows_commit) in [(1, false), (2, true), (3, false)] {

@@ -447,6 +447,7 @@ impl<'a> Entries<'a> {
     /// tree.
     pub fn rename(&self, entry: &Entry, parent: FileId, name: &[u8]) -> Result<()> {
         if self.lineage(parent)?.iter().any(|(id, _)| *id == entry.id) {
+            cov_mark::hit!(move_into_itself_is_refused);
             return Err(Errno(libc::EINVAL));
         }
         self.check_free(parent, name)?;
@@ -491,6 +492,7 @@ mod tests {
     /// Rule 31: each of these changes was valid for the kernel that asked for it.
     #[test]
     fn a_change_that_conflicts_with_another_nodes_change_is_refused() {
+        cov_mark::check!(move_into_itself_is_refused);
         let sql = tree();
         let tables = on(&sql, 1, 0);
         let [a, b] =

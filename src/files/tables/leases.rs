@@ -44,6 +44,7 @@ impl<'a> LeaseTable<'a> {
                 && (self.entries.named(file)?.is_none()
                     || holder_of(&self.entries.path(file)?) != Some(node))
             {
+                cov_mark::hit!(lock_needs_a_lease);
                 nodes.insert(node);
             }
         }
@@ -94,6 +95,7 @@ mod tests {
     /// Rule 84: a lock that no epoch frees needs a lease, or it would outlive a dead machine.
     #[test]
     fn only_locks_outside_a_nodes_own_grants_need_a_lease() {
+        cov_mark::check!(lock_needs_a_lease);
         let sql = tree();
         let tables = on(&sql, 1, 0);
         let guarded = tables.entries().insert(ROOT, b"app", DIRECTORY, b"").unwrap();

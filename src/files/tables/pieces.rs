@@ -161,9 +161,11 @@ impl<'a> Pieces<'a> {
         }
         let add = "UPDATE pieces SET uses = uses + ?, expires_ns = ? WHERE id = ?";
         if self.transaction.run(add, [change, self.expires_ns(), id])? == 0 {
+            cov_mark::hit!(expired_piece_is_refused);
             return Err(FileError::PieceGone);
         }
         if is_patch(id) && self.uses(id)? == Some(change.max(0)) {
+            cov_mark::hit!(patch_uses_its_base);
             self.add_uses(self.base_of(id)?, change.signum())?;
         }
         Ok(())
@@ -275,6 +277,7 @@ mod tests {
     /// Rule 33: no version may refer to content that nobody has.
     #[test]
     fn a_piece_expires_after_its_last_file_and_is_not_used_again() {
+        cov_mark::check!(expired_piece_is_refused);
         let sql = tree();
         let tables = on(&sql, 1, 0);
         let [mut a, mut b, mut c] =
@@ -301,6 +304,7 @@ mod tests {
     /// Rule 85: the base must not expire beneath a file.
     #[test]
     fn a_chain_of_patches_keeps_its_base_and_expires_as_a_whole() {
+        cov_mark::check!(patch_uses_its_base);
         let sql = tree();
         let tables = on(&sql, 1, 0);
         let mut tidy = leader(&sql);

@@ -47,7 +47,10 @@ impl Vacancy {
     fn without_asking(self, demand: Demand) -> Option<Self> {
         match (self, demand) {
             (_, Demand::Held) => Some(Self::Free),
-            (Self::Refused(_), Demand::Wanted) => Some(self),
+            (Self::Refused(_), Demand::Wanted) => {
+                cov_mark::hit!(refused_address_stays_refused);
+                Some(self)
+            }
             _ => None,
         }
     }
@@ -104,6 +107,7 @@ mod tests {
     /// Rule 163: otherwise a copy for tests takes the address of production while that moves.
     #[test]
     fn a_refused_address_is_not_asked_for_again_while_it_is_wanted() {
+        cov_mark::check!(refused_address_stays_refused);
         let refused = Vacancy::Refused(Rival([1; 6]));
         assert_eq!(refused.without_asking(Demand::Wanted), Some(refused));
         assert_eq!(refused.without_asking(Demand::Stopped), None);

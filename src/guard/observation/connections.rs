@@ -6,10 +6,11 @@ use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::time::Duration;
 
+use netlink_packet_core::{DefaultMessage, NLM_F_DUMP, NlasIterator, parse_ip, parse_u32};
 use rustix::net::netlink::SOCK_DIAG;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use crate::address::netlink::{find_attribute, ip_of, request_to, u32_at};
+use crate::address::netlink::request_to;
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const INET_DIAG_INFO: u8 = 2;
@@ -35,16 +36,25 @@ pub struct Connection {
     pub owes_answer: bool,
 }
 
+fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
+    parse_u32(bytes.get(at..at + 4)?).ok()
+}
+
 fn parse(message: &[u8]) -> Option<Connection> {
     let ip_bytes = if i32::from(*message.first()?) == libc::AF_INET { 4 } else { 16 };
     let address = |port_at: usize, ip_at: usize| {
         let port = u16::from_be_bytes(*message.get(port_at..)?.first_chunk()?);
-        Some(SocketAddr::new(ip_of(message.get(ip_at..ip_at + ip_bytes)?)?.to_canonical(), port))
+        Some(SocketAddr::new(
+            parse_ip(message.get(ip_at..ip_at + ip_bytes)?).ok()?.to_canonical(),
+            port,
+        ))
     };
     let is_open = matches!(*message.get(1)?, ESTABLISHED | CLOSE_WAIT);
     let (unread_bytes, unsent_bytes) = (u32_at(message, 56)?, u32_at(message, 60)?);
     // A connection that has ended has no `tcp_info`.
-    let info = find_attribute(message, MESSAGE_BYTES, INET_DIAG_INFO.into()).unwrap_or_default();
+    let mut attributes = NlasIterator::new(message.get(MESSAGE_BYTES..)?).ok()?;
+    let info = attributes.find(|attribute| attribute.kind() == u16::from(INET_DIAG_INFO));
+    let info = info.map_or_default(|attribute| attribute.value());
     let [sent_ago_ms, received_ago_ms, segments_in, segments_out] =
         [44, 52, 152, 156].map(|at| u32_at(info, at).unwrap_or(0));
     let is_asked = segments_in > 0 && (segments_out == 0 || received_ago_ms < sent_ago_ms);
@@ -64,8 +74,9 @@ pub fn of_machine() -> io::Result<Vec<Connection>> {
         let wanted =
             [family.cast_unsigned() as u8, libc::IPPROTO_TCP as u8, 1 << (INET_DIAG_INFO - 1), 0];
         let body = [&wanted[..], &(!UNCONNECTED_STATES).to_ne_bytes(), &[0; ID_BYTES]].concat();
-        let messages = request_to(Some(SOCK_DIAG), SOCK_DIAG_BY_FAMILY, libc::NLM_F_DUMP, &body)?;
-        all.extend(messages.iter().filter_map(|message| parse(message)));
+        let query = DefaultMessage::new(SOCK_DIAG_BY_FAMILY, body);
+        let messages = request_to(Some(SOCK_DIAG), query, NLM_F_DUMP)?;
+        all.extend(messages.iter().filter_map(|message| parse(message.payload())));
     }
     Ok(all)
 }

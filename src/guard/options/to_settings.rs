@@ -15,7 +15,7 @@ use crate::places::{Choices, normalize};
 use crate::settings::{Settings, Workload};
 use crate::systemd::Units;
 use litefs_py_base::applications::{ApplicationOptions, OptionFault, check_guard, is_valid_name};
-use litefs_py_base::config::Config;
+use litefs_py_config::Config;
 
 // The help of the options states these too.
 const HEALTH_INTERVAL: Duration = Duration::from_secs(10);

@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 
 use crate::address::AddressSpec;
 use crate::systemd::Unit;
-use litefs_py_base::config::{parse_duration, show_duration};
+use litefs_py_config::{parse_duration, show_duration};
 
 const ENDPOINT_ADVICE: &str = "write it as :3000 or 127.0.0.1:3000";
 

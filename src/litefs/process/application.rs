@@ -7,15 +7,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
-use tokio::process::{Child, Command};
-use tokio::time::{sleep, timeout};
+use rustix::process::Signal;
+use tokio::time::sleep;
 
-use super::exit::code_of;
 use super::start::Start;
 use crate::node::Litefs;
 use crate::positions::holds_all_of;
 use crate::settings::Settings;
+use litefs_py_supervision::{
+    self as supervision, Migration, Outcome, Program, StartError, Turn, child_command,
+};
 
 /// The interval between checks whether the node is ready.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -25,85 +26,76 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the primary may take to report its positions.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The application's process, or that of a command before it.
+type Words = Vec<String>;
+type MakeProgram = fn(&str, &Words) -> Result<Program, StartError>;
+
+/// The application of a node, with the commands before it.
 pub struct Application {
     litefs: Arc<Litefs>,
-    child: Option<Child>,
+    processes: supervision::Application<MakeProgram>,
 }
 
 impl Application {
     #[must_use]
     pub fn new(litefs: &Arc<Litefs>) -> Self {
-        Self { litefs: Arc::clone(litefs), child: None }
+        let program: MakeProgram = |name, words| {
+            Ok(Program::new(name, child_command(words).map_err(StartError::of(name))?))
+        };
+        Self { litefs: Arc::clone(litefs), processes: supervision::Application::new(program) }
     }
 
     /// Runs the commands once the node is ready, and returns the exit code with which the node has to end. If there is
     /// none, this never returns.
-    ///
-    /// # Errors
-    /// No process can be started.
-    pub async fn run(&mut self) -> std::io::Result<i32> {
-        let litefs = Arc::clone(&self.litefs);
+    pub async fn run(&mut self) -> Result<i32, StartError> {
+        let litefs = &self.litefs;
         let Settings { promote, before_exec, exec, exit_on_error, .. } = litefs.settings();
         if !promote && before_exec.is_empty() && exec.is_empty() {
             return std::future::pending().await;
         }
-        until_current(&litefs).await;
+        until_current(litefs).await;
         let is_candidate = litefs.is_candidate();
-        if *promote && is_candidate {
-            litefs.promote("litefs.promote").await;
+        let steps = before_exec.iter().filter(|step| is_candidate || !step.if_candidate);
+        let migration = Migration { check: None, commands: steps.map(|it| &it.command).collect() };
+        let mut turn = Promotion { litefs, is_wanted: *promote && is_candidate };
+        let command = (!exec.is_empty()).then_some(exec);
+        match self.processes.run(Some(migration), &mut turn, command).await? {
+            Outcome::MigrationFailed(_) if !exit_on_error => std::future::pending().await,
+            Outcome::MigrationFailed(code) | Outcome::Exited(code) => Ok(code),
         }
-        for step in before_exec.iter().filter(|step| is_candidate || !step.if_candidate) {
-            let code = self.run_command(&step.command).await?;
-            if code == 0 {
-                continue;
-            }
-            tracing::error!(
-                command = step.command.join(" "),
-                code,
-                "a command of litefs.before_exec has failed"
-            );
-            if *exit_on_error {
-                return Ok(code);
-            }
-            let why = format!("a command of litefs.before_exec has ended with exit code {code}");
-            *litefs.process.start.lock() = Start::Failed(why);
-            return std::future::pending().await;
-        }
-        *litefs.process.start.lock() = Start::NeedsNothing;
-        if exec.is_empty() {
-            return std::future::pending().await;
-        }
-        self.run_command(exec).await
-    }
-
-    async fn run_command(&mut self, command: &[String]) -> std::io::Result<i32> {
-        tracing::info!(command = command.join(" "), "starting a command of the application");
-        let status = self.child.insert(spawn(command)?).wait().await?;
-        self.child = None;
-        Ok(code_of(status))
     }
 
     /// Sends a signal to the application, and waits until it has ended.
     pub async fn stop(&mut self, signal: Signal) {
-        let Some(mut child) = self.child.take() else { return };
-        let pid = child.id().and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
-        if let Some(pid) = pid {
-            // This fails if the process has just ended.
-            let _ = kill_process(pid, signal);
+        self.processes.stop(signal, STOP_TIMEOUT).await;
+    }
+}
+
+/// The turn of a node that makes itself the primary, and stays that until its commands have ended (Rule 186).
+struct Promotion<'a> {
+    litefs: &'a Arc<Litefs>,
+    is_wanted: bool,
+}
+
+impl Turn for Promotion<'_> {
+    async fn take(&mut self) {
+        if self.is_wanted {
+            self.litefs.promote("litefs.promote").await;
         }
-        match timeout(STOP_TIMEOUT, child.wait()).await {
-            Ok(Ok(status)) => tracing::info!(code = code_of(status), "the application has ended"),
-            Ok(Err(error)) => tracing::warn!(%error, "cannot wait for the application"),
-            Err(_) => {
-                tracing::warn!(
-                    "the application has not stopped within {STOP_TIMEOUT:?}; killing it"
-                );
-                if let Err(error) = child.kill().await {
-                    tracing::warn!(%error, "cannot kill the application");
-                }
-            }
-        }
+    }
+
+    /// LiteFS itself never repeats a command, so these need not expect that.
+    async fn is_lost(&mut self) -> bool {
+        false
+    }
+
+    async fn end(&mut self, code: i32) {
+        *self.litefs.process.start.lock() = if code == 0 {
+            Start::NeedsNothing
+        } else {
+            let why = format!("a command of litefs.before_exec has ended with exit code {code}");
+            tracing::error!("{why}");
+            Start::Failed(why)
+        };
     }
 }
 
@@ -128,14 +120,4 @@ async fn until_current(litefs: &Litefs) {
         }
         sleep(POLL_INTERVAL).await;
     }
-}
-
-/// Starts a process that the kernel kills when the daemon ends, so that no application writes to a
-/// dead mount.
-fn spawn(command: &[String]) -> std::io::Result<Child> {
-    Command::new(litefs_py_base::procfs::own_program()?)
-        .args(["dev-child", "--parent", &std::process::id().to_string(), "--"])
-        .args(command)
-        .kill_on_drop(true)
-        .spawn()
 }

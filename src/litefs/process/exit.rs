@@ -1,14 +1,6 @@
 //! Exit codes of processes.
 
-use std::os::unix::process::ExitStatusExt;
-use std::process::ExitStatus;
-
 use super::guard::SILENT;
-
-/// The exit code; or 128 plus the number of the signal that ended the process, as in a shell.
-pub fn code_of(status: ExitStatus) -> i32 {
-    status.code().or(status.signal().map(|signal| 128 + signal)).unwrap_or(1)
-}
 
 /// Explains an exit code of LiteFS to users.
 pub fn explain(code: i32) -> String {

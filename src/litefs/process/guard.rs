@@ -12,15 +12,15 @@
 use std::ffi::OsString;
 use std::io;
 use std::os::fd::AsFd;
-use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 
-use litefs_py_base::procfs::{Stat, own_program};
+use litefs_py_base::procfs::Stat;
+use litefs_py_supervision::{child_command, exit_code};
 
 /// The interval at which the daemon sends a byte.
 pub const BEAT: Duration = Duration::from_millis(100);
@@ -42,11 +42,7 @@ pub const SILENT: i32 = 124;
 /// # Errors
 /// The command could not be started or watched.
 pub fn run(command: &[OsString], pid_file: &Path, silence: Duration) -> io::Result<i32> {
-    let mut child = Command::new(own_program()?)
-        .args(["dev-child", "--parent", &std::process::id().to_string(), "--"])
-        .args(command)
-        .stdin(Stdio::null())
-        .spawn()?;
+    let mut child = child_command(command)?.stdin(Stdio::null()).spawn()?;
     let watched = watch(&mut child, pid_file, silence);
     if watched.is_err() {
         // It must not run without the guard.
@@ -57,7 +53,7 @@ pub fn run(command: &[OsString], pid_file: &Path, silence: Duration) -> io::Resu
     if watched? {
         return Ok(SILENT);
     }
-    Ok(status.code().or(status.signal().map(|signal| 128 + signal)).unwrap_or(1))
+    Ok(exit_code(status))
 }
 
 /// Waits until the process ends. Returns whether the daemon was silent.
@@ -147,12 +143,12 @@ mod tests {
         let file = directory.path().join("pid");
         let timeout = Duration::from_secs(5);
         end_leftover(&file, timeout).unwrap();
-        let mut other = Command::new("sleep").arg("60").spawn().unwrap();
+        let mut other = std::process::Command::new("sleep").arg("60").spawn().unwrap();
         std::fs::write(&file, format!("{} 1", other.id())).unwrap();
         end_leftover(&file, timeout).unwrap();
         assert_eq!(other.try_wait().unwrap(), None, "another process has this id now");
         std::fs::write(&file, identity(other.id()).unwrap()).unwrap();
         end_leftover(&file, timeout).unwrap();
-        assert_eq!(other.wait().unwrap().signal(), Some(9));
+        assert_eq!(exit_code(other.wait().unwrap()), 128 + 9);
     }
 }

@@ -16,7 +16,7 @@ use tokio::process::{Child, ChildStdin, Command};
 use tokio::task::{JoinError, JoinHandle};
 use tokio::time::{Instant, interval, sleep, timeout};
 
-use super::exit::{code_of, explain};
+use super::exit::explain;
 use super::guard::{ALIVE, BEAT, KILL, TERMINATE, end_leftover};
 use super::output::log_output;
 use super::program::{ProgramError, find};
@@ -28,6 +28,7 @@ use crate::{sockets, timing};
 use litefs_py_base::clock::unix_seconds;
 use litefs_py_base::{Backoff, DatabaseName, Position, durable, procfs};
 use litefs_py_logic::cluster::End;
+use litefs_py_supervision::exit_code;
 
 /// The interval between requests for LiteFS's status.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -159,7 +160,7 @@ impl Litefs {
         self.update_wal_indexes().await;
         // The outputs are closed only when both the guard and LiteFS are gone.
         let code = match (status, outputs_closed) {
-            (Ok(Ok(status)), Ok(_)) => code_of(status),
+            (Ok(Ok(status)), Ok(_)) => exit_code(status),
             (Ok(Err(error)), _) => return Err(RunError::Process(error)),
             _ => return Err(RunError::StillRunning),
         };

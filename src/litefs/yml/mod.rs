@@ -10,7 +10,7 @@ mod text;
 use std::time::Duration;
 
 use self::file::{Command, Exec, File, GoDuration};
-use litefs_py_base::config::{
+use litefs_py_config::{
     Config, ConfigError, EngineKind, LITEFS_TTL_MAX, LITEFS_TTL_MIN, LogFormat, LogLevel, Member,
     Problem, StartCommand, parse_yaml,
 };

@@ -1,5 +1,5 @@
 use super::*;
-use litefs_py_base::config::{parse, show_changed};
+use litefs_py_config::{parse, show_changed};
 
 fn options() -> ImportOptions {
     let cluster = "app".to_owned();

@@ -375,6 +375,7 @@ impl WalCapture {
             let same =
                 (header.page, header.commit) == (committed.header.page, committed.header.commit);
             if !same || last != self.body {
+                cov_mark::hit!(second_transaction_is_refused);
                 return Err(CaptureError::SecondTransaction { offset });
             }
             tip = next;

@@ -2,7 +2,7 @@
 
 use super::{Lease, Refused, State};
 use litefs_py_base::ClusterVersion;
-use litefs_py_base::config::EngineKind;
+use litefs_py_base::EngineKind;
 
 /// What the log says about the cluster's engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use super::applications::{ApplicationChange, OperationStep};
 use super::{Authority, Claims, Cursors, Imported, LeaseChange, Refused, Registration};
+use litefs_py_base::EngineKind;
 use litefs_py_base::approvals::Approval;
-use litefs_py_base::config::EngineKind;
 use litefs_py_base::releases::OperationAction;
 use litefs_py_base::{ClusterVersion, DatabaseName, Incarnation, NodeId, Position};
 

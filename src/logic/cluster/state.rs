@@ -13,8 +13,8 @@ use super::{
     Batch, Change, Claims, Command, Commit, Cursors, Lease, Payload, Refusal, Refused,
     Registration, Registry, Resize, Setting, Settings, Verdict,
 };
+use litefs_py_base::EngineKind;
 use litefs_py_base::approvals::{Approval, Approvals};
-use litefs_py_base::config::EngineKind;
 use litefs_py_base::{
     ClusterVersion, DatabaseName, EntryId, Incarnation, NodeId, Position, TransactionId, Txid,
 };
@@ -266,6 +266,7 @@ impl State {
     fn approve(&mut self, name: &str, approval: &Approval) -> Result<(), Refused> {
         let revision = self.approvals.get(name).map_or(0, |present| present.revision);
         if revision.checked_add(1) != Some(approval.revision) {
+            cov_mark::hit!(stale_approval_is_refused);
             return Err(Refused::ApplicationChanged);
         }
         Arc::make_mut(&mut self.approvals).insert(name.to_owned(), approval.clone());
@@ -296,7 +297,10 @@ impl State {
             Some(Verdict::Refused(Refusal::Forgotten)) => {
                 return Effect::Refused(Refusal::Forgotten);
             }
-            Some(verdict) => return Effect::Duplicate(verdict),
+            Some(verdict) => {
+                cov_mark::hit!(judged_transaction_keeps_its_verdict);
+                return Effect::Duplicate(verdict);
+            }
             None => {}
         }
         let is_fenced =
@@ -321,6 +325,7 @@ impl State {
             Command::DeleteAt { database, base, .. }
                 if self.database(database).is_some_and(|now| now.position != *base) =>
             {
+                cov_mark::hit!(outdated_delete_is_refused);
                 Err(Refusal::Base)
             }
             Command::Delete { database, incarnation, .. }

@@ -55,6 +55,7 @@ impl Gate {
 
     /// Rule 205: nothing may build on the tail, and a COMMIT that has not returned fails.
     pub(super) fn tail_refused(&mut self, step: &mut Step<'_>) {
+        cov_mark::hit!(tail_is_refused);
         self.tail = Tail::Refused;
         self.doom(step);
         if let Some(hold) = self.hold.as_mut().filter(|hold| hold.phase == Phase::Syncing) {

@@ -492,6 +492,7 @@ fn rule_203_a_checkpoint_and_a_tail_exclude_each_other() {
 
 #[test]
 fn rule_205_a_refused_tail_is_undone_before_anything_else_is_applied() {
+    cov_mark::check!(tail_is_refused);
     let mut gate = with_tail();
     gate.step(&at(Mode::Wal), queued(2));
     assert!(!gate.step(&at(Mode::Wal), Event::TailRefused).contains(&Effect::UndoTail));
@@ -524,6 +525,7 @@ fn rule_210_the_commit_of_a_writer_that_dies_in_its_sync_stays_invisible_until_t
 
 #[test]
 fn rule_209_the_next_transaction_under_a_kept_lock_ends_the_last_one() {
+    cov_mark::check!(kept_lock_begins_a_new_hold);
     let mut gate = written(Mode::Wal);
     gate.step(&at(Mode::Wal), Event::Committed { incarnation: LIFE, index: 2 });
     assert!(!gate.shows(2));

@@ -99,6 +99,7 @@ impl Gate {
     /// The writer has kept its lock after a commit, and begins another transaction (Rule 209).
     pub(super) fn write_again(&mut self, step: &mut Step<'_>) {
         let Some(hold) = self.hold.filter(Hold::has_committed) else { return };
+        cov_mark::hit!(kept_lock_begins_a_new_hold);
         self.end_hold(step);
         let is_outdated = !self.queue.is_empty() || self.tail.is_refused();
         let phase = if is_outdated { Phase::Doomed } else { Phase::Writing };

@@ -18,7 +18,7 @@ use crate::identity::names;
 use crate::identity::token::{JoinToken, der_sha256};
 use crate::purpose::JOIN_ALPN;
 use crate::tls;
-use litefs_py_base::config::check_address;
+use litefs_py_base::member_address::check_address;
 
 /// The longest request and answer, in bytes.
 pub const MESSAGE_MAX: usize = 256 << 10;

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
+use litefs_py_base::EngineKind;
 use litefs_py_base::NodeId;
-use litefs_py_base::config::EngineKind;
 
 /// A difference of the clocks above this is reported, in milliseconds.
 pub const CLOCK_OFF: u64 = 10_000;

@@ -142,6 +142,7 @@ async fn the_handshake_reports_removals_and_unknown_members() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rule_152_a_release_is_admitted_until_the_version_is_raised_beyond_it() {
+    cov_mark::check!(outdated_release_is_refused);
     let ca = ca();
     let two = node_two(&ca).await;
     let hello = async |len| {

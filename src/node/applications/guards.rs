@@ -24,9 +24,10 @@ use litefs_py_base::engine::{ProblemKind, SafetyProblem};
 use litefs_py_commit::AllDatabases;
 use litefs_py_files::Files;
 use litefs_py_logic::cluster::applications::{Applications, Fenced, Grant, Guard, Report};
-use litefs_py_members::{Membership, NodeGroup, Tasks};
+use litefs_py_members::{Membership, NodeGroup};
 use litefs_py_mesh::client_source::DroppedClients;
 use litefs_py_mesh::open_requests::{Exchange, OpenRequests};
+use litefs_py_supervision::Tasks;
 
 /// A second guard of the same application is refused unless the first one has been silent for this long.
 const SILENCE_OF_DEAD_GUARD: Duration = Duration::from_millis(1500);

@@ -29,10 +29,10 @@ use litefs_py_base::applications::{
 };
 use litefs_py_base::approvals::Approvals;
 use litefs_py_base::engine::{BoxedFuture, SafetyProblem};
-use litefs_py_base::exec_ticket::ExecTicket;
 use litefs_py_base::releases::{
     OperationAction, OperationRequest, OperationStatus, ReleaseHistory,
 };
+use litefs_py_base::root_ticket::RootTicket;
 use litefs_py_commit::AllDatabases;
 use litefs_py_files::Files;
 use litefs_py_logic::cluster::applications::{Application, Applications, Goal, Worker};
@@ -185,12 +185,16 @@ impl ApplicationService {
         Ok(self.describe(&all, name).ok())
     }
 
-    /// Whether root has issued this ticket.
-    async fn redeem(&self, ticket: String) -> bool {
+    /// Fails unless root has issued this ticket. Access to the API is not enough to run code as root (Rule 80).
+    async fn require_root(&self, ticket: String, action: &str) -> Result<()> {
         let data_dir = self.data_dir.clone();
-        tokio::task::spawn_blocking(move || ExecTicket::redeem(&data_dir, &ticket))
-            .await
-            .unwrap_or(false)
+        let redeemed = tokio::task::spawn_blocking(move || RootTicket::redeem(&data_dir, &ticket));
+        if redeemed.await.unwrap_or(false) {
+            return Ok(());
+        }
+        let why =
+            format!("only root on the machine of a node can {action}; use litefs-py app there");
+        Err(ApplicationError::Refused(why))
     }
 
     async fn take_step(
@@ -200,14 +204,8 @@ impl ApplicationService {
         time: Duration,
     ) -> Result<ReleaseHistory> {
         let OperationRequest { worker, mut action, ticket } = request;
-        // Rule 80: access to the API is not enough to run code as root.
-        if matches!(action, OperationAction::Offer(_))
-            && !self.redeem(ticket.unwrap_or_default()).await
-        {
-            let why = "only root on the machine of a node can offer a definition; use litefs-py app there";
-            return Err(ApplicationError::Refused(why.to_owned()));
-        }
         if let OperationAction::Offer(offer) = &mut action {
+            self.require_root(ticket.unwrap_or_default(), "offer a definition").await?;
             offer.changes_software = true;
         }
         let deadline = Instant::now() + time;
@@ -355,6 +353,18 @@ impl api::Applications for ApplicationService {
         Box::pin(self.approvals.present())
     }
 
+    fn withdraw(
+        &self,
+        name: String,
+        revision: u64,
+        ticket: String,
+    ) -> BoxedFuture<'_, Result<Approvals>> {
+        Box::pin(async move {
+            self.require_root(ticket, "remove an application").await?;
+            self.approvals.withdraw(name, revision).await
+        })
+    }
+
     fn connect<'a>(
         &'a self,
         name: &'a str,
@@ -390,10 +400,7 @@ impl api::Applications for ApplicationService {
     ) -> BoxedFuture<'a, Result<Box<dyn ByteStream>>> {
         let ticket = ticket.to_owned();
         Box::pin(async move {
-            if !self.redeem(ticket).await {
-                let why = "only root on the machine of a node can run a command; use litefs-py app exec there";
-                return Err(ApplicationError::Refused(why.to_owned()));
-            }
+            self.require_root(ticket, "run a command").await?;
             exec::open(&self.leader, name, epoch).await
         })
     }

@@ -16,8 +16,8 @@ use crate::parts::Parts;
 use litefs_py_backup::{
     BackupError, BlockCheck, Catalog, Cluster, Findings, Progress, Target, Uploader, drill,
 };
-use litefs_py_base::config::{BackupSettings, BackupTarget};
 use litefs_py_base::{DatabaseName, NodeId, panics};
+use litefs_py_config::{BackupSettings, BackupTarget};
 use litefs_py_files::TreeCopy;
 use litefs_py_members::Peers;
 use litefs_py_mesh::Call;

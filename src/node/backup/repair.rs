@@ -1,8 +1,8 @@
 //! Reads a block from the backup when no node can provide it.
 
 use litefs_py_backup::{Target, read_block};
-use litefs_py_base::config::BackupTarget;
 use litefs_py_blocks::{Block, BlockError, Content};
+use litefs_py_config::BackupTarget;
 
 /// Returns `None` if every target has answered and none has an intact copy. This call blocks.
 pub fn read_from_any(

@@ -20,10 +20,10 @@ use crate::health::HealthView;
 use crate::parts::Parts;
 use litefs_py_backup::{BackupError, Progress, Uploader, check_target};
 use litefs_py_base::NodeId;
-use litefs_py_base::config::{BackupSettings, BackupTarget, ChangeError};
 use litefs_py_base::engine::{BackupRefusal, BackupRequest, BackupStatus, Naming};
 use litefs_py_commit::AllDatabases;
 use litefs_py_commit::peers::Group;
+use litefs_py_config::{BackupSettings, BackupTarget, ChangeError};
 use litefs_py_members::{Membership, NodeGroup, Peers};
 use litefs_py_mesh::{Call, HandlerError, Json};
 

@@ -5,7 +5,7 @@
 //! file (`/proc/self/exe`, proc(5)).
 
 use std::path::Path;
-use std::process::{ExitStatus, Output, Stdio};
+use std::process::{ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use serde::de::DeserializeOwned;
@@ -18,7 +18,8 @@ use litefs_py_base::console::{
     BackupContents, Check, ContentsRequest, RestoreRequest, RestoreStatus, RestoreUnderWay,
 };
 use litefs_py_base::engine::Unavailable;
-use litefs_py_members::Tasks;
+use litefs_py_base::report::CommandError;
+use litefs_py_supervision::Tasks;
 
 /// How long the doctor's findings are cached. Its checks sync the disk, and anyone on loopback may request them.
 const FINDINGS_AGE_MAX: Duration = Duration::from_secs(5);
@@ -26,46 +27,21 @@ const FINDINGS_AGE_MAX: Duration = Duration::from_secs(5);
 /// This is a little shorter than the API's timeout.
 const DOCTOR_TIMEOUT: Duration = Duration::from_secs(9);
 
-/// The program begins the line of its error with this.
-const ERROR_PREFIX: &str = "litefs-py: ";
-
 #[derive(Debug, thiserror::Error)]
-enum CommandError {
+enum RunError {
     #[error("cannot run litefs-py: {0}")]
     Spawn(std::io::Error),
-    /// The error that the command printed.
     #[error("{0}")]
-    Reported(String),
-    #[error("litefs-py ended with {0}")]
-    Exited(ExitStatus),
+    Reported(CommandError),
+    /// The command has ended without an error of its own, as after a panic or a signal.
+    #[error("litefs-py ended with {0}: {1}")]
+    Exited(ExitStatus, String),
     #[error("litefs-py doctor did not end within {DOCTOR_TIMEOUT:?}")]
     DoctorTimeout,
 }
 
-impl CommandError {
-    /// The error of a command that has printed no result. A command reports that only as text, also with `--json`.
-    fn of(output: &Output) -> Self {
-        let said = String::from_utf8_lossy(&output.stderr);
-        // Warnings come before the error, and the usage after it.
-        let error = said.lines().find(|line| line.starts_with(ERROR_PREFIX));
-        match error.or(said.lines().next()) {
-            Some(line) => Self::Reported(without_options(line.trim_start_matches(ERROR_PREFIX))),
-            None => Self::Exited(output.status),
-        }
-    }
-}
-
-/// A client of the API has fields in place of options, and cannot follow advice about the other options.
-fn without_options(message: &str) -> String {
-    let message = message.replace("--skip-damaged", "skip_damaged");
-    let mut clauses = message.split("; ");
-    let first = clauses.next();
-    let advice = clauses.filter(|clause| !clause.split(' ').any(|word| word.starts_with("--")));
-    first.into_iter().chain(advice).collect::<Vec<_>>().join("; ")
-}
-
-impl From<CommandError> for Unavailable {
-    fn from(error: CommandError) -> Self {
+impl From<RunError> for Unavailable {
+    fn from(error: RunError) -> Self {
         Self(error.to_string())
     }
 }
@@ -95,7 +71,7 @@ impl Commands {
         let checks: Vec<Check> = match timeout(DOCTOR_TIMEOUT, run(self.command(&["doctor"]))).await
         {
             Ok(checks) => checks?,
-            Err(_) => return Err(CommandError::DoctorTimeout.into()),
+            Err(_) => return Err(RunError::DoctorTimeout.into()),
         };
         *findings = Some((Instant::now(), checks.clone()));
         Ok(checks)
@@ -179,32 +155,14 @@ impl Commands {
     }
 }
 
-/// Runs the command and parses the JSON that it prints, whatever its exit code. If there is none, returns its error
-/// message.
-async fn run<T: DeserializeOwned>(mut command: Command) -> Result<T, CommandError> {
-    let output = command.output().await.map_err(CommandError::Spawn)?;
-    serde_json::from_slice(&output.stdout).map_err(|_| CommandError::of(&output))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn error_of(stderr: &str) -> CommandError {
-        let status = ExitStatus::default();
-        CommandError::of(&Output { status, stdout: Vec::new(), stderr: stderr.into() })
-    }
-
-    #[test]
-    fn the_error_is_found_between_warnings_and_the_usage() {
-        assert_eq!(error_of("WARN slow\nlitefs-py: no backup\nUsage:\n").to_string(), "no backup");
-        assert_eq!(error_of("a panic\nits trace\n").to_string(), "a panic");
-        assert!(matches!(error_of(""), CommandError::Exited(_)));
-    }
-
-    #[test]
-    fn an_error_gives_no_advice_about_options() {
-        let said = "litefs-py: it failed; --from says where; try again; or use --skip-damaged";
-        assert_eq!(error_of(said).to_string(), "it failed; try again; or use skip_damaged");
-    }
+/// Runs the command and returns the result that it prints, whatever its exit code. If there is none, returns its error.
+async fn run<T: DeserializeOwned>(mut command: Command) -> Result<T, RunError> {
+    let output = command.output().await.map_err(RunError::Spawn)?;
+    serde_json::from_slice(&output.stdout).map_err(|_| {
+        let said = String::from_utf8_lossy(&output.stderr);
+        match serde_json::from_str(said.lines().last().unwrap_or_default()) {
+            Ok(error) => RunError::Reported(error),
+            Err(_) => RunError::Exited(output.status, said.trim().to_owned()),
+        }
+    })
 }

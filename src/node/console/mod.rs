@@ -13,13 +13,14 @@ use crate::incidents::IncidentService;
 use crate::parts::Parts;
 use crate::runtime_config::RuntimeConfig;
 use crate::services::Services;
+use litefs_py_api::Console;
+use litefs_py_api::Engine;
 use litefs_py_backup::{BackupError, SharedDirectory};
 use litefs_py_base::console::{
-    BackupContents, Check, Console, ContentsRequest, EventFilter, EventStart, EventStream,
-    Incident, ReportedNode, RestoreNote, RestoreRequest, RestoreStatus, RestoreUnderWay,
-    TestDelivery,
+    BackupContents, Check, ContentsRequest, EventFilter, EventStart, EventStream, Incident,
+    ReportedNode, RestoreNote, RestoreRequest, RestoreStatus, RestoreUnderWay, TestDelivery,
 };
-use litefs_py_base::engine::{BoxedFuture, Engine, StopCheck, Unavailable};
+use litefs_py_base::engine::{BoxedFuture, StopCheck, Unavailable};
 use litefs_py_members::Peers;
 
 const TARGET_TIMEOUT: Duration = Duration::from_mins(1);

@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 
+use litefs_py_api::Engine;
 use litefs_py_base::console::{
     ClusterState, DatabasePosition, Event, EventBatch, EventData, EventFilter, EventMember,
     EventStream, NodeHealth,
 };
-use litefs_py_base::engine::{Engine, MemberRole};
+use litefs_py_base::engine::MemberRole;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 

@@ -7,7 +7,6 @@ use tokio::time::{Instant, sleep};
 
 use super::recorder::Recorder;
 use crate::parts::Parts;
-use litefs_py_base::config::EngineKind;
 use litefs_py_base::console::{
     ApplicationPlace, ClusterState, DatabasePosition, Event, EventBatch, EventData, EventFilter,
     EventMember,
@@ -15,6 +14,7 @@ use litefs_py_base::console::{
 use litefs_py_base::{DatabaseName, Position};
 use litefs_py_commit::AllDatabases;
 use litefs_py_commit::peers::Group;
+use litefs_py_config::EngineKind;
 use litefs_py_events::{Fact, Placement, Record, Records};
 use litefs_py_members::{Leaders, NodeGroup, Peers};
 use litefs_py_mesh::{Call, calls};

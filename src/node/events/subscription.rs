@@ -10,9 +10,9 @@ use futures::{StreamExt, stream};
 
 use super::source::{EventSource, Missed};
 use super::{incidents, polling};
-use litefs_py_base::config::EngineKind;
+use litefs_py_api::Engine;
 use litefs_py_base::console::{EventBatch, EventFilter, EventStart, EventStream, EventType};
-use litefs_py_base::engine::Engine;
+use litefs_py_config::EngineKind;
 
 /// The pause between two batches of a client that keeps up. Without it, each COMMIT would wake every client.
 const BATCH_INTERVAL: Duration = Duration::from_millis(10);

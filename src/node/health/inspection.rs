@@ -12,19 +12,20 @@ use crate::parts::Parts;
 use crate::runtime_config::RuntimeConfig;
 use crate::scrub::Scrubber;
 use crate::setup;
+use litefs_py_api::Engine;
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::date::time;
 use litefs_py_base::engine::{
-    BackupStatus, Disk, Engine, Latency, Metrics, ProblemKind as Kind, Role, SafetyLevel,
+    BackupStatus, Disk, Latency, Metrics, ProblemKind as Kind, Role, SafetyLevel,
     SafetyProblem as Problem, Status,
 };
 use litefs_py_base::history::LeaderChange;
-use litefs_py_base::jobs;
 use litefs_py_base::report::size;
 use litefs_py_blocks::{RESERVE_BYTES, reserve_on};
 use litefs_py_members::Certificates;
 use litefs_py_mesh::certificate_expires;
 use litefs_py_raft::RaftNode;
+use litefs_py_supervision::failing_jobs;
 
 const INSPECT_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -112,7 +113,7 @@ impl Inspector {
         found.extend(self.expiring_certificates(name));
         let mut add =
             |kind, what: String| found.push(Problem::new(kind, name, format!("{name}: {what}")));
-        for what in jobs::failing() {
+        for what in failing_jobs() {
             add(Kind::JobFailing, what);
         }
         if let Some(disk) = samples.last().and_then(|it| it.machine.disk).filter(|it| is_low(*it)) {

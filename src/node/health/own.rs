@@ -21,13 +21,14 @@ use crate::runtime_config::RuntimeConfig;
 use crate::safety::{Clock, Condition, MemberHealth, NoCondition};
 use crate::scrub::Scrubber;
 use crate::standing::{Message, Restart, Room, Standing};
+use litefs_py_api::Engine;
 use litefs_py_base::clock::signed_unix_ms;
-use litefs_py_base::config::shared_digests;
-use litefs_py_base::engine::{BlockStatus, Disk, Engine, ProblemKind, SafetyProblem};
+use litefs_py_base::engine::{BlockStatus, Disk, ProblemKind, SafetyProblem};
 use litefs_py_base::not_added;
 use litefs_py_base::upgrade::UpgradeClaim;
 use litefs_py_base::{DatabaseName, NodeId};
 use litefs_py_commit::AllDatabases;
+use litefs_py_config::shared_digests;
 use litefs_py_members::{LateFiles, Peers};
 use litefs_py_raft::RaftNode;
 

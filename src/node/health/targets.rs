@@ -13,7 +13,7 @@ use super::disk::Effort;
 use crate::parts::Parts;
 use crate::runtime_config::RuntimeConfig;
 use litefs_py_backup::{BackupError, Catalog, Target};
-use litefs_py_base::config::BackupTarget;
+use litefs_py_config::BackupTarget;
 use litefs_py_members::Membership;
 
 const INSPECT_INTERVAL: Duration = Duration::from_secs(2);

@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use parking_lot::Mutex;
 
 use litefs_py_base::engine::Status;
+use litefs_py_supervision::Job;
 
 const STORE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -41,17 +42,16 @@ impl Activity {
         self.is_active.store(is_active, Ordering::Relaxed);
     }
 
-    /// Runs until the node stops.
+    /// Runs until the node stops. While this fails, an outage would be dated too early.
     pub async fn store(self: Arc<Self>) {
-        loop {
-            tokio::time::sleep(STORE_INTERVAL).await;
-            if self.is_active.load(Ordering::Relaxed) {
-                let (path, now) = (self.path.clone(), SystemTime::now());
-                *self.last.lock() = Some(now);
-                // If this fails, an outage is dated too early.
-                let _ = tokio::task::spawn_blocking(move || File::create(path)?.set_modified(now))
-                    .await;
+        let store = || async {
+            if !self.is_active.load(Ordering::Relaxed) {
+                return Ok(());
             }
-        }
+            let (path, now) = (self.path.clone(), SystemTime::now());
+            *self.last.lock() = Some(now);
+            tokio::task::spawn_blocking(move || File::create(path)?.set_modified(now)).await?
+        };
+        Job::new("noting when an application last ran", STORE_INTERVAL).repeat(store).await;
     }
 }

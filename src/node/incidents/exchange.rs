@@ -10,8 +10,9 @@ use tokio::time::sleep;
 use crate::health::connection_change;
 use litefs_py_base::NodeId;
 use litefs_py_events::incidents::Entry;
-use litefs_py_members::{History, Peers, Tasks};
+use litefs_py_members::{History, Peers};
 use litefs_py_mesh::{Call, CallError, calls};
+use litefs_py_supervision::Tasks;
 
 calls! {
     /// Here are all incidents that I know of.

@@ -14,13 +14,14 @@ use tokio::time::sleep;
 use crate::parts::Parts;
 use crate::runtime_config::RuntimeConfig;
 use litefs_py_base::NodeId;
-use litefs_py_base::config::{Config, Receiver, SecretUrl};
 use litefs_py_base::console::TestDelivery;
 use litefs_py_base::engine::{ProblemKind, SafetyProblem, Status};
+use litefs_py_config::{Config, Receiver, SecretUrl};
 use litefs_py_events::incidents::{Entry, Voice};
 use litefs_py_events::messages::{Addressee, Message, Situation, call_heartbeat, deliver};
-use litefs_py_members::{History, Peers, Tasks};
+use litefs_py_members::{History, Peers};
 use litefs_py_mesh::{Call, calls};
+use litefs_py_supervision::Tasks;
 
 calls! {
     /// Send a test message to each of your receivers.

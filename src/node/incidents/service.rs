@@ -15,9 +15,10 @@ use crate::events::{ApplicationsChange, Recorder};
 use crate::health::HealthView;
 use crate::parts::Parts;
 use crate::runtime_config::RuntimeConfig;
+use litefs_py_api::Engine;
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::console::{Incident, IncidentKind, RestoreNote};
-use litefs_py_base::engine::{Engine, Status};
+use litefs_py_base::engine::Status;
 use litefs_py_commit::AllDatabases;
 use litefs_py_events::incidents::{
     Applying, Entry, Instances, List, Observer, Voice, end_outages, one_line,

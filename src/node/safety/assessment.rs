@@ -4,13 +4,13 @@ use super::condition::{Conditions, NoCondition};
 use super::{clocks, witness};
 use litefs_py_base::QuorumSet;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
-use litefs_py_base::config::Config;
 use litefs_py_base::engine::SafetyLevel::{AtRisk, Failing, Unknown};
 use litefs_py_base::engine::{
     BackupStatus, BlockStatus, ConfigDifference, DataDifference, DiskCondition, MemberRole,
     ProblemKind as Kind, Safety, SafetyProblem as Problem, Status,
 };
 use litefs_py_base::releases::{OperationPhase, ReleaseKind};
+use litefs_py_config::Config;
 use litefs_py_members::History;
 
 const BACKUP_BEHIND_MAX_MS: u64 = 60_000;
@@ -86,7 +86,10 @@ pub fn count_copies(status: &Status, conditions: &Conditions) -> BlockStatus {
         let missing_bytes = match conditions.of(&member.name) {
             _ if member.id == status.id => missing_bytes,
             Ok(condition) => bytes - held(&condition.blocks),
-            Err(_) => bytes,
+            Err(_) => {
+                cov_mark::hit!(unknown_member_lacks_all_blocks);
+                bytes
+            }
         };
         if missing_bytes > 0 {
             all.missing_bytes_by_member.insert(member.name.clone(), missing_bytes);

@@ -172,6 +172,7 @@ fn the_status_of_an_earlier_version_is_not_safe() {
 /// Rule 76: a node that was just wiped must not look complete.
 #[test]
 fn rule_76_a_member_has_only_the_blocks_that_it_has_counted() {
+    cov_mark::check!(unknown_member_lacks_all_blocks);
     let mut cluster = Cluster::of(3);
     cluster.member("n2").blocks.bytes = 30;
     cluster.conditions.0.remove("n3");

@@ -5,9 +5,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use litefs_py_base::config::Config;
 use litefs_py_base::report::doctor::Check;
 use litefs_py_base::text::decode;
+use litefs_py_config::Config;
 use litefs_py_mesh::certificate_dates;
 
 const DAY_SECONDS: i64 = 86_400;

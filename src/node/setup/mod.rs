@@ -9,9 +9,9 @@ pub mod network;
 
 use rustix::process::geteuid;
 
-use litefs_py_base::config::Config;
 use litefs_py_base::engine::{ProblemKind, SafetyProblem, Status};
 use litefs_py_base::report::doctor::{Check, State};
+use litefs_py_config::Config;
 
 /// The problems of a running node's set-up. A member that is away is a problem already, and its name may be away with it.
 pub(crate) fn problems(config: &Config, status: &Status) -> Vec<SafetyProblem> {

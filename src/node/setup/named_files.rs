@@ -8,9 +8,9 @@ use std::path::Path;
 
 use litefs_py_api::{TokenFileError, read_token_now};
 use litefs_py_backup::{BackupError, Target};
-use litefs_py_base::config::{BackupTarget, Config};
 use litefs_py_base::report::doctor::Check;
 use litefs_py_base::text;
+use litefs_py_config::{BackupTarget, Config};
 
 /// One check for each token, key, file of credentials and secret, and for each target whose URL is wrong.
 pub fn secrets(config: &Config) -> Vec<Check> {

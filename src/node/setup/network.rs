@@ -5,8 +5,8 @@ use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::time::Duration;
 use std::vec::IntoIter;
 
-use litefs_py_base::config::Config;
 use litefs_py_base::report::doctor::Check;
+use litefs_py_config::Config;
 use litefs_py_mesh::{listening_address, open_port};
 
 const MEMBER: &str = "member";

@@ -98,6 +98,7 @@ impl Joining {
     pub fn may_elect(&self, last: Option<EntryId>) -> Result<(), LinkError> {
         self.may_vote()?;
         if self.lacks_committed(last) {
+            cov_mark::hit!(candidate_lacks_a_commit);
             return Err(LinkError::new("no vote: the candidate lacks committed entries"));
         }
         Ok(())

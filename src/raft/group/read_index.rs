@@ -90,6 +90,7 @@ impl ReadIndex {
         let probe = Arc::clone(self.probes.lock().entry(voter).or_default());
         let mut probe = probe.lock_owned().await;
         if probe.reads < read {
+            cov_mark::hit!(read_needs_a_new_heartbeat);
             let links = Arc::clone(&self.links);
             let reads = self.reads.load(Ordering::SeqCst);
             // The task holds the lock until the voter answers, even if the other voters have confirmed the read by then.
@@ -171,6 +172,7 @@ mod tests {
     /// Rule 72: a delayed answer must not let a replaced leader confirm a stale read.
     #[tokio::test]
     async fn an_answer_to_an_earlier_heartbeat_confirms_no_later_read() {
+        cov_mark::check!(read_needs_a_new_heartbeat);
         let (leader, mut calls) = leader();
         let first = read(&leader, &[&[1, 2]]);
         let (_, held) = calls.recv().await.unwrap();

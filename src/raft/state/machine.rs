@@ -25,9 +25,9 @@ use crate::types::{
     entry_id, log_id,
 };
 use crate::wire::WireMeta;
-use litefs_py_base::jobs::JobStatus;
 use litefs_py_base::{ClusterVersion, EntryId};
 use litefs_py_logic::cluster::{Change, Digests, State};
+use litefs_py_supervision::Job;
 
 /// The pause before the state is made durable again, if an application kept a database busy.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -268,16 +268,16 @@ impl RaftSnapshotBuilder<Types> for Builder {
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         // An error would stop openraft. If only an application keeps a database busy, or the disk
         // is full, the log stays as it is and this tries again.
-        let status = JobStatus::new("purging the log");
-        while let Err(error) = self.shared.make_durable(self.now.clone()).await {
+        let make_durable = || async {
             use io::ErrorKind::{ResourceBusy, StorageFull, TimedOut};
-            if !matches!(error.kind(), TimedOut | ResourceBusy | StorageFull) {
-                return Err(error);
+            match self.shared.make_durable(self.now.clone()).await {
+                Err(error) if matches!(error.kind(), TimedOut | ResourceBusy | StorageFull) => {
+                    Err(error)
+                }
+                outcome => Ok(outcome),
             }
-            status.note(Some(&error));
-            tracing::warn!(%error, "the log cannot be purged yet; trying again");
-            tokio::time::sleep(RETRY_DELAY).await;
-        }
+        };
+        Job::new("purging the log", RETRY_DELAY).retry(make_durable).await?;
         Ok(snapshot(&self.shared, &self.now))
     }
 }

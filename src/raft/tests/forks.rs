@@ -359,6 +359,7 @@ async fn rule_105_a_node_that_got_a_snapshot_knows_the_terms_before_it() {
 
 #[tokio::test]
 async fn rule_106_a_node_that_has_heard_of_a_commit_elects_nobody_without_it() {
+    cov_mark::check!(candidate_lacks_a_commit);
     let mut group = Group::new(3).await;
     group.stop([2, 3]).await;
     let image = group.images([2]);

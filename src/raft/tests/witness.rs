@@ -56,6 +56,7 @@ async fn a_leader_whose_successor_dies_in_a_switchover_is_elected_again() {
 
 #[tokio::test]
 async fn rule_89_the_proxy_acknowledges_only_what_is_synced() {
+    cov_mark::check!(proxy_waits_for_the_disk);
     let directory = tempfile::tempdir().unwrap();
     let disk = Arc::new(Directory::new(directory.path()).unwrap());
     let config = LogConfig { segment: 4096, ..LogConfig::default() };
@@ -78,6 +79,7 @@ async fn rule_89_the_proxy_acknowledges_only_what_is_synced() {
 
 #[tokio::test]
 async fn rules_90_and_99_the_proxy_stops_and_the_partner_gets_everything_before_the_return() {
+    cov_mark::check!(proxy_stops_before_the_return);
     let (mut cluster, holder, partner) = Cluster::new().await;
     cluster.stop(partner).await;
     cluster.allow_loan(holder);
@@ -123,6 +125,7 @@ async fn rule_92_a_return_that_arrives_late_does_not_end_the_next_loan() {
 
 #[tokio::test]
 async fn rule_93_a_node_that_is_joining_does_not_borrow() {
+    cov_mark::check!(joining_node_cannot_borrow);
     let (mut cluster, leader, joiner) = Cluster::new().await;
     cluster.stop(leader).await;
     cluster.stop(joiner).await;

@@ -35,6 +35,7 @@ fn twin(cluster: &Cluster, id: u64, credit: Credit) -> Question {
         last: Some(EntryId { term: u64::MAX, index: 0 }),
         committed: None,
         seen: None,
+        receipt: Some(0),
     };
     Question { caller: Some(caller), ..Question::default() }
 }
@@ -147,6 +148,7 @@ async fn rule_110_a_fresh_report_rests_on_a_write_of_the_witness() {
 
 #[tokio::test]
 async fn rule_111_a_recovery_stops_the_holder() {
+    cov_mark::check!(holder_stops_at_a_recovery);
     let (cluster, holder, _) = during_a_loan().await;
     let emptied = cluster.record().emptied();
     assert!(cluster.witness.lock().swap(emptied.clone()));

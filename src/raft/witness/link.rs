@@ -42,6 +42,8 @@ struct Dialled {
     client: Arc<dyn Witness>,
     /// The record in its last answer.
     seen: Option<Record>,
+    /// The receipt in its last answer.
+    receipt: u64,
 }
 
 pub struct WitnessLink {
@@ -114,17 +116,19 @@ impl WitnessLink {
         let registration = self.registration().inspect_err(|_| *dialled = None)?;
         let former = dialled.take_if(|dialled| dialled.registration != registration);
         let moved = former.filter(|former| former.registration.token == registration.token);
-        let Dialled { client, seen, .. } = dialled.get_or_insert_with(|| Dialled {
+        let Dialled { client, seen, receipt, .. } = dialled.get_or_insert_with(|| Dialled {
             registration: registration.clone(),
             client: (self.dial)(&registration),
             seen: moved.and_then(|moved| moved.seen),
+            receipt: 0,
         });
-        let caller = Some(self.caller(seen.clone()));
+        let caller = Some(self.caller(seen.clone(), *receipt));
         let answer = client.ask(Question { caller, ..question }).await;
         let answer = answer
             .and_then(|answer| answer.recognition.map(|_| answer).ok_or(WitnessError::TooOld));
         if let Ok(answer) = &answer {
             *seen = Some(answer.record.clone());
+            *receipt = answer.receipt;
             *self.clock.lock() = Some((answer.unix_ms, Instant::now()));
             self.introduction.lock().note_recognition(answer.recognition);
         }
@@ -132,7 +136,7 @@ impl WitnessLink {
         Ok(answer?)
     }
 
-    fn caller(&self, seen: Option<Record>) -> Caller {
+    fn caller(&self, seen: Option<Record>, receipt: u64) -> Caller {
         let Introduction { process, credit, voter } = *self.introduction.lock();
         Caller {
             node: self.node,
@@ -143,6 +147,7 @@ impl WitnessLink {
             committed: self.machine.log.committed(),
             last: self.machine.log.last(),
             seen,
+            receipt: Some(receipt),
         }
     }
 

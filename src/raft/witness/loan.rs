@@ -180,6 +180,7 @@ impl Loan<'_> {
         let Inner { id, log, services, .. } = self.node;
         // Rule 93: its log may lack what it has acknowledged, so it must not lead by the witness's vote.
         if !services.joining.is_member() {
+            cov_mark::hit!(joining_node_cannot_borrow);
             return Err(BorrowError::Joining);
         }
         if self.link.last().is_err() {
@@ -224,6 +225,7 @@ impl Loan<'_> {
             self.until(Contact::Steady).await;
             // Rule 90: nothing is committed alone from here on, because the partner could borrow next without it.
             proxy.stop();
+            cov_mark::hit!(proxy_stops_before_the_return);
             tracing::info!("the partner has caught up, so commits need both nodes again");
             tokio::select! {
                 () = self.prepare_return(share) => return,
@@ -278,6 +280,7 @@ impl Loan<'_> {
             let owner = self.present_owner(&loan);
             let is_replacement = record.owner.is_none() && owner != loan.owner;
             if !is_replacement {
+                cov_mark::hit!(holder_stops_at_a_recovery);
                 return;
             }
             let renewed = loan.with_holder(Some(self.node.id), self.node.log.committed());

@@ -101,6 +101,7 @@ impl Proxy {
     ) -> Result<Option<LogId>, RPCError<Types>> {
         let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
         if let Some(last) = last {
+            cov_mark::hit!(proxy_waits_for_the_disk);
             // Rule 89: a leader sends entries before it has synced them. If the proxy acknowledged those, a power cut
             // could lose a committed entry.
             self.log.wait_flushed(last.index).await.map_err(|error| Unreachable::new(&error))?;

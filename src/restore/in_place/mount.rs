@@ -9,7 +9,7 @@ use crate::contents::{Contents, database_name};
 use crate::downloads::UndoPoint;
 use crate::error::{NodeError, Result, cannot};
 use litefs_py_base::Position;
-use litefs_py_base::config::Config;
+use litefs_py_config::Config;
 use litefs_py_files::Permissions;
 
 /// Backs up what a restore is about to replace.

@@ -24,9 +24,9 @@ use litefs_py_applications::definition::Claims;
 use litefs_py_backup::Target;
 use litefs_py_base::applications::APPLICATIONS_MAX;
 use litefs_py_base::clock::unix_seconds;
-use litefs_py_base::config::{
-    self, BackupTarget, Config, ConfigError, EngineKind, Problem, Receiver, SecretUrl,
-    check_address, check_member,
+use litefs_py_base::member_address::{check_address, check_member};
+use litefs_py_config::{
+    self as config, BackupTarget, Config, ConfigError, EngineKind, Problem, Receiver, SecretUrl,
 };
 use litefs_py_guard::OptionsError;
 use litefs_py_mesh::SharedIdentity;

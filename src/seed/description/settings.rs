@@ -7,7 +7,7 @@ use serde::de::{self, DeserializeSeed, IntoDeserializer, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 
-use litefs_py_base::config::{Config, ConfigError, EngineKind, Member, Problem};
+use litefs_py_config::{Config, ConfigError, EngineKind, Member, Problem};
 
 /// A configuration with every default, whose identity each machine replaces.
 pub fn placeholder() -> Config {

@@ -7,8 +7,10 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
 use crate::seed::Machine;
-use litefs_py_base::config::{self, Reach, parse_duration};
+use litefs_py_base::member_address::Reach;
+use litefs_py_base::member_address::check_address;
 use litefs_py_base::text;
+use litefs_py_config::parse_duration;
 use litefs_py_guard::address_bits;
 
 const VALIDITY_MAX: Duration = Duration::from_hours(366 * 24);
@@ -39,7 +41,7 @@ pub fn host(text: &str) -> Result<(String, Option<u8>), String> {
         (ip.to_string(), prefix.map(bits).transpose()?)
     } else if prefix.is_none()
         && host.rsplit('.').next().is_some_and(|top| top.starts_with(char::is_alphabetic))
-        && config::check_address(&format!("{host}:1")).is_ok()
+        && check_address(&format!("{host}:1")).is_ok()
     {
         (host.to_ascii_lowercase(), None)
     } else {

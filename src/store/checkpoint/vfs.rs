@@ -430,6 +430,7 @@ unsafe extern "C" fn write(
     // Rule 10: the file must not get ahead of what the log replays. The sync must happen here and not before the
     // checkpoint, because more transactions may be committed before SQLite reads the wal-index.
     if !target.progress.lock().marked {
+        cov_mark::hit!(mark_is_synced_before_pages);
         if target.ports.sync_mark().is_err() {
             return ffi::SQLITE_IOERR_WRITE;
         }

@@ -197,6 +197,7 @@ fn the_mark_is_durable_before_the_file_changes() {
             if self.2 { Ok(()) } else { Err(std::io::Error::other("the disk failed")) }
         }
     }
+    cov_mark::check!(mark_is_synced_before_pages);
     let mut origin = Origin::wal(4096);
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
     node.append(&origin.run("INSERT INTO t VALUES(randomblob(50000))")).unwrap();

@@ -48,6 +48,7 @@ fn node() -> (Node, Origin) {
 /// The writer is killed after its commit frame, before it updates the wal-index.
 #[test]
 fn a_killed_writers_commit_is_published() {
+    cov_mark::check!(dead_writers_commit_is_published);
     let (mut node, _) = node();
     let mut reader = node.client();
     for round in 2..50 {

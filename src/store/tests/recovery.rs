@@ -244,6 +244,7 @@ fn a_pinned_wal_becomes_durable_beside_the_file() {
 /// not overwrite it.
 #[test]
 fn a_damaged_file_is_found_and_set_aside() {
+    cov_mark::check!(recovered_checksum_differs);
     let mut origin = Origin::wal(4096);
     let log = [origin.run("CREATE TABLE t(v)"), origin.run("INSERT INTO t VALUES('kept')")];
     let mut node = Node::from(&log[0]);

@@ -1,5 +1,6 @@
 //! Old copies, clones, and a disk that fails or goes back.
 
+use std::collections::HashMap;
 use std::io;
 use std::time::Duration;
 
@@ -16,19 +17,38 @@ struct Bench {
     disk: Record,
     writes: usize,
     is_disk_broken: bool,
+    /// The last receipt that each process has got.
+    receipts: HashMap<u64, u64>,
 }
 
 impl Bench {
     fn started(disk: Record) -> Self {
         let lender = Lender::new(disk.clone());
-        Self { lender, uptime: Duration::ZERO, disk, writes: 0, is_disk_broken: false }
+        Self {
+            lender,
+            uptime: Duration::ZERO,
+            disk,
+            writes: 0,
+            is_disk_broken: false,
+            receipts: HashMap::new(),
+        }
     }
 
     fn running() -> Self {
         Self { uptime: SILENCE_MAX, ..Self::started(first_record()) }
     }
 
-    fn ask(&mut self, question: Question) -> Answer {
+    fn ask(&mut self, mut question: Question) -> Answer {
+        let Some(caller) = &mut question.caller else { return self.deliver(question) };
+        let process = caller.process;
+        caller.receipt = self.receipts.get(&process).copied().or(caller.receipt);
+        let answer = self.deliver(question);
+        self.receipts.insert(process, answer.receipt);
+        answer
+    }
+
+    /// The answer does not reach the caller.
+    fn deliver(&mut self, question: Question) -> Answer {
         self.uptime += Duration::from_millis(1);
         self.lender.answer(question, self.uptime, |record| {
             if self.is_disk_broken {
@@ -64,6 +84,7 @@ fn process(node: NodeId, index: u64) -> Caller {
         last: entry(1, index),
         committed: entry(1, index),
         seen: None,
+        receipt: Some(0),
     }
 }
 
@@ -123,6 +144,20 @@ fn rule_108_a_clone_does_not_borrow_beside_its_original() {
     witness.lender.hang_up(original.process);
     assert!(!witness.borrow(&clone));
     assert!(witness.borrow(&process(A, 5)));
+}
+
+#[test]
+fn late_requests_of_a_dead_process_do_not_make_its_successor_a_clone() {
+    let mut witness = Bench::running();
+    let (dead, restarted) = (process(A, 5), process(A, 5));
+    witness.poll(&dead);
+    let late = Caller { receipt: witness.receipts.get(&dead.process).copied(), ..dead };
+    for _ in 0..3 {
+        assert_eq!(witness.poll(&restarted), Recognition::Contested);
+        witness.deliver(Question { caller: Some(late.clone()), ..Question::default() });
+    }
+    witness.uptime += SILENCE_MAX;
+    assert!(witness.borrow(&restarted));
 }
 
 #[test]
@@ -193,6 +228,7 @@ async fn after_a_crash_the_next_process_does_not_wait() {
 
 #[test]
 fn rule_109_a_witness_whose_disk_went_back_learns_the_loan_before_it_lends() {
+    cov_mark::check!(resumed_witness_waits);
     let loan_to_b = first_record().with_holder(Some(B), entry(1, 3));
     let loan_to_a = loan_to_b.with_holder(None, None).with_holder(Some(A), entry(1, 5));
     for image in [first_record(), loan_to_b] {

@@ -33,6 +33,7 @@ fn swap(next: Record) -> Question {
         last: next.floor,
         committed: None,
         seen: None,
+        receipt: Some(0),
     });
     Question { swap: Some(next), caller, ..Question::default() }
 }
@@ -65,6 +66,7 @@ impl Drop for Running {
 
 #[test]
 fn rule_88_the_vote_is_lent_to_one_node_at_a_time() {
+    cov_mark::check!(lent_vote_is_not_lent_again);
     let lent = first_record().with_holder(Some(A), entry(1, 5));
     assert_eq!(lent.may_lend(W, B, entry(9, 9)), Err(NoLoan::Held(A)));
     assert_eq!(lent.may_lend(W, A, entry(1, 5)), Ok(()));
@@ -82,6 +84,7 @@ fn rule_94_a_borrower_has_all_that_was_committed_at_the_last_swap() {
 
 #[test]
 fn rule_95_only_the_record_of_this_vote_lends_it() {
+    cov_mark::check!(empty_witness_refuses);
     assert_eq!(Record::default().may_lend(W, A, entry(1, 1)), Err(NoLoan::NoRecord));
     assert_eq!(first_record().may_lend(NodeId(8), A, entry(1, 1)), Err(NoLoan::NoRecord));
 }

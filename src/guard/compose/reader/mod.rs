@@ -14,7 +14,7 @@ use serde_json::Value;
 use super::config::{Config, Service, VolumeKind};
 use super::model::{Invocation, Model};
 use crate::error::GuardError;
-use litefs_py_base::config::parse_documents;
+use litefs_py_config::parse_documents;
 use short_forms::{items, locate, merge, resource, text};
 use variables::Variables;
 

@@ -100,6 +100,7 @@ type Act = fn(&mut Hold) -> Result<WalEvent, CaptureError>;
 /// Rule 20: the log would not know the base of a second transaction in the same hold.
 #[test]
 fn after_the_commit_only_the_commit_frame_may_come_again() {
+    cov_mark::check!(second_transaction_is_refused);
     let mut hold = Hold::new();
     hold.commit(2, 5);
     let before = hold.capture.tip();

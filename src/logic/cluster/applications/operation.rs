@@ -177,6 +177,7 @@ impl Operation {
         } else if !is_changed && !may_be_migrated {
             Retreat::Definition
         } else if is_held && has_copy {
+            cov_mark::hit!(data_may_go_back);
             Retreat::DefinitionAndData
         } else {
             Retreat::Nothing

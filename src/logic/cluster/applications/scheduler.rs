@@ -428,6 +428,7 @@ impl Scheduler {
         if let Some(grant) = application.grant
             && (self.silence(now, name, grant.node) > limit || self.expired.contains(&grant.epoch))
         {
+            cov_mark::hit!(silent_grant_expires);
             self.expired.insert(grant.epoch);
             return Some(Step::Expire);
         }

@@ -276,7 +276,10 @@ impl Application {
     fn check_candidate(&self, node: NodeId) -> Result<(), Conflict> {
         let guard = self.guards.get(&node).ok_or(Conflict::NoGuard)?;
         match (&guard.version, &self.version) {
-            (Some(own), Some(last)) if is_older(own, last) => Err(Conflict::Version(last.clone())),
+            (Some(own), Some(last)) if is_older(own, last) => {
+                cov_mark::hit!(older_version_gets_no_grant);
+                Err(Conflict::Version(last.clone()))
+            }
             _ => Ok(()),
         }
     }

@@ -197,6 +197,7 @@ fn a_node_whose_instance_may_exist_neither_writes_nor_gets_a_grant() {
 /// Rule 58: two instances must not run at once, so the holder stops before its grant moves.
 #[test]
 fn a_grant_expires_a_margin_after_its_last_renewal() {
+    cov_mark::check!(silent_grant_expires);
     let mut leader = Leader::new();
     let epoch = leader.hear(idle(1)).unwrap();
     leader.pass(3000);
@@ -365,6 +366,7 @@ fn leaves_only_for_a_better_machine(with_fault: fn(bool, Report) -> Report) {
 /// Rule 62: a failover must not run old code on a migrated schema.
 #[test]
 fn an_older_version_does_not_follow_a_newer_one() {
+    cov_mark::check!(older_version_gets_no_grant);
     let with = |node, version: &str| Report {
         guard: Guard { version: Some(version.into()), is_preferred: false },
         ..idle(node)

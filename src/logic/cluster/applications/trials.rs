@@ -56,6 +56,7 @@ impl Trials {
             let lease = Duration::from_millis(WORKER_LEASE_MS) + LAPSE_MARGIN;
             heard.take_if(|at| age(*at) > lease);
             if heard.is_none() {
+                cov_mark::hit!(silent_worker_lapses);
                 return Some(OperationStep::Lapse);
             }
         }

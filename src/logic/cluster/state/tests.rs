@@ -92,6 +92,7 @@ fn a_database_is_created_grows_and_is_deleted() {
 /// Rule 36: the copy that replaces a database must not lack an answered COMMIT.
 #[test]
 fn a_conditional_delete_is_refused_if_the_database_has_changed() {
+    cov_mark::check!(outdated_delete_is_refused);
     let mut state = with_a_database();
     state.apply(entry(6), &Command::Commit(transaction(2, Some(5), 1)));
     let at = |txid| Command::DeleteAt {
@@ -164,6 +165,7 @@ fn the_last_possible_txid_has_no_next() {
 /// transaction, whatever its content.
 #[test]
 fn a_transaction_is_identified_only_by_its_id() {
+    cov_mark::check!(judged_transaction_keeps_its_verdict);
     let mut state = with_a_database();
     let before = state.databases.clone();
     let verdict = Verdict::Accepted { incarnation: Incarnation(5), index: 5 };
@@ -346,6 +348,7 @@ fn raised(imported: crate::cluster::Imported) -> Change {
 
 #[test]
 fn rule_154_of_two_approvals_on_the_same_revision_only_the_first_counts() {
+    cov_mark::check!(stale_approval_is_refused);
     let mut state = State::default();
     let at = EntryId::default();
     state.change(at, &raised(crate::cluster::Imported::default())).unwrap();

@@ -13,22 +13,24 @@ use crate::safety;
 use crate::scrub::CheckCall;
 use crate::services::Services;
 use crate::witness;
-use litefs_py_base::config::{ChangeError, Config, ConfigView, shared_digests};
+use litefs_py_api::Engine;
 use litefs_py_base::engine::{
     BackupRefusal, BackupRequest, BackupStatus, BarrierPassed, BoxedFuture, CatchUpFailure,
-    CheckedDatabase, Copy, DataDifference, DatabaseStatus, Engine, JournalMode, MemberRole,
-    MemberStatus, Metrics, Quorum, RaftRole, Role, Safety, SnapshotStage, Status, Switchover,
-    SwitchoverError, Unavailable, Writer,
+    CheckedDatabase, Copy, DataDifference, DatabaseStatus, JournalMode, MemberRole, MemberStatus,
+    Metrics, Quorum, RaftRole, Role, Safety, SnapshotStage, Status, Switchover, SwitchoverError,
+    Unavailable, Writer,
 };
 use litefs_py_base::history::LeaderChange;
 use litefs_py_base::local_user::{LocalUser, Rights};
 use litefs_py_base::members::{MemberRefusal, MemberRequest, Told};
 use litefs_py_base::{DatabaseName, NodeId};
 use litefs_py_commit::{AllDatabases, Arbiter, Uploads};
+use litefs_py_config::{ChangeError, Config, ConfigView, shared_digests};
 use litefs_py_files::Files;
-use litefs_py_members::{Leaders, Membership, Named, NodeGroup, Peers, Tasks};
+use litefs_py_members::{Leaders, Membership, Named, NodeGroup, Peers};
 use litefs_py_mesh::Call;
 use litefs_py_raft::RaftNode;
+use litefs_py_supervision::Tasks;
 
 /// A node reports that it has no quorum if no majority has answered for this long: three election timeouts, by
 /// default. With slow heartbeats, it waits longer ([`NodeGroup::quorum_age_max`]).

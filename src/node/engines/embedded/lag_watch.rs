@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use litefs_py_base::engine::{Engine, Role, Status, WorkProgress};
+use litefs_py_api::Engine;
+use litefs_py_base::engine::{Role, Status, WorkProgress};
 use litefs_py_raft::RaftNode;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -12,9 +12,9 @@ use crate::fd_store;
 use crate::parts::Parts;
 use crate::restart::{KILL_VISIBLE_TIMEOUT, RETRY_DELAY};
 use litefs_py_base::accounts;
-use litefs_py_base::config::{Config, Immutable, Passthrough};
 use litefs_py_blocks::Blocks;
 use litefs_py_commit::AllDatabases;
+use litefs_py_config::{Config, Immutable, Passthrough};
 use litefs_py_files::{Files, Lease, Permissions, Start, Timing};
 use litefs_py_mount::{HelperConfig, Mount, MountConfig, MountError, PausedMount};
 

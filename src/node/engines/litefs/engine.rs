@@ -18,11 +18,10 @@ use crate::error::NodeError;
 use crate::parts::Parts;
 use crate::safety;
 use crate::services::Services;
-use litefs_py_base::config::{ChangeError, Config, ConfigView, JournalPolicy};
+use litefs_py_api::Engine;
 use litefs_py_base::engine::{
     BackupRefusal, BackupRequest, BackupStatus, BarrierPassed, BoxedFuture, CheckedDatabase,
-    DatabaseStatus, Engine, JournalMode, Metrics, Role, Status, Switchover, SwitchoverError,
-    Unavailable,
+    DatabaseStatus, JournalMode, Metrics, Role, Status, Switchover, SwitchoverError, Unavailable,
 };
 use litefs_py_base::history::LeaderChange;
 use litefs_py_base::local_user::{LocalUser, Rights};
@@ -32,9 +31,10 @@ use litefs_py_base::transfer::{
 };
 use litefs_py_base::{DatabaseName, Incarnation, Position};
 use litefs_py_commit::Uploads;
+use litefs_py_config::{ChangeError, Config, ConfigView, JournalPolicy};
 use litefs_py_litefs::{Litefs, LitefsShape, Positions, holds_all_of, litefs_shape};
 use litefs_py_logic::cluster::Tenure;
-use litefs_py_members::Tasks;
+use litefs_py_supervision::Tasks;
 
 /// How often the files of changed databases are read.
 const FILES_POLL_INTERVAL: Duration = Duration::from_secs(1);

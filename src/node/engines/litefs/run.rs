@@ -19,8 +19,8 @@ use crate::signals::StopSignals;
 use litefs_py_api as api;
 use litefs_py_base::NodeId;
 use litefs_py_base::accounts;
-use litefs_py_base::config::{Config, EngineKind, Immutable, LogLevel};
 use litefs_py_commit::before_stopping;
+use litefs_py_config::{Config, EngineKind, Immutable, LogLevel};
 use litefs_py_litefs::{Access, Application, Litefs, Parts as LitefsParts, Settings};
 use litefs_py_mesh::Mesh;
 use litefs_py_mount::{BareDirectory, IfForeign, end_by_force};
@@ -119,7 +119,7 @@ pub async fn run(
             Ended::Stopped(Ok(()))
         }
         code = application.run() => {
-            let code = code.map_err(NodeError::io("start litefs.exec"))?;
+            let code = code.map_err(|error| NodeError::io("start litefs.exec")(error.source))?;
             Ended::Stopped(Err(NodeError::Application { code }))
         }
         other = parts.membership.until_other_engine() => Ended::Stopped(Err(other.into())),

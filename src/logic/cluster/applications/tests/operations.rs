@@ -167,6 +167,7 @@ fn an_instance_that_becomes_ready_after_its_release_was_taken_back_gets_no_clien
 #[test]
 fn rule_158_a_failed_update_goes_back_only_as_far_as_that_loses_nothing() {
     use Clients::{Held, Served};
+    cov_mark::check!(data_may_go_back);
     let (reverts, goes_back, stays) =
         (ReleaseOutcome::UnderWay, ReleaseOutcome::TakenBack, ReleaseOutcome::Failed);
     // Whether the software changes, the saved data, the clients of its instance if it had one, and what follows.
@@ -215,6 +216,7 @@ fn a_release_stays_if_its_guard_finds_during_the_trial_that_clients_can_reach_it
 
 #[test]
 fn rule_159_an_operation_ends_whatever_step_its_command_dies_after() {
+    cov_mark::check!(silent_worker_lapses);
     let steps = [
         offer("new", true),
         Action::Pause,

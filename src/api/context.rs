@@ -1,0 +1,155 @@
+//! Takes a request from the router to its handler: checks its access, and reads its parameters and its body within the limits.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::{Body, HttpBody, to_bytes};
+use axum::extract::{FromRequestParts, Query, RawPathParams, Request};
+use axum::http::request::Parts;
+use axum::http::{HeaderName, Method, StatusCode};
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use http_body_util::BodyExt;
+use tokio::time::timeout;
+
+use crate::access::{Access, Guard};
+use crate::events::Streams;
+use crate::field::Incoming;
+use crate::node::{Applications, Console, Engine};
+use crate::reply::{Outcome, Rejection};
+use crate::request::{AnswerTime, Content, Route};
+use crate::viewer::{Viewer, Withhold};
+use litefs_py_base::transfer::PIECE_MAX;
+
+/// How long a request may take that changes nothing.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long any request may take: the longest timeout that it can name, the time for its body, and a margin.
+const LONG_TIMEOUT: Duration = Duration::from_secs(75);
+
+/// The largest body of JSON, in bytes.
+pub(crate) const BODY_MAX: usize = 64 << 10;
+
+/// How long a body of JSON may take to arrive. Tests wait less.
+pub(crate) const BODY_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 2 } else { 10 });
+
+/// How long a piece of a file may take to arrive: 8 MiB over a slow line.
+const PIECE_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 2 } else { 60 });
+
+/// The limits for reading and discarding a body that is too long.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
+const DISCARD_MAX: usize = 1 << 20;
+
+/// What all requests on one listener share.
+pub(crate) struct Shared {
+    pub engine: Arc<dyn Engine>,
+    pub console: Arc<dyn Console>,
+    /// `None`: the node has LiteFS as its engine.
+    pub applications: Option<Arc<dyn Applications>>,
+    pub guard: Guard,
+    pub streams: Streams,
+}
+
+/// What a handler gets beside the fields of its request.
+pub(crate) struct Context {
+    pub node: Arc<Shared>,
+    pub head: Parts,
+    /// Whether the client could also change something, and so may see secrets.
+    pub is_operator: bool,
+}
+
+impl Context {
+    /// The value of a header, or an empty text.
+    pub fn header(&self, name: HeaderName) -> &str {
+        self.head.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
+    }
+
+    pub async fn viewer(&self) -> Viewer {
+        if self.is_operator { Viewer::Privileged } else { Viewer::of_request(&self.head).await }
+    }
+
+    /// Takes from an answer what the client may not learn.
+    pub async fn shown<T: Withhold>(&self, answer: T) -> Outcome<T> {
+        let shown = self.viewer().await.shown(&self.node.engine, answer).await;
+        shown.ok_or_else(|| Rejection::unavailable("the node is stopping"))
+    }
+}
+
+/// Answers a request, within the time of its route (bounded-answer).
+pub(crate) async fn answer(node: Arc<Shared>, route: &Route, request: Request) -> Response {
+    let limit = match route.duration {
+        AnswerTime::Short => SHORT_TIMEOUT,
+        AnswerTime::Long => LONG_TIMEOUT,
+    };
+    let (mut head, body) = request.into_parts();
+    let handle = async {
+        let is_operator = node.guard.admit(route.access, &head).await?;
+        let parameters = read_parameters(route, &mut head).await?;
+        let body = match route.body {
+            Content::Empty => Bytes::new(),
+            Content::Json(_) => read_body(body, BODY_MAX, BODY_TIMEOUT).await?,
+            Content::Other(_) => read_body(body, PIECE_MAX, PIECE_TIMEOUT).await?,
+        };
+        (route.handler)(Incoming { parameters, body }, Context { node, head, is_operator }).await
+    };
+    let late = |_| Err(Rejection::unavailable("the node did not answer in time"));
+    let response = timeout(limit, handle).await.unwrap_or_else(late).into_response();
+    if route.method == Method::OPTIONS { response.map(|_| Body::empty()) } else { response }
+}
+
+/// The parameters in the path and the query. An unknown one is probably a misspelled one, so it is refused. But a route without any
+/// ignores the query, and so does a health check, because browsers and load balancers may add their own.
+async fn read_parameters(route: &Route, head: &mut Parts) -> Outcome<Vec<(String, String)>> {
+    let path =
+        RawPathParams::from_request_parts(head, &()).await.map_err(Rejection::bad_request)?;
+    let mut all: Vec<_> =
+        path.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+    let mut known: Vec<_> =
+        route.parameters.iter().filter(|it| it.location == "query").map(|it| it.name).collect();
+    if known.is_empty() {
+        return Ok(all);
+    }
+    known.sort_unstable();
+    let Query(query) =
+        Query::<Vec<(String, String)>>::try_from_uri(&head.uri).map_err(Rejection::bad_request)?;
+    if route.access != Access::Health
+        && let Some((name, _)) = query.iter().find(|(name, _)| !known.contains(&name.as_str()))
+    {
+        let why = format!("there is no parameter {name:?}; there are {}", known.join(", "));
+        return Err(Rejection::bad_request(why));
+    }
+    all.extend(query);
+    Ok(all)
+}
+
+async fn read_body(body: Body, bytes_max: usize, limit: Duration) -> Outcome<Bytes> {
+    let too_long = |or: &str| {
+        Rejection::new(
+            StatusCode::PAYLOAD_TOO_LARGE,
+            format!("the body is longer than {bytes_max} bytes{or}"),
+        )
+    };
+    // If its announced length is too long already, the answer does not wait for it.
+    if body.size_hint().lower() > bytes_max as u64 {
+        tokio::spawn(timeout(DISCARD_TIMEOUT, discard(body, bytes_max + DISCARD_MAX)));
+        return Err(too_long(""));
+    }
+    match timeout(limit, to_bytes(body, bytes_max)).await {
+        Ok(read) => read.map_err(|_| too_long(", or broke off")),
+        Err(_) => {
+            Err(Rejection::new(StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time"))
+        }
+    }
+}
+
+/// Reads what the client has already sent, up to a limit. If the connection were closed with unread data, the client
+/// would get an error before it read the response.
+async fn discard(mut body: Body, bytes_max: usize) {
+    let mut discarded = 0;
+    while let Some(Ok(frame)) = body.frame().await {
+        discarded += frame.data_ref().map_or(0, Bytes::len);
+        if discarded > bytes_max {
+            return;
+        }
+    }
+}

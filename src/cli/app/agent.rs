@@ -1,0 +1,223 @@
+//! `litefs-py app serve`, the agent of a machine: starts a guard for each approved definition, fetches its images, and removes what
+//! is no longer approved. A guard installs its definitions itself, so that it keeps its ports.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
+
+use super::child_guards::ChildGuards;
+use super::local_node;
+use crate::target::Target;
+use crate::{Exit, Failure, block_on, logging};
+use litefs_py_api::requests::{ListApprovals, ListOperations};
+use litefs_py_applications::definition::StoredWayBack;
+use litefs_py_applications::{Cluster, operation, original};
+use litefs_py_base::applications::is_valid_name;
+use litefs_py_base::approvals::{self, Approval, Approvals};
+use litefs_py_base::procfs::own_program;
+use litefs_py_base::releases::OperationPhase;
+use litefs_py_guard::normalize;
+use litefs_py_supervision::Job;
+
+/// The node's copy of the approvals is read this often.
+const READ_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The operations under way are looked at this often.
+const OPERATIONS_INTERVAL: Duration = Duration::from_millis(500);
+
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+const RETRY_DELAY_MAX: Duration = Duration::from_mins(1);
+
+/// `docker image prune --all` removes the images of a standby.
+const IMAGE_CHECK_INTERVAL: Duration = Duration::from_mins(2);
+
+#[derive(Debug, clap::Args)]
+#[group(skip)]
+pub struct Args {
+    #[command(flatten)]
+    target: Target,
+}
+
+/// How the guards are run.
+enum Guards {
+    /// Each is a service of systemd. `program` is where this program was at its start, and an upgrade puts the new one.
+    Services { program: PathBuf },
+    /// The nodes of a `dev` cluster have no systemd, so each guard is a child of the agent.
+    Children(ChildGuards),
+}
+
+/// What the threads of the agent share.
+struct Agent {
+    target: Target,
+    data_dir: PathBuf,
+    /// The directory of this machine's installations.
+    installations: PathBuf,
+    guards: Guards,
+}
+
+/// The thread that follows one application, so that a slow pull delays no other one.
+struct Worker {
+    approval: Approval,
+    changes: mpsc::Sender<Approval>,
+}
+
+pub fn run(Args { target }: &Args) -> Result<(), Failure> {
+    let cluster = local_node::open_as_root(target, "")?;
+    logging::init(&cluster.config.log)?;
+    let failed = |error| Failure::new(Exit::OsError, format!("cannot start the agent: {error}"));
+    let installations = cluster.installations().to_owned();
+    let Cluster { config, dev, .. } = cluster;
+    block_on(async {
+        let guards = match dev {
+            Some(_) => Guards::Children(ChildGuards::new(
+                installations.clone(),
+                normalize(&target.config),
+            )?),
+            None => Guards::Services { program: own_program().map_err(failed)? },
+        };
+        let agent = Arc::new(Agent {
+            target: target.clone(),
+            data_dir: config.data_dir,
+            installations,
+            guards,
+        });
+        agent.start_jobs().map_err(failed)?;
+        match &agent.guards {
+            Guards::Children(guards) => guards.run_until_signal().await,
+            Guards::Services { .. } => std::future::pending().await,
+        }
+        Ok(())
+    })
+}
+
+impl Agent {
+    fn start_jobs(self: &Arc<Self>) -> std::io::Result<()> {
+        let job = |name, period| Job::new(name, period).with_retry_delays(period, RETRY_DELAY);
+        let agent = Arc::clone(self);
+        let fetch = move || Some(agent.fetch_offered().map_err(|failure| failure.message));
+        job("fetching offered images", OPERATIONS_INTERVAL).spawn_thread("fetch", fetch)?;
+        let agent = Arc::clone(self);
+        let settle = move || Some(agent.settle_additions().map_err(|failure| failure.message));
+        job("ending an interrupted addition", OPERATIONS_INTERVAL)
+            .spawn_thread("settle", settle)?;
+        let agent = Arc::clone(self);
+        let mut workers = None;
+        let follow = move || Some(agent.follow_approvals(&mut workers));
+        Job::new("reading the approvals", READ_INTERVAL).spawn_thread("approvals", follow)
+    }
+
+    /// Passes each new approval to its worker. `workers` is `None` until the node has answered once, because its copy of the
+    /// approvals may be out of date before that.
+    fn follow_approvals(
+        self: &Arc<Self>,
+        workers: &mut Option<BTreeMap<String, Worker>>,
+    ) -> Result<(), String> {
+        let all: Approvals = match workers {
+            Some(_) => approvals::read(&self.data_dir).map_err(|error| error.to_string())?,
+            None => self.target.ask(&ListApprovals {}).map_err(|failure| failure.message)?,
+        };
+        let workers = workers.get_or_insert_default();
+        for (name, approval) in all.into_iter().filter(|(name, _)| is_valid_name(name)) {
+            if let Some(worker) = workers.get_mut(&name) {
+                if worker.approval != approval {
+                    worker.approval = approval.clone();
+                    // The thread ends only with this process.
+                    let _ = worker.changes.send(approval);
+                }
+                continue;
+            }
+            let (changes, later) = mpsc::channel();
+            workers.insert(name.clone(), Worker { approval: approval.clone(), changes });
+            let agent = Arc::clone(self);
+            std::thread::spawn(move || agent.follow(&name, approval, &later));
+        }
+        Ok(())
+    }
+
+    /// Fetches the images of the definitions that root has offered, so that no update waits for them after its stop.
+    fn fetch_offered(&self) -> Result<(), Failure> {
+        if !self.installations.exists() {
+            return Ok(());
+        }
+        let all = self.target.ask(&ListOperations {})?;
+        for (name, status) in all.iter().filter(|(_, it)| it.phase == OperationPhase::Preparing) {
+            let Some(id) = &status.definition else { continue };
+            let cluster = local_node::open_as_root(&self.target, name)?;
+            if status.fetched.contains(&cluster.config.node.name)
+                || cluster.installation().approval().is_none()
+            {
+                continue;
+            }
+            cluster.barrier()?;
+            let store = cluster.store();
+            if let Err(error) =
+                store.read(id).and_then(|it| cluster.installation().fetch_images_of(&it, &store))
+            {
+                tracing::warn!("cannot fetch the new images of {name}: {error}");
+            }
+            // It is refused if the operation has ended meanwhile. Otherwise the next round repeats it.
+            let _ = operation::report_fetched(&cluster);
+        }
+        Ok(())
+    }
+
+    fn settle_additions(&self) -> Result<(), Failure> {
+        let settle = |name: &String| {
+            Ok(original::settle_earlier(&local_node::open_as_root(&self.target, name)?)?)
+        };
+        StoredWayBack::applications(&self.installations).iter().try_for_each(settle)
+    }
+
+    fn follow(&self, name: &str, mut approval: Approval, later: &mpsc::Receiver<Approval>) {
+        let job = Job::new(format!("installing {name}"), IMAGE_CHECK_INTERVAL);
+        let mut job = job.with_retry_delays(RETRY_DELAY, RETRY_DELAY_MAX);
+        let mut is_started = false;
+        loop {
+            let outcome =
+                self.apply(name, &approval, &mut is_started).map_err(|failure| failure.message);
+            match later.recv_timeout(job.record(&outcome)) {
+                Ok(next) => {
+                    approval = later.try_iter().last().unwrap_or(next);
+                    is_started = false;
+                }
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => return,
+            }
+        }
+    }
+
+    /// Starts the guard once, so that an administrator can stop it, and fetches missing images each time.
+    fn apply(&self, name: &str, approval: &Approval, is_started: &mut bool) -> Result<(), Failure> {
+        let cluster = local_node::open_as_root(&self.target, name)?;
+        let installation = cluster.installation();
+        let store = cluster.store();
+        if approval.definition.is_none() {
+            if let Guards::Children(guards) = &self.guards {
+                guards.stop(name);
+            }
+            return Ok(installation.update(approval, &store)?);
+        }
+        if !*is_started {
+            match &self.guards {
+                Guards::Services { program } => {
+                    installation.start_guard(program, &normalize(&self.target.config))?;
+                }
+                Guards::Children(guards) => guards.start(name)?,
+            }
+            *is_started = true;
+        }
+        let is_installed =
+            || installation.approval().is_some_and(|it| it.revision >= approval.revision);
+        let is_replaced = || cluster.approval().is_ok_and(|it| it.as_ref() != Some(approval));
+        while !is_installed() {
+            if is_replaced() {
+                return Ok(());
+            }
+            // The guard says in its own log what keeps it.
+            std::thread::sleep(READ_INTERVAL);
+        }
+        Ok(installation.fetch_images(&store)?)
+    }
+}

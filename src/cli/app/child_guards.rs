@@ -1,0 +1,150 @@
+//! Runs the guards of a `dev` node as children of its agent, and records their output. That is systemd's part on a real machine.
+
+use std::collections::BTreeMap;
+use std::fs::DirBuilder;
+use std::io::{self, BufReader};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use rustix::process::Signal;
+use tokio::runtime::Handle;
+use tokio::signal::unix::{self, SignalKind};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinHandle;
+
+use crate::runtime::listen_for;
+use crate::supervision::unmanaged_command;
+use crate::{Failure, file_failure};
+use litefs_py_node::LogFile;
+use litefs_py_supervision::{Order, Program, Service, StartError};
+
+const NAME: &str = "the guard";
+
+/// The delay before a guard is started again, as in its unit.
+const RESTART_DELAY: Duration = Duration::from_secs(1);
+
+/// One guard, which is started again whenever it ends.
+struct Guard {
+    orders: mpsc::UnboundedSender<Order>,
+    service: JoinHandle<()>,
+    /// It ends when the guard and all processes of its instance have closed their output.
+    output: oneshot::Receiver<()>,
+}
+
+/// The guards of one agent.
+pub struct ChildGuards {
+    installations: PathBuf,
+    config: PathBuf,
+    /// The main thread starts the guards, because each dies with the thread that has started it.
+    runtime: Handle,
+    /// The guards by the names of their applications. It is `None` once the agent is stopping.
+    guards: Mutex<Option<BTreeMap<String, Guard>>>,
+    /// SIGTERM and SIGUSR1.
+    signals: tokio::sync::Mutex<(unix::Signal, unix::Signal)>,
+}
+
+impl ChildGuards {
+    /// `config` is the node's configuration file.
+    pub fn new(installations: PathBuf, config: PathBuf) -> Result<Self, Failure> {
+        let signals =
+            (listen_for(SignalKind::terminate())?, listen_for(SignalKind::user_defined1())?);
+        let guards = Mutex::new(Some(BTreeMap::new()));
+        Ok(Self {
+            installations,
+            config,
+            runtime: Handle::current(),
+            guards,
+            signals: signals.into(),
+        })
+    }
+
+    /// Starts the guard of an application, unless it is running.
+    pub fn start(&self, name: &str) -> Result<(), Failure> {
+        let mut guards = self.guards.lock();
+        if let Some(guards) = &mut *guards
+            && !guards.contains_key(name)
+        {
+            let guard = self
+                .spawn(name)
+                .map_err(|error| file_failure("start a guard in", &self.installations, &error))?;
+            guards.insert(name.to_owned(), guard);
+        }
+        Ok(())
+    }
+
+    fn spawn(&self, name: &str) -> io::Result<Guard> {
+        let directory = self.installations.join(name);
+        DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
+        let (reader, writer) = io::pipe()?;
+        let (closed, output) = oneshot::channel();
+        std::thread::Builder::new().spawn(move || {
+            LogFile::in_directory(&directory).record(BufReader::new(reader));
+            drop(closed);
+        })?;
+        let (name, config) = (name.to_owned(), self.config.clone());
+        let command = move || {
+            let arguments = [
+                "app".as_ref(),
+                "guard".as_ref(),
+                name.as_ref(),
+                "--config".as_ref(),
+                config.as_os_str(),
+            ];
+            let mut command = unmanaged_command(&arguments)?;
+            command.current_dir("/").stdout(writer.try_clone()?).stderr(writer.try_clone()?);
+            Ok(command)
+        };
+        let program = move || Ok(Program::new(NAME, command().map_err(StartError::of(NAME))?));
+        let (sender, orders) = mpsc::unbounded_channel();
+        let service = Service { program, final_code: None, restart_delay: RESTART_DELAY, orders };
+        let service = self.runtime.spawn(async {
+            if let Err(error) = service.run().await {
+                tracing::error!("{error}");
+            }
+        });
+        Ok(Guard { orders: sender, service, output })
+    }
+
+    /// Stops the guard of an application, if it has one, and blocks until that has ended.
+    pub fn stop(&self, name: &str) {
+        let guard = self.guards.lock().as_mut().and_then(|guards| guards.remove(name));
+        if let Some(Guard { orders, service, .. }) = guard {
+            // Both fail only if the guard has ended already.
+            let _ = orders.send(Order::Stop(Signal::TERM));
+            let _ = self.runtime.block_on(service);
+        }
+    }
+
+    /// Returns when a signal has ended all guards and their instances. SIGTERM stops them in order. SIGUSR1 kills the guards, and
+    /// their watchdogs then kill the instances.
+    pub async fn run_until_signal(&self) {
+        let (terminations, failures) = &mut *self.signals.lock().await;
+        let mut next_signal = async || {
+            tokio::select! {
+                _ = terminations.recv() => Signal::TERM,
+                _ = failures.recv() => Signal::KILL,
+            }
+        };
+        let mut signal = next_signal().await;
+        let guards = self.guards.lock().take().unwrap_or_default().into_values();
+        let (orders, outputs): (Vec<_>, Vec<_>) =
+            guards.map(|guard| (guard.orders, guard.output)).unzip();
+        let mut all_ended = std::pin::pin!(async {
+            for output in outputs {
+                let _closed = output.await;
+            }
+        });
+        loop {
+            for guard in &orders {
+                // It fails if the guard has ended.
+                let _ = guard.send(Order::Stop(signal));
+            }
+            tokio::select! {
+                () = &mut all_ended => return,
+                next = next_signal() => signal = next,
+            }
+        }
+    }
+}

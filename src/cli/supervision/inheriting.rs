@@ -1,0 +1,119 @@
+//! What a child process inherits: the signal with which it dies, and for a node the descriptors of its mount.
+
+use std::ffi::{OsStr, OsString};
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::Command;
+
+use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
+
+use super::fd_store::{self, FdStore};
+use crate::{Exit, Failure};
+use litefs_py_base::procfs::own_program;
+use litefs_py_node::MOUNT_DESCRIPTOR;
+use litefs_py_supervision::{Program, StartError, child_command_inheriting};
+
+/// Another program to run as the nodes: for tests of this supervisor.
+const PROGRAM_VARIABLE: &str = "LITEFS_PY_DEV_NODE_PROGRAM";
+
+/// These variables from systemd are meant for this process, and not for the nodes (`sd_notify(3)`).
+const NOT_INHERITED: [&str; 4] =
+    ["NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC", "JOURNAL_STREAM"];
+
+#[derive(Debug, clap::Args)]
+pub struct ChildArgs {
+    /// The process to die with.
+    #[arg(long)]
+    parent: i32,
+    /// How many descriptors to receive from standard input.
+    #[arg(long, default_value_t = 0)]
+    descriptors: usize,
+    /// The command to execute.
+    #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
+    command: Vec<OsString>,
+}
+
+/// The node with this configuration file, which takes over the mount in `fd_store`, and stores its own there.
+pub fn node_program(config: &Path, fd_store: &FdStore) -> Result<Program, StartError> {
+    let build = || {
+        let program =
+            std::env::var_os(PROGRAM_VARIABLE).map_or_else(own_program, |it| Ok(it.into()))?;
+        let words = [&program, Path::new("node"), "--config".as_ref(), config];
+        let mut command = command_with(&words, fd_store.hand_out()?)?;
+        command
+            .env("NOTIFY_SOCKET", &fd_store.address)
+            .env("FDSTORE", fd_store::DESCRIPTORS_MAX.to_string());
+        Ok(Program::new("the node", command))
+    };
+    build().map_err(StartError::of("the node"))
+}
+
+/// A subcommand of this program that has nothing to do with the service manager of this process.
+pub fn unmanaged_command(arguments: &[&OsStr]) -> io::Result<Command> {
+    command_with(&[&[own_program()?.as_os_str()], arguments].concat(), None)
+}
+
+/// `stored` is what [`FdStore::hand_out`] has returned.
+fn command_with(
+    words: &[impl AsRef<OsStr>],
+    stored: Option<(OwnedFd, usize)>,
+) -> io::Result<Command> {
+    let (input, descriptors) = match stored {
+        Some(stored) => stored,
+        // This reads as empty like /dev/null, which a container may not have.
+        None => (UnixStream::pair()?.1.into(), 0),
+    };
+    let mut command = child_command_inheriting(descriptors, words)?;
+    // With its own process group, the child does not get Ctrl-C. This process then stops it in order.
+    command.stdin(input).process_group(0);
+    for variable in NOT_INHERITED {
+        command.env_remove(variable);
+    }
+    Ok(command)
+}
+
+/// Asks the kernel to kill this process when the parent's thread ends, and then executes the command. This is a separate
+/// command, because no safe code can run between fork and exec. It returns only on failure.
+pub fn run_child(args: &ChildArgs) -> Failure {
+    let failed = |why: &dyn std::fmt::Display| {
+        let program = args.command.first().cloned().unwrap_or_default();
+        Failure::new(Exit::OsError, format!("cannot run {}: {why}", program.display()))
+    };
+    if let Err(error) = set_parent_process_death_signal(Some(Signal::KILL)) {
+        return failed(&error);
+    }
+    // The parent may have died before the signal was set.
+    if getppid().map(Pid::as_raw_nonzero).map(i32::from) != Some(args.parent) {
+        return failed(&"the parent is gone");
+    }
+    let Some((program, rest)) = args.command.split_first() else { return failed(&"no command") };
+    let mut command = Command::new(program);
+    command.args(rest);
+    let stored = match inherit(args.descriptors, &mut command) {
+        Ok(stored) => stored,
+        Err(error) => return failed(&error),
+    };
+    let failure = failed(&command.exec());
+    drop(stored);
+    failure
+}
+
+/// Receives the node's descriptors, and announces them in the environment (`sd_listen_fds(3)`).
+fn inherit(count: usize, command: &mut Command) -> io::Result<Vec<OwnedFd>> {
+    if count == 0 {
+        return Ok(Vec::new());
+    }
+    let stored = fd_store::take_from_stdin()?;
+    // They must have the first numbers after the standard ones, which holds because nothing else is open here.
+    if !stored.iter().map(AsRawFd::as_raw_fd).eq((3..).take(count)) {
+        return Err(io::Error::other("the descriptors of its mount have other numbers"));
+    }
+    command
+        .env("LISTEN_PID", std::process::id().to_string())
+        .env("LISTEN_FDS", count.to_string())
+        .env("LISTEN_FDNAMES", vec![MOUNT_DESCRIPTOR; count].join(":"));
+    Ok(stored)
+}

@@ -1,0 +1,41 @@
+//! The configuration file: its types, how it is parsed and checked, and its manual.
+//!
+//! An unknown key is an error, which names the key, the line and the nearest known key. [`parse`]
+//! takes the text of a file and always checks it.
+//!
+//! Every time that a node waits has an upper limit (bounded-answer), except for the wait for a verdict.
+#![forbid(unsafe_code)]
+
+mod check;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
+mod manual;
+mod notify;
+mod overlay;
+mod parse;
+mod secret_url;
+mod settings;
+mod shared;
+mod types;
+mod units;
+
+pub use check::{LITEFS_TTL_MAX, LITEFS_TTL_MIN};
+pub use litefs_py_base::EngineKind;
+pub use manual::{example, manual, schema};
+pub use notify::{Channel, Format, Receiver};
+pub use overlay::{ChangeError, ConfigView, Overlay, flat};
+pub use parse::{
+    ConfigError, Problem, parse, parse_documents, parse_unchecked, parse_value, parse_yaml, show,
+    show_changed,
+};
+pub use secret_url::{SecretUrl, UrlError};
+pub use settings::{is_shared, live_keys};
+pub use shared::{hide_tokens, patch_of, shared_digests, without_tokens};
+pub use types::{
+    ApiSettings, BackupSettings, BackupTarget, Config, Immutable, JournalPolicy, LogFormat,
+    LogLevel, LogSettings, Member, Passthrough, StartCommand, TlsSettings, WebhookSettings,
+};
+pub use units::{DURATION_PATTERN, DurationText, UnitError, parse_duration, show_duration};
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,232 @@
+//! Starts a child process that dies with this one, signals it, and waits for it.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::ffi::OsStr;
+use std::fmt;
+use std::io;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::process::{Command, ExitStatus};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, kill_process_group, waitpid};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::{mpsc, watch};
+
+use litefs_py_base::procfs::{own_program, pids};
+
+/// How long a child may take to stop before it is killed.
+pub const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The processes for which a [`Child`] waits. [`reap_orphans`] leaves them alone.
+static CHILDREN: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
+
+/// The error of a program that could not be started.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot start {name}: {source}")]
+pub struct StartError {
+    pub name: String,
+    pub source: io::Error,
+}
+
+impl StartError {
+    /// Makes the error of the program with this name.
+    pub fn of(name: &str) -> impl Fn(io::Error) -> Self {
+        move |source| Self { name: name.to_owned(), source }
+    }
+}
+
+/// A command that runs `words`, and that the kernel kills when the thread that has started it ends. It goes through this
+/// program's subcommand `dev-child`, because no safe code can run between fork and exec.
+pub fn child_command(words: impl IntoIterator<Item = impl AsRef<OsStr>>) -> io::Result<Command> {
+    child_command_inheriting(0, words)
+}
+
+/// Like [`child_command`]. The child first receives this many descriptors from its standard input (`sd_listen_fds(3)`).
+pub fn child_command_inheriting(
+    descriptors: usize,
+    words: impl IntoIterator<Item = impl AsRef<OsStr>>,
+) -> io::Result<Command> {
+    let mut command = Command::new(own_program()?);
+    command.args(["dev-child", "--parent", &std::process::id().to_string()]);
+    command.arg(format!("--descriptors={descriptors}")).arg("--").args(words);
+    Ok(command)
+}
+
+/// The exit code of a process, or 128 plus the number of the signal that has ended it, as in a shell.
+pub fn exit_code(status: ExitStatus) -> i32 {
+    status.code().or(status.signal().map(|signal| 128 + signal)).unwrap_or(1)
+}
+
+/// Which processes get the signals for a child.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Recipients {
+    Process,
+    ProcessGroup,
+}
+
+/// A program that can be started as a [`Child`].
+pub struct Program {
+    name: String,
+    pub command: Command,
+    recipients: Recipients,
+}
+
+impl Program {
+    /// `name` stands for it in messages, such as "the node". `command` usually comes from [`child_command`].
+    pub fn new(name: impl Into<String>, command: Command) -> Self {
+        Self { name: name.into(), command, recipients: Recipients::Process }
+    }
+
+    /// Gives it a process group of its own, all of which gets its signals.
+    #[must_use]
+    pub fn with_own_group(mut self) -> Self {
+        self.command.process_group(0);
+        Self { recipients: Recipients::ProcessGroup, ..self }
+    }
+
+    /// Starts it. The calling thread has to outlive the child.
+    pub fn start(self) -> Result<Child, StartError> {
+        let Self { name, command, recipients } = self;
+        let mut children = CHILDREN.lock();
+        let process = match tokio::process::Command::from(command).kill_on_drop(true).spawn() {
+            Ok(process) => process,
+            Err(source) => return Err(StartError { name, source }),
+        };
+        let pid = process.id().unwrap_or_default();
+        children.insert(pid);
+        let (signals, wanted) = mpsc::unbounded_channel();
+        let (report, exit) = watch::channel(None);
+        tokio::spawn(async move {
+            let exit = forward_signals(process, recipients, wanted).await;
+            CHILDREN.lock().remove(&pid);
+            report.send_replace(Some(exit));
+        });
+        Ok(Child { name, pid, signals, exit })
+    }
+}
+
+/// How a child has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ChildExit(ExitStatus);
+
+impl ChildExit {
+    /// See [`exit_code`].
+    pub fn code(self) -> i32 {
+        exit_code(self.0)
+    }
+}
+
+impl fmt::Display for ChildExit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// A child process that is running, or has ended.
+pub struct Child {
+    name: String,
+    pid: u32,
+    signals: mpsc::UnboundedSender<Signal>,
+    exit: watch::Receiver<Option<ChildExit>>,
+}
+
+impl Child {
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    pub fn pid(&self) -> u32 {
+        self.pid
+    }
+
+    /// How it has ended, or `None` while it runs.
+    pub fn exit(&self) -> Option<ChildExit> {
+        *self.exit.borrow()
+    }
+
+    /// Sends a signal, unless it has ended.
+    pub fn signal(&self, signal: Signal) {
+        let _ = self.signals.send(signal);
+    }
+
+    /// Waits until it has ended.
+    pub async fn wait(&self) -> ChildExit {
+        match self.exit.clone().wait_for(Option::is_some).await.ok().and_then(|exit| *exit) {
+            Some(exit) => exit,
+            // The runtime is shutting down, and drops this future too.
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Sends a signal, and kills the child if it has not ended within `timeout`.
+    pub async fn stop(&self, signal: Signal, timeout: Duration) {
+        self.signal(signal);
+        if tokio::time::timeout(timeout, self.wait()).await.is_err() {
+            tracing::warn!("{} has not stopped within {timeout:?}; killing it", self.name);
+            self.signal(Signal::KILL);
+            // A killed process may still wait in the kernel for a mount, which only the caller can end.
+            let _ = tokio::time::timeout(Duration::from_secs(1), self.wait()).await;
+        }
+    }
+}
+
+/// Waits for the process. Only this function signals it, so that no signal goes to a process id that has been reused.
+async fn forward_signals(
+    mut process: tokio::process::Child,
+    recipients: Recipients,
+    mut wanted: mpsc::UnboundedReceiver<Signal>,
+) -> ChildExit {
+    loop {
+        tokio::select! {
+            // Waiting fails only if something else has reaped the process, which counts as the exit code 1.
+            status = process.wait() => return ChildExit(status.unwrap_or(ExitStatus::from_raw(1 << 8))),
+            Some(signal) = wanted.recv() => {
+                if let Some(pid) = process.id().and_then(|pid| Pid::from_raw(pid.cast_signed())) {
+                    // It fails if the process is ending already.
+                    let _ = match recipients {
+                        Recipients::Process => kill_process(pid, signal),
+                        Recipients::ProcessGroup => kill_process_group(pid, signal),
+                    };
+                }
+            }
+        }
+    }
+}
+
+/// Reaps the orphans that the first process of a container inherits (`pid_namespaces(7)`). A process that calls this has to
+/// start all its own children as a [`Child`].
+pub async fn reap_orphans() -> Infallible {
+    if std::process::id() == 1
+        && let Ok(mut exits) = signal(SignalKind::child())
+    {
+        while exits.recv().await.is_some() {
+            let children = CHILDREN.lock();
+            let others = pids().filter(|pid| !children.contains(pid));
+            for pid in others.filter_map(|pid| Pid::from_raw(pid.cast_signed())) {
+                // It fails for a process that has another parent.
+                let _ = waitpid(Some(pid), WaitOptions::NOHANG);
+            }
+        }
+    }
+    std::future::pending().await
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    pub fn shell(script: &str) -> Program {
+        let mut command = Command::new("sh");
+        command.args(["-c", script]);
+        Program::new(script, command)
+    }
+
+    #[tokio::test]
+    async fn a_child_that_outlasts_its_stop_is_killed() {
+        let child = shell("exec sleep 1000").start().unwrap();
+        child.stop(Signal::CONT, Duration::ZERO).await;
+        assert_eq!(child.wait().await.code(), 128 + 9);
+    }
+}

@@ -1,0 +1,22 @@
+//! Keeps background work going: the child processes of a command or a node, and its periodic jobs.
+//!
+//! A [`Child`] is one process, which dies with its parent. A [`Service`] starts a child again whenever it ends, and an
+//! [`Application`] is a child that starts after a migration. `node --restart`, `serve`, `dev` and `litefs.exec` consist of these.
+//!
+//! A [`Job`] repeats some work, and owns its retries and its last error. [`Tasks`] ends the jobs and the other tasks of a node.
+#![forbid(unsafe_code)]
+
+mod application;
+mod child;
+mod job;
+mod service;
+mod tasks;
+
+pub use application::{Application, Migration, Outcome, Turn};
+pub use child::{
+    Child, ChildExit, Program, STOP_TIMEOUT, StartError, child_command, child_command_inheriting,
+    exit_code, reap_orphans,
+};
+pub use job::{Job, failing_jobs};
+pub use service::{Order, Service};
+pub use tasks::Tasks;
