@@ -16,6 +16,7 @@ renew openapi.json "$program" openapi
 renew commands.md env LITEFS_PY="$program" python3 tests/scripts/commands.py
 "$program" config schema | python/.venv/bin/python python/tools/settings.py
 python/.venv/bin/python python/tools/settings_docs.py
+python/.venv/bin/python python/tools/answers.py
 python/.venv/bin/python python/tools/async_client.py
 # This is last, because it fails on a machine that cannot fetch nixpkgs.
 renew nix-options.md python3 tests/scripts/nix_options.py

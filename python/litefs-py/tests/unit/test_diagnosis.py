@@ -17,10 +17,10 @@ from litefs_py.usecases.diagnosis import Failure, diagnose
 
 WELL = Status(
     cluster="c", id=1, name="n1", version="0", uptime_seconds=9, role="replica", raft_role="follower",
-    term=1, leader="n2", quorum=Quorum(True, 1), applied_index=1, committed_index=1, lag_ms=0,
-    serving=True, not_ready=[], stuck=None, members=[],
+    term=1, leader="n2", quorum=Quorum(ok=True, age_ms=1), applied_index=1, committed_index=1, lag_ms=0,
+    serving=True, not_ready=[], stuck=None, members=[], indeterminate=[],
 )  # fmt: skip
-ALONE = dataclasses.replace(WELL, leader=None, quorum=Quorum(False, 5000))
+ALONE = dataclasses.replace(WELL, leader=None, quorum=Quorum(ok=False, age_ms=5000))
 BUSY, IOERR, READONLY = (
     "database is locked",
     "disk I/O error",
@@ -30,7 +30,9 @@ CANTOPEN = "unable to open database file"
 
 
 def listed(outcome, database="app.db", answered=1000.0):
-    entry = Indeterminate("1-2-3", database, int(answered * 1000), outcome)
+    entry = Indeterminate(
+        transaction="1-2-3", database=database, answered_ms=int(answered * 1000), outcome=outcome
+    )
     return dataclasses.replace(WELL, indeterminate=[entry])
 
 
@@ -80,8 +82,19 @@ def test_diagnosis(message, committing, status, stale, expected):
     ],
 )
 def test_only_a_standby_is_refused_the_database_of_an_application(database, active, expected):
-    options = ApplicationOptions("web", None, None, 1000, False, False)
-    application = Application("web", "running", active, 1, 1, [], [], None, None, options, 1)
+    options = ApplicationOptions(
+        directory="web", lease_ms=1000, keep_running=False, proxy_protocol=False
+    )
+    application = Application(
+        name="web",
+        state="running",
+        node=active,
+        grants=1,
+        guards=[],
+        standbys=[],
+        options=options,
+        index=1,
+    )
     status = dataclasses.replace(WELL, applications=[application])
     found = diagnose(Failure(sqlite3.OperationalError(READONLY), database, False, 0), status, False)
     assert (type(found) if found else None) is expected
@@ -89,7 +102,9 @@ def test_only_a_standby_is_refused_the_database_of_an_application(database, acti
 
 # LiteFS as the engine
 
-REPLICA = dataclasses.replace(WELL, members=[Member(2, "n2", "10.0.0.2:4321", "leader", True)])
+REPLICA = dataclasses.replace(
+    WELL, members=[Member(id=2, name="n2", address="10.0.0.2:4321", role="leader", reachable=True)]
+)
 PRIMARY = dataclasses.replace(WELL, role="primary", leader="n1")
 PROMOTED = dataclasses.replace(WELL, role="replica", leader="n1")
 NOBODY = dataclasses.replace(WELL, leader=None)

@@ -1,17 +1,16 @@
-"""Positions, error codes, spelling suggestions, and the match between the types and the OpenAPI description."""
+"""Positions, error codes, spelling suggestions, and the generated types."""
 
-import dataclasses
 import json
+import runpy
 import sqlite3
 from pathlib import Path
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from litefs_py.domain import errors, spelling, sqlite_codes, status
+from litefs_py.domain import errors, spelling, sqlite_codes
 from litefs_py.domain.position import Position, Token
 
-OPENAPI = Path(__file__).parents[4] / "docs/reference/openapi.json"
 numbers = st.integers(0, 2**64 - 1)
 
 
@@ -39,45 +38,9 @@ def test_joined_tokens_keep_the_higher_position(one, other):
     assert all(joined[n] == max(one.get(n, 0), other.get(n, 0)) for n in joined)
 
 
-@pytest.mark.parametrize(
-    ("kind", "schema"),
-    [
-        (status.Status, "Status"),
-        (status.Member, "MemberStatus"),
-        (status.WaitingChange, "WaitingChange"),
-        (status.DiskCondition, "DiskCondition"),
-        (status.Database, "DatabaseStatus"),
-        (status.Indeterminate, "Indeterminate"),
-        (status.Quorum, "Quorum"),
-        (status.Snapshot, "SnapshotProgress"),
-        (status.Work, "WorkProgress"),
-        (status.Backup, "BackupStatus"),
-        (status.ConfigDifference, "ConfigDifference"),
-        (status.DataDifference, "DataDifference"),
-        (status.CatchUpFailure, "CatchUpFailure"),
-        (status.Witness, "WitnessStatus"),
-        (status.Safety, "Safety"),
-        (status.SafetyProblem, "SafetyProblem"),
-        (status.Blocks, "BlockStatus"),
-        (status.Application, "ApplicationStatus"),
-        (status.ApplicationOptions, "ApplicationOptions"),
-        (status.Imported, "Imported"),
-        (status.Checked, "CheckedDatabase"),
-    ],
-)
-def test_fields_match_the_openapi_description(kind, schema):
-    described = json.loads(OPENAPI.read_text())["components"]["schemas"][schema]["properties"]
-    fields = {field.name: field for field in dataclasses.fields(kind)}
-    assert set(described) <= set(fields)
-    # A field that only some versions report has a default.
-    told = {name for name in fields if name not in described}
-    assert all(fields[name].default is None for name in told)
-
-
-def test_a_copy_has_the_fields_of_all_its_states():
-    shapes = json.loads(OPENAPI.read_text())["components"]["schemas"]["Copy"]["oneOf"]
-    described = {key for shape in shapes for key in shape["properties"]}
-    assert {f.name for f in dataclasses.fields(status.Copy)} == described
+def test_the_generated_types_of_the_answers_are_up_to_date():
+    tool = runpy.run_path(str(Path(__file__).parents[3] / "tools/answers.py"))
+    assert tool["module"]() == tool["TARGET"].read_text(), "run make generate"
 
 
 def test_codes_by_number_and_by_message(tmp_path):

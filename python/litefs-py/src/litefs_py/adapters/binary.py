@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import os
 import platform
 import shutil
+import subprocess
 import sys
 import sysconfig
 from pathlib import Path
@@ -88,3 +90,12 @@ def _directories() -> list[Path]:
 
 def _is_program(path: Path) -> bool:
     return path.is_file() and os.access(path, os.X_OK)
+
+
+def error_of(done: subprocess.CompletedProcess[str]) -> str:
+    """The message and the advice of a command that has failed with `--json`."""
+    try:
+        error = json.loads(done.stderr.strip().rpartition("\n")[2])
+    except ValueError:
+        return f"litefs-py ended with {done.returncode}: {done.stderr.strip()}"
+    return "; ".join(filter(None, [error["message"], error["advice"]]))

@@ -9,7 +9,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from litefs_py.adapters.binary import find_program
+from litefs_py.adapters.binary import error_of, find_program
 from litefs_py.domain.errors import RestoreFailed
 from litefs_py.domain.position import Position
 from litefs_py.domain.status import BackupContents, BackupEntry, Restored
@@ -98,6 +98,5 @@ def _run(words: list[str], options: dict[str, Any], *paths: str) -> Any:
     command += ["--", *paths]
     done = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
     if done.returncode:
-        why = done.stderr.strip().removeprefix("litefs-py: ")
-        raise RestoreFailed(why or f"litefs-py {words[0]} ended with {done.returncode}")
+        raise RestoreFailed(error_of(done))
     return json.loads(done.stdout)

@@ -11,7 +11,7 @@ from typing import Any, get_args
 import yaml
 from pydantic import BaseModel, ValidationError
 
-from litefs_py.adapters.binary import find_program
+from litefs_py.adapters.binary import error_of, find_program
 from litefs_py.adapters.config.models import Config
 from litefs_py.domain.errors import SettingsError
 from litefs_py.domain.spelling import unknown
@@ -69,15 +69,15 @@ def check(config: Config, program: str | Path | None = None) -> None:
         path = Path(directory) / "config.yml"
         save(config, path)
         done = subprocess.run(
-            [program or find_program(), "config", "check", "--text-only", path],
+            [program or find_program(), "config", "check", "--text-only", "--json", path],
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
             timeout=30,
         )
     if done.returncode:
-        lines = (done.stderr or done.stdout).replace(f"{path}: ", "").strip()
-        raise SettingsError(lines.removeprefix("litefs-py: "))
+        # The name of the temporary file means nothing to the user.
+        raise SettingsError(error_of(done).replace(f"{path}: ", ""))
 
 
 def _describe(problem: Any) -> str:
