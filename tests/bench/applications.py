@@ -32,15 +32,16 @@ from table import Reach
 
 from harness import LONG, end_process, isolation, run, spawn, wait_for
 from harness.guards import COUNTER, Guard, get, status_of, wait_for_state
+from harness.machine import Machine
 from harness.processes import children
-from harness.site import ADDRESS, NAMES, PORT, TO, Site, SiteMachine
+from harness.site import ADDRESS, NAMES, PORT, TO, Site
 from harness.slow_links import distance
 
 NAME = "web"
-FAULTS: dict[str, Callable[[SiteMachine], None]] = {
-    "killed": SiteMachine.power_off,
-    "frozen": SiteMachine.freeze,
-    "cut off": SiteMachine.unplug,
+FAULTS: dict[str, Callable[[Machine], None]] = {
+    "killed": Machine.power_off,
+    "frozen": Machine.freeze,
+    "cut off": Machine.unplug,
 }
 # After a fault, the client gives up a connection after this long and opens the next, so TCP's own retries do not count.
 RETRY_SECONDS = 0.05
@@ -96,11 +97,11 @@ def start_guards(site: Site) -> list[Guard]:
     return guards
 
 
-def holder_of(site: Site) -> SiteMachine:
+def holder_of(site: Site) -> Machine:
     return site.node(site.answer()["node"])
 
 
-def wait_after(site: Site, fault: Callable[[SiteMachine], None], path: str) -> float:
+def wait_after(site: Site, fault: Callable[[Machine], None], path: str) -> float:
     """The time from the fault until another machine has answered at the floating address."""
     holder = holder_of(site)
     # The fault comes at any moment between two renewals.
@@ -169,7 +170,7 @@ def keepalived(site: Site, rounds: int) -> Figures:
     return found
 
 
-def start_alone(machine: SiteMachine, directory: Path, port: int, *options: str) -> Popen[bytes]:
+def start_alone(machine: Machine, directory: Path, port: int, *options: str) -> Popen[bytes]:
     names = {"DATA": str(directory), "NODE": machine.name, "EPOCH": "0"}
     environment = os.environ | {f"LITEFS_PY_APP_{name}": value for name, value in names.items()}
     return spawn(

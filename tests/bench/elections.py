@@ -10,20 +10,21 @@ from common import Bench
 from guarded_site import GuardedSite, in_site
 
 from harness import LONG, wait_for
-from harness.site import Site, SiteMachine
+from harness.machine import Machine
+from harness.site import Site
 from harness.slow_links import distance
 
 # The time of a flush, and the round trip between any two nodes.
 CONDITIONS_MS = [(0, 0), (30, 0), (30, 100), (30, 300)]
 
 
-def kill_daemon(machine: SiteMachine) -> None:
+def kill_daemon(machine: Machine) -> None:
     """Its supervisor is stopped first, so that the daemon stays away until the machine is repaired."""
     machine.signal(signal.SIGSTOP, [machine.pid])
     machine.signal(signal.SIGKILL, [machine.daemon_pid()])
 
 
-FAULTS = {"is killed": kill_daemon, "is cut off": SiteMachine.unplug}
+FAULTS = {"is killed": kill_daemon, "is cut off": Machine.unplug}
 
 
 def elections(bench: Bench) -> None:
@@ -41,9 +42,7 @@ def measure(bench: Bench, guarded: GuardedSite) -> None:
             bench.note(f"{what}: extra terms", "in all", [sum(terms - 1 for _, terms in rounds)])
 
 
-def election(
-    site: Site, round_trip_ms: int, fault: Callable[[SiteMachine], None]
-) -> tuple[float, int]:
+def election(site: Site, round_trip_ms: int, fault: Callable[[Machine], None]) -> tuple[float, int]:
     """Returns the seconds and the terms from the fault until another node is the primary."""
     with ExitStack() as cables:
         for machine in site.nodes if round_trip_ms else []:

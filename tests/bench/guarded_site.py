@@ -8,6 +8,7 @@ import traceback
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 from common import Bench, Skipped
@@ -29,7 +30,9 @@ class GuardedSite:
 
     def __init__(self, directory: Path, program: Path, is_simulated: bool) -> None:
         self.directory, self.plain = directory, directory / "plain"
-        self.site = Site(directory, program, disk_mib=DISK_MIB if is_simulated else None)
+        self.site = Site(
+            directory, program, disk=partial(FaultyDisk, mib=DISK_MIB) if is_simulated else None
+        )
         self.disks: list[FaultyDisk] = []
         if is_simulated:
             self.disks = [*self.site.disks.values(), FaultyDisk(self.plain, DISK_MIB)]

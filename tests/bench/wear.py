@@ -15,8 +15,8 @@ from guarded_site import GuardedSite, in_site
 
 from harness import end_process, run, spawn
 from harness.faulty_disk import FaultyDisk
+from harness.machine import Machine
 from harness.processes import children
-from harness.site import SiteMachine
 
 DAY_SECONDS = 86_400
 # Each program has its directory as the argument. All hold a lock, as Gitea and many other applications do.
@@ -51,12 +51,12 @@ def written_bytes(disk: FaultyDisk) -> int:
     return 512 * int(fields[6])
 
 
-def sent_bytes(machine: SiteMachine) -> int:
+def sent_bytes(machine: Machine) -> int:
     (link,) = json.loads(run("ip", "-n", machine.name, "-j", "-s", "link", "show", "eth0").stdout)
     return link["stats64"]["tx"]["bytes"]
 
 
-def processor_seconds(machine: SiteMachine) -> float:
+def processor_seconds(machine: Machine) -> float:
     """Of the daemon and its helper."""
     daemon = machine.daemon_pid()
     # clock_getcpuclockid(3) of a process, which also counts its threads that have ended.

@@ -15,8 +15,9 @@ from harness.images import (
     restore_image,
     take_image,
 )
+from harness.machine import Machine
 from harness.network import between
-from harness.site import Site, SiteMachine
+from harness.site import Site
 from harness.witness import wait_until_vote_is_free, witness_of
 
 DB = "app.db"
@@ -27,7 +28,7 @@ FULL_NODES = [3, pytest.param(5, marks=pytest.mark.slow)]
 def site_and_clone(directory, witness=False, machines=3):
     """Yields a site with a table, and a machine for a clone."""
     site = Site(directory, witness=witness, names=[f"n{number + 1}" for number in range(machines)])
-    clone = SiteMachine(directory, "client", PROGRAM, site.network)
+    clone = Machine(directory, "client", PROGRAM, site.network, is_supervised=True)
     try:
         site.start().nodes[0].sql(DB, "CREATE TABLE t(x)")
         site.wait_caught_up()

@@ -23,7 +23,7 @@ LEASE = ["--lease", f"{LEASE_SECONDS}s"]
 
 @pytest.fixture(scope="module")
 def shared_site(tmp_path_factory):
-    site = Site(tmp_path_factory.mktemp("site"), PROGRAM, disk_mib=512)
+    site = Site(tmp_path_factory.mktemp("site"), PROGRAM, disk=FaultyDisk)
     try:
         yield site.start()
     finally:

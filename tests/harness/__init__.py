@@ -12,7 +12,7 @@ There are two ways to start nodes:
 
 - `DevCluster` runs `litefs-py dev`, with either engine. The fixture `cluster` (fixtures.py) gives a test a running one.
 - `Machine` is one `litefs-py node`, which `init` or `join` sets up, on the loopback interface or in a `Network`.
-  site.py arranges three of them with faulty links and disks, and places.py with the manual's paths.
+  It may have a disk and a supervisor of its own. site.py arranges three of them on a switch, and places.py with the manual's paths.
 
 node.py has what a test can ask of any node, and cluster.py of several. applications.py has the programs that use a
 mount, guards.py those under `litefs-py run`, and tiers.py says which cases run in CI. What only one suite uses is in

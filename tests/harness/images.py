@@ -6,7 +6,6 @@ import tempfile
 from pathlib import Path
 
 from harness import Machine, run, shell
-from harness.site import SiteMachine
 from harness.witness import Witness
 
 # How long a write that must fail waits for the lock, in seconds.
@@ -17,7 +16,7 @@ def parts_of(machine: Machine) -> dict[str, Path]:
     return {"data": machine.data, "tls": machine.directory / "tls", "config": machine.config}
 
 
-def take_image(machine: SiteMachine) -> Path:
+def take_image(machine: Machine) -> Path:
     """The machine is paused meanwhile."""
     image = Path(tempfile.mkdtemp(prefix="image-", dir=machine.directory))
     machine.signal(signal.SIGSTOP)
@@ -37,7 +36,7 @@ def restore_image(machine: Machine, image: Path) -> None:
     shutil.rmtree(image)
 
 
-def boot_clone(original: SiteMachine, image: Path, clone: SiteMachine) -> None:
+def boot_clone(original: Machine, image: Path, clone: Machine) -> None:
     """The clone has all files of the original, in its own directories."""
     restore_image(clone, image)
     config = clone.config.read_text().replace(f"{original.directory}/", f"{clone.directory}/")
@@ -45,7 +44,7 @@ def boot_clone(original: SiteMachine, image: Path, clone: SiteMachine) -> None:
     clone.start(ready=False)
 
 
-def cut_power(*machines: SiteMachine) -> None:
+def cut_power(*machines: Machine) -> None:
     """None of them notices that another one ends."""
     pids = [pid for machine in machines for pid in machine.pids()]
     machines[0].signal(signal.SIGSTOP, pids)

@@ -1,27 +1,51 @@
-"""One node process that a test starts itself, and the operator's commands that set it up."""
+"""A machine whose node a test starts itself: the operator's commands that set it up, its process, and its faults."""
 
 import json
 import os
+import shutil
 import signal
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from harness import isolation
 from harness.exit_codes import TRY_AGAIN
+from harness.network import SWITCH, set_link
 from harness.node import Node
-from harness.processes import LONG, end_process, free_port, run, spawn, unmount_below, wait_for
+from harness.processes import (
+    LONG,
+    children,
+    end_process,
+    free_port,
+    is_alive,
+    pause_process,
+    run,
+    spawn,
+    unmount_below,
+    wait_for,
+)
 from harness.programs import PROGRAM
 
 
 class Machine(Node):
     """`litefs-py node` with the configuration in `directory/name`, which `init`, `join` or the test writes."""
 
-    def __init__(self, directory, name, program=PROGRAM, network=None):
-        """With a `network`, its programs run in the namespace of this name, and requests use the Unix socket."""
+    def __init__(
+        self, directory, name, program=PROGRAM, network=None, disk=None, is_supervised=False
+    ):
+        """With a `network`, the machine is all processes in the namespace of this name, and requests use the Unix socket. `disk`
+        makes a disk for the data directory at a given path, as `SmallDisk` and `FaultyDisk` do. A supervised node runs as
+        `litefs-py node --restart`, so programs keep their files when the daemon restarts."""
         super().__init__(Path(directory) / name)
         self.directory.mkdir(parents=True, exist_ok=True)
         self.program, self.network, self.process = program, network, None
         # The options of `litefs-py node`, and additional environment variables for the programs of this machine.
-        self.options, self.environment = ["--config", self.config], {}
+        self.options, self.environment = (
+            ["--config", self.config] + ["--restart"] * is_supervised,
+            {},
+        )
+        self.disk = disk and disk(self.directory / "disk")
+        if disk:
+            self.data = self.directory / "disk/data"
         if network:
             self.inside, self.address = network.inside(name), network.address(name)
             self.api_port, self.mesh = 8008, f"{self.address}:4321"
@@ -142,6 +166,17 @@ class Machine(Node):
         self.killed = True
         return self.process.returncode
 
+    def daemon_pid(self):
+        return wait_for(lambda: children(self.pid), LONG, "a daemon")[0]
+
+    def wipe(self) -> None:
+        shutil.rmtree(self.data)
+
+    def reinstall(self) -> None:
+        self.wipe()
+        shutil.rmtree(self.directory / "tls")
+        self.config.unlink()
+
     def cli_sqlite(self, name, statement):
         return run("sqlite3", self.db(name), statement, check=False)
 
@@ -151,6 +186,61 @@ class Machine(Node):
             self.process.kill()
             end_process(self.process, 60)
         unmount_below(self.directory)
+
+    # The faults of a machine on a network
+
+    def pids(self):
+        return [int(pid) for pid in run("ip", "netns", "pids", self.name).stdout.split()]
+
+    def signal(self, how, pids=None):
+        for pid in self.pids() if pids is None else pids:
+            with suppress(ProcessLookupError, FileNotFoundError):
+                if how == signal.SIGSTOP:
+                    pause_process(pid)
+                else:
+                    os.kill(pid, how)
+
+    def set_link(self, state):
+        set_link(self.name, state)
+
+    def unplug(self):
+        self.set_link("nomaster")
+
+    def freeze(self):
+        self.unplug()
+        self.signal(signal.SIGSTOP)
+        self.paused = True
+
+    def power_off(self):
+        self.freeze()
+        pids = self.pids()
+        self.signal(signal.SIGKILL, pids)
+        isolation.end_mount(self.mount)
+        end_process(self.process)
+        wait_for(lambda: not any(map(is_alive, pids)), LONG, f"the end of {self}")
+        self.killed, self.paused = True, False
+
+    def addresses(self):
+        return run("ip", "-n", self.name, "-brief", "address", "show", "eth0").stdout.split()[2:]
+
+    def has(self, address):
+        return any(own.startswith(f"{address}/") for own in self.addresses())
+
+    def repair(self):
+        self.set_link("master br0")
+        self.signal(signal.SIGCONT)
+        self.paused = False
+        if not self.is_alive():
+            self.start(ready=False)
+
+    def limit_link(self, mbit: int) -> None:
+        """Limits what the machine receives."""
+        shape = f"root tbf rate {mbit}mbit burst 256kb latency 50ms"
+        run("tc", "-n", SWITCH, "qdisc", "replace", "dev", self.name, *shape.split())
+
+    def fail(self) -> None:
+        self.power_off()
+        self.set_link("master br0")
 
 
 @contextmanager

@@ -31,6 +31,11 @@ table inet torture {
 """
 
 
+def set_link(name, state):
+    """Changes a link at the switch, so that the machine behind it keeps its addresses."""
+    run("ip", "-n", SWITCH, "link", "set", name, *state.split())
+
+
 class Network:
     def __init__(self, names, prefix="", subnet="10.77.0"):
         """`prefix` keeps the names of the namespaces apart from those of other networks."""

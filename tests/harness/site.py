@@ -1,9 +1,7 @@
 """Three machines and a client on one switch, each in a network namespace. A machine is all processes in its namespace."""
 
 import http.client
-import os
 import signal
-from contextlib import suppress
 from pathlib import Path
 
 from harness import isolation
@@ -12,7 +10,7 @@ from harness.faulty_disk import FaultyDisk
 from harness.guards import Guard, get, status_of, wait_for_state
 from harness.machine import Machine
 from harness.network import Network
-from harness.processes import LONG, children, end_process, is_alive, pause_process, run, wait_for
+from harness.processes import LONG, children, run, wait_for
 from harness.programs import PROGRAM
 from harness.witness import Witness, wait_until_vote_is_free
 
@@ -21,81 +19,22 @@ NAMES = ["n1", "n2", "n3"]
 ADDRESS, PORT, TO = "10.77.0.50", 3000, 3001
 
 
-def set_link(name, state):
-    """Changes a link at the switch, so that the machine behind it keeps its addresses."""
-    run("ip", "-n", "hub", "link", "set", name, *state.split())
-
-
-class SiteMachine(Machine):
-    """Its node runs as `litefs-py node --restart`, so programs keep their files when the daemon restarts."""
-
-    def __init__(self, directory, name, program, network):
-        super().__init__(directory, name, program, network)
-        self.options.append("--restart")
-
-    def daemon_pid(self):
-        return wait_for(lambda: children(self.pid), LONG, "a daemon")[0]
-
-    def pids(self):
-        return [int(pid) for pid in run("ip", "netns", "pids", self.name).stdout.split()]
-
-    def signal(self, how, pids=None):
-        for pid in self.pids() if pids is None else pids:
-            with suppress(ProcessLookupError, FileNotFoundError):
-                if how == signal.SIGSTOP:
-                    pause_process(pid)
-                else:
-                    os.kill(pid, how)
-
-    def set_link(self, state):
-        set_link(self.name, state)
-
-    def unplug(self):
-        self.set_link("nomaster")
-
-    def freeze(self):
-        self.unplug()
-        self.signal(signal.SIGSTOP)
-        self.paused = True
-
-    def power_off(self):
-        self.freeze()
-        pids = self.pids()
-        self.signal(signal.SIGKILL, pids)
-        isolation.end_mount(self.mount)
-        end_process(self.process)
-        wait_for(lambda: not any(map(is_alive, pids)), LONG, f"the end of {self}")
-        self.killed, self.paused = True, False
-
-    def addresses(self):
-        return run("ip", "-n", self.name, "-brief", "address", "show", "eth0").stdout.split()[2:]
-
-    def has(self, address):
-        return any(own.startswith(f"{address}/") for own in self.addresses())
-
-    def repair(self):
-        self.set_link("master br0")
-        self.signal(signal.SIGCONT)
-        self.paused = False
-        if not self.is_alive():
-            self.start(ready=False)
-
-
 class Site(Cluster):
     """Use it in a mount namespace of its own."""
 
-    def __init__(self, directory, program=PROGRAM, witness=False, disk_mib=None, names=NAMES):
-        """With `witness`, the last machine runs a witness instead of a node. With `disk_mib`, each node has its data
-        directory on a `FaultyDisk` of this size."""
+    def __init__(self, directory, program=PROGRAM, witness=False, disk=None, names=NAMES):
+        """With `witness`, the last machine runs a witness instead of a node. Each `Machine` gets `disk`."""
         self.network = Network([*names, "client"])
         nodes = names[:-1] if witness else names
-        super().__init__(
-            directory, [SiteMachine(directory, name, program, self.network) for name in nodes]
-        )
-        self.guards, self.disks = [], {}
-        for machine in self.nodes if disk_mib else ():
-            self.disks[machine] = FaultyDisk(machine.directory / "disk", disk_mib)
-            machine.data = self.disks[machine].directory / "data"
+        machines = [
+            Machine(directory, name, program, self.network, disk, is_supervised=True)
+            for name in nodes
+        ]
+        super().__init__(directory, machines)
+        self.guards = []
+        self.disks = {
+            machine: machine.disk for machine in machines if isinstance(machine.disk, FaultyDisk)
+        }
         self.witness = Witness.on(self.network, names[-1], directory, program) if witness else None
 
     def start(self):
@@ -112,7 +51,7 @@ class Site(Cluster):
             wait_until_vote_is_free(self.nodes)
         return self
 
-    def lead(self, machine: SiteMachine) -> None:
+    def lead(self, machine: Machine) -> None:
         """Makes this machine the leader.
 
         Starting an application can make enough commits for the leadership to follow it. A test that needs the two apart
@@ -133,7 +72,7 @@ class Site(Cluster):
         return self.guards[-1]
 
     def run_application(
-        self, name: str, holder: SiteMachine, *options: str, address: str | None = None
+        self, name: str, holder: Machine, *options: str, address: str | None = None
     ) -> dict:
         """Runs the application on `holder`, with the other nodes as standbys. Returns its first answer."""
         for machine in sorted(self.nodes, key=lambda machine: machine is not holder):

@@ -8,7 +8,9 @@ from dataclasses import dataclass
 from functools import partial
 
 from harness import LONG, run
-from harness.site import NAMES, Site, SiteMachine, set_link
+from harness.machine import Machine
+from harness.network import set_link
+from harness.site import NAMES, Site
 from harness.slow_links import distance, slow_router
 from harness.stuck_mount import stuck_mount
 
@@ -22,12 +24,12 @@ MEASURING_SECONDS = 2
 class Roles:
     site: Site
     # The application's machine.
-    holder: SiteMachine
-    other: SiteMachine
+    holder: Machine
+    other: Machine
     # The name of the last machine, which runs a node or the witness.
     third: str
     # The client uses this machine's guard.
-    entry: SiteMachine
+    entry: Machine
 
     def repair(self) -> None:
         self.site.repair_disks()

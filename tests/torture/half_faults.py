@@ -10,24 +10,25 @@ LITEFS_PY_TIMEOUT_FACTOR, which multiplies the 15 s, and raise --lease.
 import argparse
 import json
 import random
-import shutil
 import sys
-import tempfile
 import threading
 import time
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+import driver
 from half_fault_kinds import KINDS, KINDS_WITH_WITNESS, Kind, Roles
 
-from harness import LONG, isolation, wait_for
+from harness import LONG, wait_for
 from harness.client_network import FRONT, client_network
+from harness.faulty_disk import FaultyDisk
 from harness.guards import check_counts, status_of
 from harness.processes import TIMEOUT_FACTOR
 from harness.programs import newest_build
@@ -112,7 +113,7 @@ def schedule(options: argparse.Namespace, rng: random.Random) -> Iterator[str]:
     while rounds < options.rounds or time.monotonic() < end:
         rounds += 1
         for name in rng.sample(options.faults, len(options.faults)):
-            if rounds > options.rounds and time.monotonic() >= end:
+            if driver.stopping.is_set() or (rounds > options.rounds and time.monotonic() >= end):
                 return
             yield name
 
@@ -144,26 +145,8 @@ def torture(site: Site, options: argparse.Namespace) -> dict[str, list[Outcome]]
     return outcomes
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--rounds", type=int, default=1, help="how often each fault is injected")
-    parser.add_argument("--minutes", type=float, default=0, help="go on for at least this long")
-    parser.add_argument("--witness", action="store_true", help="two nodes and a witness")
-    parser.add_argument("--faults", nargs="+", choices=KINDS_WITH_WITNESS, help="default: all")
-    parser.add_argument("--lease", help="the application's; default: that of litefs-py run")
-    parser.add_argument("--outcomes", type=Path, help="write all outcomes to this file, in JSON")
-    options, program = parser.parse_args(), newest_build()
-    kinds = KINDS_WITH_WITNESS if options.witness else KINDS
-    options.faults = options.faults or list(kinds)
-    if unfit := set(options.faults) - set(kinds):
-        parser.error(f"{unfit.pop()!r} needs --witness")
-    if reason := isolation.why_not(program):
-        sys.exit(reason)
-    directory = Path(tempfile.mkdtemp(prefix="half-faults-"))
-    print(f"the logs are in {directory} until the run has passed", flush=True)
-    isolation.enter()
-    site = Site(directory, program, disk_mib=3072, witness=options.witness)
+def torment(options: argparse.Namespace, directory: Path) -> Iterator[bool]:
+    site = Site(directory, newest_build(), options.witness, partial(FaultyDisk, mib=3072))
     try:
         with client_network(site.start()):
             outcomes = torture(site, options)
@@ -174,11 +157,25 @@ def main() -> int:
     for name, some in outcomes.items():
         longest = max(one.outage_seconds for one in some)
         print(f"{name}: {len(some)} times, at most {longest:.1f} s without a count")
-    problems = [bool(one.problem) for some in outcomes.values() for one in some]
-    if not any(problems):
-        shutil.rmtree(directory)
-    print(f"{problems.count(False)} passed, {problems.count(True)} failed, 0 skipped")
-    return int(any(problems))
+        yield from (not one.problem for one in some)
+
+
+def main() -> int:
+    parser = driver.parser(__doc__)
+    parser.add_argument("--rounds", type=int, default=1, help="how often each fault is injected")
+    parser.add_argument("--minutes", type=float, default=0, help="go on for at least this long")
+    parser.add_argument("--witness", action="store_true", help="two nodes and a witness")
+    parser.add_argument("--faults", nargs="+", choices=KINDS_WITH_WITNESS, help="default: all")
+    parser.add_argument("--lease", help="the application's; default: that of litefs-py run")
+    parser.add_argument("--outcomes", type=Path, help="write all outcomes to this file, in JSON")
+    options = parser.parse_args()
+    kinds = KINDS_WITH_WITNESS if options.witness else KINDS
+    options.faults = options.faults or list(kinds)
+    if unfit := set(options.faults) - set(kinds):
+        parser.error(f"{unfit.pop()!r} needs --witness")
+    return driver.main(
+        "half-faults-witness" if options.witness else "half-faults", options, torment
+    )
 
 
 if __name__ == "__main__":

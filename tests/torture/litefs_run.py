@@ -8,7 +8,6 @@ What is promised there is in docs/reference/litefs.md, and how it is judged in l
 target/torture/litefs-seed-N. The exit code is 1 if anything was wrong.
 """
 
-import argparse
 import random
 import shutil
 import signal
@@ -18,6 +17,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+import driver
 import final
 import nemesis
 from applications import Applications
@@ -26,11 +26,11 @@ from faults import FAULTS
 from litefs_client import TABLES
 from litefs_faults import HARMLESS, LOSING
 from litefs_judge import Verdict, strange_errors
-from report import Report, fault_windows, table
+from report import Report, fault_windows
 from run import CONVERGENCE, Run
 from supervised_litefs import SupervisedLitefsCluster, why_not
 
-from harness import ROOT, Hung, isolation, run
+from harness import Hung, run
 from harness.programs import newest_build
 
 # Clients of each node, one on a database in WAL mode and one with a rollback journal.
@@ -88,13 +88,12 @@ class LitefsRun(Run):
         told = {"seed": options.seed, "nodes": 3, "settings": self.settings["litefs"]}
         self.report = LitefsReport(told)
         self.origin = time.monotonic_ns()
-        self.stopping = False
         self.tenures, self.aside = {}, set()
 
     def round(self, seconds):
         def torment(world, seed):
             faults, faults_min = self.options.faults, self.options.faults_min
-            return nemesis.torment(world, seed, seconds, faults, lambda: self.stopping, faults_min)
+            return nemesis.torment(world, seed, seconds, faults, driver.stopping.is_set, faults_min)
 
         self.one_round(torment)
 
@@ -112,8 +111,8 @@ class LitefsRun(Run):
         ]
         self.applications.start(directory, clients, seed)
         world = nemesis.World(self.daemons, self.applications, self.events)
-        whole = torment(world, seed)
-        self.stopping |= not whole
+        if not torment(world, seed):
+            driver.stopping.set()
         databases = self.heal()
         if missing := set(names) - set(databases):
             self.problem("databases", f"{sorted(missing)} are not there")
@@ -200,8 +199,7 @@ class LitefsRun(Run):
 
 
 def parse():
-    parser = argparse.ArgumentParser(description="A cluster with LiteFS under a nemesis.")
-    parser.add_argument("--seed", type=int, default=None, help="default: a random one")
+    parser = driver.parser("A cluster with LiteFS under a nemesis.")
     parser.add_argument("--seconds", type=float, default=60, help="of faults, all rounds together")
     parser.add_argument("--round", type=float, default=60, help="seconds of one round")
     every = [*LOSING, *HARMLESS]
@@ -210,46 +208,21 @@ def parse():
         "--faults-min", type=int, default=0, help="of a round, however long they take"
     )
     parser.add_argument("--keep", action="store_true", help="the histories of good rounds too")
-    parser.add_argument("--directory", type=Path, help="default: target/torture/litefs-seed-SEED")
     options = parser.parse_args()
     named = [name for name in options.faults.split(",") if name]
     options.faults = HARMLESS if named == ["planned"] else named or every
     if unknown := set(options.faults) - set(FAULTS):
         parser.error(f"no such faults: {', '.join(unknown)}")
-    if options.seed is None:
-        options.seed = random.SystemRandom().randrange(10**6)
+    options.nodes = 3
     return options
 
 
-def main():
-    options = parse()
-    if reason := why_not(newest_build()):
-        print(f"SKIPPED litefs nemesis: {reason}")
-        print("0 passed, 0 failed, 1 skipped")
-        return 0
-    directory = (options.directory or ROOT / f"target/torture/litefs-seed-{options.seed}").resolve()
-    shutil.rmtree(directory, ignore_errors=True)
-    directory.mkdir(parents=True)
-    isolation.enter()
-    options.nodes = 3
+def run_rounds(options, directory):
     torture = LitefsRun(options, directory)
-    print(
-        f"seed {options.seed}, {torture.settings['litefs']}, {options.seconds:.0f} s, in {directory}"
-    )
-    signal.signal(signal.SIGTERM, lambda *_: setattr(torture, "stopping", True))
-    signal.signal(signal.SIGINT, lambda *_: setattr(torture, "stopping", True))
-    torture.all()
-    report = torture.report
-    report.finished = not torture.stopping
-    torture.write()
-    print(table(report.gaps, report.stalls))
-    print(f"lost: {report.lost}; up to {report.span:.1f} s after a fault began")
-    problems = len(report.problems)
-    print(f"{report.rounds} rounds, {problems} problems; seed {options.seed}; {directory}")
-    failed = len({problem["round"] for problem in report.problems})
-    print(f"{max(0, report.rounds - failed)} passed, {failed} failed, 0 skipped")
-    return 1 if problems else 0
+    print(torture.settings["litefs"])
+    yield from torture.all()
+    print(f"lost: {torture.report.lost}; up to {torture.report.span:.1f} s after a fault began")
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(driver.main("litefs", parse(), run_rounds, why_not))

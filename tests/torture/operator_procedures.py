@@ -11,19 +11,20 @@ from pathlib import Path
 from random import Random
 
 import operator_copies as copies
-from operator_site import PATIENCE, OperatedSite, Server
+from operator_site import PATIENCE, OperatedSite
 from operator_uploads import DB, Uploads
 
 from harness import run, wait_for
 from harness.backups import Target, backing_up, moment
 from harness.exit_codes import NO_INPUT
+from harness.machine import Machine
 from harness.witness import witness_of
 
 
 def wipe_in_turn(site: OperatedSite, uploads: Uploads, rng: Random) -> None:
     with uploads.arriving():
         for machine in rng.sample(site.members, len(site.members)):
-            uploads.take_away(machine, Server.stop)
+            uploads.take_away(machine, Machine.stop)
             machine.wipe()
             machine.start(ready=False)
 
@@ -88,7 +89,7 @@ def recover(site: OperatedSite, uploads: Uploads, rng: Random) -> None:
     drop_diverged(uploads, lost)
 
 
-def drop_diverged(uploads: Uploads, machines: list[Server]) -> None:
+def drop_diverged(uploads: Uploads, machines: list[Machine]) -> None:
     for machine in map(uploads.current, machines):
         for kept in machine.answer("diverged", "list"):
             machine.ask_cli("diverged", "drop", kept["id"])

@@ -8,10 +8,11 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from threading import Event
 
-from operator_site import PATIENCE, OperatedSite, Server
+from operator_site import PATIENCE, OperatedSite
 
 from harness import run, shell, wait_for
 from harness.images import refuses_write
+from harness.machine import Machine
 
 DB = "app/app.db"
 # A row that only machines write which must not.
@@ -33,7 +34,7 @@ class Uploads:
         run("mkdir", first.mount / "app")
         first.sql(DB, "CREATE TABLE uploads(name)", timeout=PATIENCE)
 
-    def current(self, machine: Server) -> Server:
+    def current(self, machine: Machine) -> Machine:
         def has_caught_up() -> bool:
             return machine.serves() and machine.ask("/barrier", "POST", PATIENCE)[0] == 200
 
@@ -54,24 +55,24 @@ class Uploads:
         self.insert(machine, name)
         return True
 
-    def insert(self, machine: Server, name: str) -> bool:
+    def insert(self, machine: Machine, name: str) -> bool:
         insert = f"INSERT INTO uploads VALUES ('{name}')"
         if shell(machine.db(DB), insert, check=False, deadline=PATIENCE).returncode == 0:
             self.rows.add(name)
         return name in self.rows
 
-    def take_away(self, machine: Server, stop: Callable[[Server], object] = Server.fail) -> None:
+    def take_away(self, machine: Machine, stop: Callable[[Machine], object] = Machine.fail) -> None:
         """Stops the machine as soon as `can-stop` allows that, and checks that the answer was true."""
         self.site.wait_until_it_may_go(machine)
         stop(machine)
         self.check_survivor(self.rng.choice(self.site.running()))
 
-    def check_survivor(self, survivor: Server) -> None:
+    def check_survivor(self, survivor: Machine) -> None:
         what = f"a write on {survivor}, which can-stop has promised"
         wait_for(lambda: self.insert(survivor, next(self.names)), TAKEOVER_TIMEOUT, what)
         self.check_file(self.current(survivor), list(self.files)[-1])
 
-    def check_refusal(self, machine: Server) -> None:
+    def check_refusal(self, machine: Machine) -> None:
         """The machine is an old copy or a clone, and must not write."""
         wait_for(lambda: machine.ask("/cluster")[0] == 200, PATIENCE, f"the start of {machine}")
         for _ in range(3):
@@ -99,11 +100,11 @@ class Uploads:
                 over.set()
             uploading.result()
 
-    def check_file(self, machine: Server, name: str) -> None:
+    def check_file(self, machine: Machine, name: str) -> None:
         found = run("sha256sum", machine.mount / "app" / name, deadline=PATIENCE).stdout.split()[0]
         assert found == self.files[name], f"{name} has other content on {machine}"
 
-    def check(self, machine: Server) -> None:
+    def check(self, machine: Machine) -> None:
         """no-lost-ack. Reading makes the node fetch what it lacks, so frequent checks would hide a lack of copies."""
         rows = self.current(machine).sql(DB, "SELECT name FROM uploads", timeout=PATIENCE)
         lost = self.rows - {name for (name,) in rows}

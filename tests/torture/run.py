@@ -7,11 +7,9 @@ What it found is in target/torture/RUN: `report.json`, `timeline.svg`, the event
 the histories of the rounds in which something was wrong. The exit code is 1 if anything was.
 """
 
-import argparse
 import os
 import random
 import shutil
-import signal
 import sys
 import threading
 import time
@@ -19,6 +17,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+import driver
 import file_faults
 import file_judge
 import file_worker
@@ -37,7 +36,7 @@ from version_faults import EARLIER, left_out
 from workloads import WORKLOADS
 from write_behind import WriteBehind
 
-from harness import ROOT, isolation, run
+from harness import run
 from harness.event_stream import Subscriber
 from harness.processes import TIMEOUT_FACTOR
 from harness.programs import newest_build
@@ -84,7 +83,6 @@ class Run:
         told = {"seed": options.seed, "nodes": options.nodes, "settings": self.settings["raft"]}
         self.report = Report({**told, "left_out": options.left_out})
         self.origin = time.monotonic_ns()
-        self.stopping = False
         self.aside = set()
 
     def say(self, text):
@@ -95,16 +93,23 @@ class Run:
         self.say(f"PROBLEM {kind}: {text[:1500]}")
 
     def all(self):
+        """Runs the rounds, and yields for each whether it has passed. What the end finds counts as one more failure."""
         begin = time.monotonic()
         self.begin()
         left = self.options.seconds
-        while left > 1 and not self.stopping:
+        while left > 1 and not driver.stopping.is_set():
             seconds = min(left, self.options.round)
             self.round(seconds)
             left -= seconds
             self.report.seconds = time.monotonic() - begin
             self.write()
         self.end()
+        report = self.report
+        report.finished = not driver.stopping.is_set()
+        self.write()
+        print(table(report.gaps, report.stalls))
+        failed = {problem["round"] for problem in report.problems}
+        yield from (number not in failed for number in {*range(report.rounds), *failed})
 
     def begin(self):
         self.daemons.make()
@@ -166,12 +171,13 @@ class Run:
             seed,
             seconds,
             self.options.faults,
-            lambda: self.stopping,
+            driver.stopping.is_set,
             self.options.faults_min,
             self.options.first,
         )
         # If a node did not come back, no further round is run.
-        self.stopping |= not whole
+        if not whole:
+            driver.stopping.set()
         times = [began + (time.time() - began) * quarter / 4 for quarter in (1, 2, 3, 4)]
         databases = self.heal(behind)
         if behind:
@@ -334,8 +340,7 @@ class Run:
 
 
 def parse():
-    parser = argparse.ArgumentParser(description="A cluster under a nemesis.")
-    parser.add_argument("--seed", type=int, default=None, help="default: a random one")
+    parser = driver.parser("A cluster under a nemesis.")
     parser.add_argument("--seconds", type=float, default=100, help="of faults, all rounds together")
     parser.add_argument("--round", type=float, default=100, help="seconds of one round")
     parser.add_argument("--nodes", type=int, choices=(2, 3, 5), default=3, help="2: and a witness")
@@ -351,7 +356,6 @@ def parse():
     parser.add_argument("--keep", action="store_true", help="the histories of good rounds too")
     parser.add_argument("--passthrough", choices=("auto", "off"), default="auto")
     parser.add_argument("--no-savepoints", action="store_true", help="see workloads.Orders")
-    parser.add_argument("--directory", type=Path, help="default: target/torture/NODES-SEED")
     options = parser.parse_args()
     named = [name for name in options.faults.split(",") if name]
     without = [name for name in options.without.split(",") if name]
@@ -365,40 +369,18 @@ def parse():
     options.left_out = {name: why for name, why in impossible.items() if name in picked + first}
     options.first = [name for name in first if name not in impossible]
     options.faults = [name for name in picked if name not in [*without, *options.left_out]]
-    if options.seed is None:
-        options.seed = random.SystemRandom().randrange(10**6)
     return options
 
 
-def main():
-    options = parse()
-    if reason := isolation.why_not(newest_build()):
-        print(f"SKIPPED torture: {reason}")
-        print("0 passed, 0 failed, 1 skipped")
-        return 0
-    name = f"{options.nodes}-nodes-seed-{options.seed}"
-    directory = (options.directory or ROOT / "target/torture" / name).resolve()
-    shutil.rmtree(directory, ignore_errors=True)
-    directory.mkdir(parents=True)
-    print(f"seed {options.seed}, {options.nodes} nodes, {options.seconds:.0f} s, in {directory}")
+def torment(options, directory):
     for what, why in options.left_out.items():
         print(f"left out: {what}: {why}")
-    isolation.enter()
     os.environ["LITEFS_PY_DEV_LEASE_MS"] = str(file_faults.LEASE_MS)
     torture = Run(options, directory)
-    signal.signal(signal.SIGTERM, lambda *_: setattr(torture, "stopping", True))
-    signal.signal(signal.SIGINT, lambda *_: setattr(torture, "stopping", True))
-    torture.all()
-    torture.report.finished = not torture.stopping
-    torture.write()
-    print(table(torture.report.gaps, torture.report.stalls))
+    yield from torture.all()
     print(f"longest wait of a client {torture.report.longest[0]:.1f} s")
-    problems = len(torture.report.problems)
-    print(f"{torture.report.rounds} rounds, {problems} problems; seed {options.seed}; {directory}")
-    failed = len({problem["round"] for problem in torture.report.problems})
-    print(f"{max(0, torture.report.rounds - failed)} passed, {failed} failed, 0 skipped")
-    return 1 if problems else 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    chosen = parse()
+    sys.exit(driver.main(f"{chosen.nodes}-nodes", chosen, torment))

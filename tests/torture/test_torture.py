@@ -64,7 +64,7 @@ def test_an_operator_who_wipes_all_machines_in_turn_loses_nothing(tmp_path):
     """Rule 76."""
     if reason := isolation.why_not(newest_build()):
         pytest.skip(reason)
-    options = ["--procedures", "wipe-in-turn", "--directory", tmp_path]
+    options = ["--procedures", "wipe-in-turn", "--seed", 1, "--directory", tmp_path]
     done = run(sys.executable, HERE / "operator_run.py", *options, check=False, deadline=BEYOND)
     assert done.returncode == 0, done.stderr + done.stdout
 
@@ -73,10 +73,10 @@ def test_an_operator_who_wipes_all_machines_in_turn_loses_nothing(tmp_path):
     "faults",
     [["lost client link", "stall of 3 s"], slow(["hung disk", "loss, third node 70 ms away"])],
 )
-def test_the_application_is_as_available_as_promised_under_half_faults(faults):
+def test_the_application_is_as_available_as_promised_under_half_faults(tmp_path, faults):
     """do-no-harm, route-around. The lease is longer than the default, because the machine is busy."""
     if reason := isolation.why_not(newest_build()):
         pytest.skip(reason)
-    options = ["--lease", "6s", "--faults", *faults]
+    options = ["--seed", 1, "--directory", tmp_path, "--lease", "6s", "--faults", *faults]
     done = run(sys.executable, HERE / "half_faults.py", *options, check=False, deadline=BEYOND)
     assert done.stdout.endswith("2 passed, 0 failed, 0 skipped\n"), done.stderr + done.stdout
