@@ -59,6 +59,7 @@ pub use data_directory::{BLOCKS, DataDirectory, DataDirectoryError};
 use engines::{Ended, embedded, litefs};
 pub use error::{Blame, NodeError};
 pub use fd_store::{MOUNT_DESCRIPTOR, is_followed};
+pub use health::{ContainerProblems, application_problem, is_application_problem};
 use parts::Parts;
 pub use recovery::{Recovered, Recovery, recover, who_answers};
 pub use restoration::{FirstDatabase, found_with};

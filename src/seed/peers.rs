@@ -39,9 +39,10 @@ fn machines(peers: &[String], port: u16) -> Result<Vec<Machine>, SeedError> {
         }
         machines.push(new);
     }
-    if machines.len() < 2 {
-        // Rule 83: a machine that has no other to ask would found a second cluster when it has lost its data.
-        return Err(input("list at least two peers, and three to survive the loss of one"));
+    if machines.is_empty() {
+        return Err(input(
+            "list the peers: one to begin with, and three to survive the loss of one",
+        ));
     }
     machines.sort_by(|one, other| one.name.cmp(&other.name));
     Ok(machines)

@@ -67,8 +67,8 @@ impl<P> Application<P> {
         Ok(Outcome::Exited(self.run_to_end("the application", command).await?))
     }
 
-    /// Returns the exit code of the first command that fails, or else 0.
-    async fn migrate<C>(
+    /// Runs the migration in its turn. Returns the exit code of the first command that fails, or else 0.
+    pub async fn migrate<C>(
         &mut self,
         Migration { check, commands }: Migration<'_, C>,
         turn: &mut impl Turn,
@@ -99,7 +99,8 @@ impl<P> Application<P> {
         }
     }
 
-    async fn run_to_end<C>(&mut self, name: &str, command: &C) -> Result<i32, StartError>
+    /// Runs one command, and returns its exit code.
+    pub async fn run_to_end<C>(&mut self, name: &str, command: &C) -> Result<i32, StartError>
     where
         P: Fn(&str, &C) -> Result<Program, StartError>,
     {

@@ -5,16 +5,19 @@ use std::convert::Infallible;
 use std::ffi::OsStr;
 use std::fmt;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rustix::process::{Pid, Signal, WaitOptions, kill_process, kill_process_group, waitpid};
+use rustix::process::{
+    Pid, Signal, WaitOptions, child_subreaper, kill_process, kill_process_group, waitpid,
+};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 
-use litefs_py_base::procfs::{own_program, pids};
+use litefs_py_base::procfs::{Stat, own_program, pids};
 
 /// How long a child may take to stop before it is killed.
 pub const STOP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -195,10 +198,10 @@ async fn forward_signals(
     }
 }
 
-/// Reaps the orphans that the first process of a container inherits (`pid_namespaces(7)`). A process that calls this has to
-/// start all its own children as a [`Child`].
+/// Reaps the orphans that this process inherits as the first one of a container (`pid_namespaces(7)`), or as a subreaper
+/// (`PR_SET_CHILD_SUBREAPER(2const)`). A process that calls this has to start all its own children as a [`Child`].
 pub async fn reap_orphans() -> Infallible {
-    if std::process::id() == 1
+    if (std::process::id() == 1 || child_subreaper().is_ok_and(|it| it.is_some()))
         && let Ok(mut exits) = signal(SignalKind::child())
     {
         while exits.recv().await.is_some() {
@@ -211,6 +214,31 @@ pub async fn reap_orphans() -> Infallible {
         }
     }
     std::future::pending().await
+}
+
+/// Kills the orphans that this process has inherited, and their descendants. It spares those that run this program, such as
+/// the guard that stops LiteFS after the death of a node.
+pub async fn kill_orphans() {
+    let program = |process: &str| {
+        let file = std::fs::metadata(format!("/proc/{process}/exe")).ok()?;
+        Some((file.dev(), file.ino()))
+    };
+    let is_orphan = |pid: &u32| {
+        Stat::of(pid).is_some_and(|it| it.parent() == std::process::id() && !it.is_zombie())
+            && !CHILDREN.lock().contains(pid)
+            && program(&pid.to_string()) != program("self")
+    };
+    loop {
+        let orphans: Vec<_> = pids().filter(is_orphan).collect();
+        if orphans.is_empty() {
+            return;
+        }
+        for pid in orphans.into_iter().filter_map(|pid| Pid::from_raw(pid.cast_signed())) {
+            // It fails if the process is ending already.
+            let _ = kill_process(pid, Signal::KILL);
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
 }
 
 #[cfg(test)]

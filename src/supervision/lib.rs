@@ -15,7 +15,7 @@ mod tasks;
 pub use application::{Application, Migration, Outcome, Turn};
 pub use child::{
     Child, ChildExit, Program, STOP_TIMEOUT, StartError, child_command, child_command_inheriting,
-    exit_code, reap_orphans,
+    exit_code, kill_orphans, reap_orphans,
 };
 pub use job::{Job, failing_jobs};
 pub use service::{Order, Service};

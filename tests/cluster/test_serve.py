@@ -35,6 +35,16 @@ env
 echo "user $(id -u) serves $({SQL} 'select group_concat(version) from runs')."
 sleep infinity & wait
 """
+PIPE = ["bash", "-c", 'exec "$@" > >(exec cat) 2>&1', "bash"]
+# It answers with the status that is in the file `status` beside the mount.
+WEB_SERVER = """exec /usr/bin/python3 -c '
+import http.server, os, socketserver
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(int(open(os.environ["MOUNT"] + "/../status").read() or 200))
+        self.end_headers()
+socketserver.TCPServer(("127.0.0.1", 8000), Handler).serve_forever()'
+"""
 
 
 def children_of(pid):
@@ -53,9 +63,13 @@ class Container(Machine):
         names=NAMES,
         migrate=MIGRATE,
         application=APPLICATION,
+        settings=None,
+        through=(),
     ):
         """Starts it with an empty log."""
-        settings = {"data_dir": str(self.data), "api": {"socket": str(self.socket)}}
+        settings = {"data_dir": str(self.data), "api": {"socket": str(self.socket)}} | (
+            settings or {}
+        )
         settings["mount"] = {"immutable": "off"}
         if "--engine=litefs" in options:
             # A pause of a busy machine must not move the primary.
@@ -67,7 +81,7 @@ class Container(Machine):
         peers = ",".join(f"{name}={self.network.address(name)}" for name in names)
         self.process = spawn(
             *self.inside, "unshare", "--pid", "--fork", "--kill-child", "--mount-proc",
-            self.program, "serve", f"--name={self.name}", f"--peers={peers}", "--user=nobody",
+            *through, self.program, "serve", f"--name={self.name}", f"--peers={peers}", "--user=nobody",
             f"--settings={self.directory / 'settings.yml'}", f"--mount={self.mount}",
             f"--migrate={migrate}", *options, "--", "sh", "-c", application,
             log=self.directory / "log",
@@ -102,6 +116,25 @@ class Container(Machine):
         """Returns the versions that the application has found in the database at its start."""
         self.says(" serves ")
         return self.log().split(f"user {NOBODY} serves ")[1].split(".")[0]
+
+    def problems(self, kind):
+        """Returns the cluster's problems of one kind, by their subjects."""
+        self.says("starting the application", "migrating")
+        found = self.by_socket("/status")[1]["safety"]["problems"]
+        return {one["subject"]: one for one in found if one["kind"] == kind}
+
+    def reports(self, kind, *subjects):
+        """Waits until exactly these have a problem of that kind, and none of them is planned."""
+
+        def is_reported():
+            found = self.problems(kind)
+            is_planned = any(one["is_planned"] for one in found.values())
+            return set(found) == set(subjects) and not is_planned and [found]
+
+        return wait_for(is_reported, 90, f"{kind} of {subjects}")[0]
+
+    def sql(self, statement):
+        return self.execute(f"MOUNT={self.mount}; {SQL} '{statement}'")
 
 
 @pytest.fixture
@@ -205,13 +238,10 @@ def test_only_containers_with_the_same_secret_form_a_cluster(containers):
     assert "n2 (it has another secret, cluster name or list of peers)" in n3.log()
     assert n3.terminate() == 0
 
-    # The container ends with a migration that fails, and with its application.
-    n3.run(migrate="exit 3")
-    assert n3.ends(90) == 3
-    assert " serves " not in n3.log()
-    n3.run(application="exit 4")
-    assert n3.ends(90) == 4
-    # Neither stop of its node was planned work.
+    # The container ends with an application that has finished.
+    n3.run(application="true")
+    assert n3.ends(90) == 0
+    # That stop of its node was no planned work.
     stops = [one for one in n1.by_socket("/incidents")[1] if one["kind"] == "member_stopped"]
     assert [one for one in stops if one["until_ms"] is None] == []
 
@@ -229,6 +259,108 @@ def test_only_containers_with_the_same_secret_form_a_cluster(containers):
     assert "has the data of n2, not of n3" in n3.log()
 
 
+@pytest.mark.parametrize("engine", ["embedded", "litefs"])
+def test_a_failing_application_is_reported_and_its_node_stays(containers, engine):
+    n1, n2, n3 = containers
+    for one in containers:
+        (one.directory / "status").write_text("200")
+        one.run(f"--engine={engine}", "--health=http://127.0.0.1:8000/", application=WEB_SERVER)
+    n1.reports("application_unhealthy")
+
+    # LiteFS's primary needs an application that works.
+    first = wait_for(lambda: [one for one in containers if one.is_primary()], LONG, "a primary")[0]
+    (first.directory / "status").write_text("500")
+    assert "500" in n1.reports("application_unhealthy", first.name)[first.name]["text"]
+    assert not n1.problems("application_failed")
+    if engine == "litefs":
+        wait_for(lambda: not first.is_primary(), LONG, "another primary")
+    for one in containers:
+        (one.directory / "status").write_text("500")
+    assert n1.reports("application_failed", "")[""]["level"] == "failing"
+    for one in containers:
+        (one.directory / "status").write_text("200")
+    n1.reports("application_unhealthy")
+
+    # Only the embedded engine repeats a migration. With LiteFS, only the check runs again.
+    assert n3.terminate() == 0
+    n3.run("--migrate-unless=echo checking; false", migrate="exit 3")
+    wait_for(lambda: n3.log().count("checking\n") >= 3, 90, "three checks")
+    assert (n3.log().count("\nmigrating\n") == 1) == (engine == "litefs")
+    assert "migration has ended with 3" in n1.reports("application_unhealthy", "n3")["n3"]["text"]
+    assert " serves " not in n3.log()
+    assert not n2.problems("member_lost")
+
+    # What an application leaves behind is killed before its next start, also in another session.
+    assert n3.terminate() == 0
+    n3.run(application="pgrep -x sleep && echo left behind; setsid sleep 600 & sleep 0.2; exit 4")
+    wait_for(lambda: n3.log().count("application has ended with 4") >= 2, 90, "two starts")
+    assert "left behind" not in n3.log()
+    assert "ended with 4" in n1.reports("application_unhealthy", "n3")["n3"]["text"]
+    assert not n2.problems("member_lost")
+
+
+def test_one_peer_grows_to_three_while_it_serves(containers):
+    n1, n2, n3 = containers
+    n1.run(names=["n1"])
+    assert n1.served() == "1"
+    for one in (n2, n3):
+        one.run()
+    assert [one.served() for one in (n2, n3)] == ["1", "1"]
+    assert n1.log().count("starting the application") == 1
+    n2.reports("settings_differ", "peers of n1")
+    assert n1.terminate() == 0
+    assert n2.sql("insert into runs values (2)").returncode == 0
+    n1.run()
+    assert n1.served() == "1,2"
+    n2.reports("settings_differ")
+
+
+def test_an_empty_cluster_restores_its_backup_or_does_not_start(containers):
+    n1 = containers[0]
+    backup = n1.directory / "backup"
+    settings = {"backup": {"targets": [{"url": f"file://{backup}"}]}}
+    config = ["--config", n1.data / "config.yml"]
+    n1.run(names=["n1"], settings=settings)
+    n1.says("is its disk mounted")
+    assert not (n1.data / "config.yml").exists()
+    backup.mkdir()
+    assert n1.served() == "1"
+    n1.cli("backup", "now", *config)
+    assert n1.terminate() == 0
+
+    shutil.rmtree(n1.data)
+    n1.run("--cluster=other", names=["n1"], settings=settings)
+    assert n1.ends(90) == 78
+    assert "give --cluster app" in n1.log()
+    for one in containers:
+        one.run(settings=settings, version=2)
+    assert [one.served() for one in containers] == ["1,2"] * 3
+    # The new cluster continues the backup.
+    n1.cli("backup", "now", *config)
+
+
+def test_files_beneath_the_mount_are_reported_with_the_cure(containers):
+    n1 = containers[0]
+    n1.run(names=["n1"])
+    n1.served()
+    assert not n1.problems("application_unprotected")
+    # This process does not see the mount, and neither does Docker.
+    (n1.mount / "photo.jpg").touch()
+    problem = n1.reports("application_unprotected", "n1")["n1"]
+    assert "photo.jpg" in problem["text"]
+    path = problem["next_step"].split(" from ")[1].split()[0]
+    assert n1.execute(f"mv {path}photo.jpg {n1.directory}").returncode == 0
+    n1.reports("application_unprotected")
+
+
+def test_the_application_can_open_its_output(containers):
+    n1 = containers[0]
+    # As in a container, the output is a pipe that belongs to root.
+    n1.run(names=["n1"], application="echo opened > /dev/stdout; sleep infinity", through=PIPE)
+    n1.says("opened\n", "denied")
+    assert "denied" not in n1.log()
+
+
 @pytest.mark.parametrize(
     ("changed", "secret", "cause"),
     [
@@ -241,7 +373,7 @@ def test_only_containers_with_the_same_secret_form_a_cluster(containers):
         ({"user": None}, SECRET, "would run as root"),
         ({"user": "nobody-of-that-name"}, SECRET, "--user"),
         ({"name": "n4"}, SECRET, "not among the peers"),
-        ({"peers": "n1"}, SECRET, "at least two"),
+        ({"health": "/up"}, SECRET, "takes a URL"),
         ({"peers": "n1,n2=n1"}, SECRET, "of another one"),
         ({"peers": "n1,n2=10.0.0.2:4321"}, SECRET, "without a port"),
     ],

@@ -9,7 +9,7 @@ use super::time::{self, Output, read_at};
 use crate::failure::file_failure;
 use crate::output::{print, size, tell, utc};
 use crate::{Exit, Failure};
-use litefs_py_backup::Claims;
+use litefs_py_backup::{BackupError, Catalog, Claims, Target};
 use litefs_py_base::durable;
 use litefs_py_blocks::BlockStore;
 use litefs_py_config::{BackupTarget, Config, EngineKind};
@@ -29,6 +29,9 @@ pub struct RestoreArgs {
     skip_damaged: bool,
     #[command(flatten)]
     secrets: Secrets,
+    /// The configured target that takes the place of `--restore`.
+    #[arg(skip)]
+    own_target: Option<BackupTarget>,
 }
 
 /// The downloaded databases, in a subdirectory of the data directory.
@@ -39,13 +42,44 @@ pub struct Downloaded {
 }
 
 impl RestoreArgs {
+    /// Chooses the configured target with the newest state. Nothing is restored only if every target is known to be empty.
+    pub fn of_own_backup(config: &Config, cluster: &str) -> Result<Self, Failure> {
+        let mut backups = Vec::new();
+        for settings in &config.backup.targets {
+            let catalog = match Target::open(settings).and_then(|target| Catalog::read(&target)) {
+                Ok(catalog) => catalog,
+                Err(BackupError::NoCatalog { .. }) => continue,
+                Err(error) => {
+                    let why = format!(
+                        "waiting to found the cluster until each of backup.targets can be read, because it may have the data: {error}"
+                    );
+                    return Err(Failure::new(Exit::TryAgain, why));
+                }
+            };
+            let owner = &catalog.summary.cluster;
+            if owner != cluster {
+                let why = format!(
+                    "one of backup.targets has the backup of the cluster {owner:?}, and this one is {cluster:?}; \
+                     give --cluster {owner} to restore it, or choose an empty target"
+                );
+                return Err(Failure::new(Exit::Config, why));
+            }
+            if !catalog.databases().is_empty() {
+                backups.push((catalog.summary.stored_ms, settings));
+            }
+        }
+        let newest = backups.into_iter().max_by_key(|(stored_ms, _)| *stored_ms);
+        Ok(Self { own_target: newest.map(|(_, settings)| settings.clone()), ..Self::default() })
+    }
+
     /// Downloads the backup and changes nothing else, so that the same command can resume after an interruption.
     pub fn download(&self, config: &Config) -> Result<Option<Downloaded>, Failure> {
-        let Some(url) = &self.restore else { return Ok(None) };
+        let named = self.restore.as_deref().map(BackupTarget::at);
+        let Some(target) = named.or_else(|| self.own_target.clone()) else { return Ok(None) };
         if config.engine != EngineKind::Embedded {
             return Err(Failure::new(Exit::Config, "--restore needs engine: embedded"));
         }
-        let source = self.secrets.open(BackupTarget::at(url))?.for_restore(self.skip_damaged);
+        let source = self.secrets.open(target)?.for_restore(self.skip_damaged);
         let at_ms =
             self.at.as_deref().map(|text| read_at(text, &source, Output::Text)).transpose()?;
         let mut new = NewCluster::plan(&source, at_ms, config.data_dir.join("restoring"))?;

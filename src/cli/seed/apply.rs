@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::entry::{Entry, enter, has_joined};
-use super::host::OwnMachine;
+use super::host::{OwnMachine, SeedOrigin};
 use crate::app::seeded;
 use crate::config_file::load_config;
 use crate::progress::StatusLine;
@@ -112,7 +112,7 @@ fn follow(
         );
         return Err(Failure::new(Exit::Data, why));
     }
-    let own = Arc::new(OwnMachine::new(seed, machine, &args.config)?);
+    let own = Arc::new(OwnMachine::new(seed, SeedOrigin::File, machine, &args.config)?);
     let _listening = own.listen()?;
     let mut is_done = false;
     while is_current() && !own.seed.has_expired() {

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use super::host::OwnMachine;
+use super::host::{OwnMachine, SeedOrigin};
 use crate::backup::new_cluster::RestoreArgs;
 use crate::join::{self, NodeSetup};
 use crate::{Failure, block_on};
@@ -40,11 +40,15 @@ pub fn enter(own: &OwnMachine) -> Result<Entry, Failure> {
         own.target.config.clone(),
         settings.clone(),
     );
+    let backup = match (&step, own.origin) {
+        (Step::Found, SeedOrigin::Peers) => RestoreArgs::of_own_backup(settings, &seed.cluster)?,
+        _ => RestoreArgs::default(),
+    };
     own.is_entering.store(true, Ordering::SeqCst);
     let entered = if let Step::Join(members) = step {
         join_through(own, &members, &setup)
     } else {
-        join::found(&setup, &seed.cluster, &RestoreArgs::default()).map(|_| None)
+        join::found(&setup, &seed.cluster, &backup).map(|_| None)
     };
     own.is_entering.store(false, Ordering::SeqCst);
     Ok(entered?.map_or(Entry::Done, Entry::Waiting))

@@ -40,7 +40,11 @@ pub struct Args {
     /// become the primary.
     #[arg(long, value_name = "COMMAND", requires = "migrate")]
     pub(super) migrate_unless: Option<String>,
-    /// The application and its arguments. It has to stay in the foreground.
+    /// A URL that answers a GET with a status below 400 while the application works. Without it, only the application's
+    /// process is watched.
+    #[arg(long, value_name = "URL", env = "LITEFS_PY_HEALTH_URL", hide_env_values = true)]
+    pub(super) health: Option<String>,
+    /// The application and its arguments. It has to stay in the foreground, and is started again unless it exits with 0.
     #[arg(last = true, required = true)]
     pub(super) command: Vec<OsString>,
 }

@@ -1,18 +1,25 @@
 //! `litefs-py serve`: the first process of a container. It forms a cluster with its peers as the machines of a seed do,
 //! runs the node, migrates, and runs the application (docs/internals/decisions/one-seed-for-all-machines.md).
 
+mod application;
 mod arguments;
 mod migration;
+mod monitor;
 mod readiness;
 mod setup;
 
 use std::ffi::OsString;
+use std::io::IsTerminal;
+use std::os::fd::AsFd;
+use std::os::unix::fs::fchown;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustix::process::Signal;
+use rustix::fs::{FileType, fstat};
+use rustix::process::{Signal, getpid, set_child_subreaper};
 use tokio::signal::unix::SignalKind;
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::output::tell;
@@ -21,14 +28,16 @@ use crate::runtime::{in_thread, listen_for};
 use crate::seed::entry::{Entry, enter};
 use crate::seed::host::OwnMachine;
 use crate::{Exit, Failure, block_on, logging};
+use application::Phase;
 use litefs_py_base::procfs::own_program;
 use litefs_py_config::LogLevel;
 use litefs_py_guard::User;
 use litefs_py_seed::exchange::{Host, State};
 use litefs_py_supervision::{
-    Application, Migration, Outcome, Program, STOP_TIMEOUT, StartError, child_command, reap_orphans,
+    Application, Program, STOP_TIMEOUT, StartError, child_command, reap_orphans,
 };
 use migration::{HANDOVER_TIMEOUT, MigrationTurn};
+use monitor::Monitor;
 use readiness::{POLL_INTERVAL, wait_until_current};
 use setup::{SECRET_VARIABLE, Setup};
 
@@ -49,6 +58,9 @@ enum End {
 
 pub fn run(args: &Args) -> Result<(), Failure> {
     logging::init_plain(LogLevel::Info)?;
+    // What a failed application leaves behind comes to this process, also if it is not the first one.
+    set_child_subreaper(Some(getpid()))
+        .map_err(|error| Failure::new(Exit::OsError, format!("cannot adopt orphans: {error}")))?;
     let end = block_on(async {
         tokio::select! {
             end = serve(args) => end,
@@ -79,7 +91,10 @@ async fn serve(args: &Args) -> Result<End, Failure> {
         entered = become_member(own) => entered?,
         end = until_stopped() => return Ok(end),
     }
-    let mut turn = MigrationTurn::new(own, &setup.renew_config()?);
+    let config = setup.renew_config()?;
+    let mut turn = MigrationTurn::new(own, &config);
+    let mut monitor = Monitor::new(own, &config, setup.health.clone())?;
+    share_output_with(&setup.user);
     let me = own_program().map_err(StartError::of("the node"))?;
     let words = [
         me.into(),
@@ -88,24 +103,21 @@ async fn serve(args: &Args) -> Result<End, Failure> {
         "--config".into(),
         own.target.config.clone().into(),
     ];
-    let node = program("the node", &words, &User::current())?.start()?;
+    let mut node = program("the node", &words, &User::current())?;
+    monitor.problems.give_to(&mut node.command);
+    let node = node.start()?;
 
     let mut application =
         Application::new(|name: &str, words: &Vec<OsString>| program(name, words, &setup.user));
-    let in_shell = |command: &String| ["sh", "-c", command].map(OsString::from).to_vec();
-    let (check, command) =
-        (args.migrate_unless.as_ref().map(in_shell), args.migrate.as_ref().map(in_shell));
-    let migration =
-        command.as_ref().map(|it| Migration { check: check.as_ref(), commands: vec![it] });
+    let (phase, phases) = watch::channel(Phase::Preparing);
     let run_application = async {
         wait_until_current(own).await;
-        Ok(match application.run(migration, &mut turn, Some(&args.command)).await? {
-            Outcome::MigrationFailed(code) => End::Exited { what: "the migration", code },
-            Outcome::Exited(code) => End::Exited { what: "the application", code },
-        })
+        application::run(&mut application, args, config.engine, &mut turn, &phase).await?;
+        Ok(End::Exited { what: "the application", code: 0 })
     };
     let end = tokio::select! {
         end = run_application => end,
+        never = monitor.run(phases) => match never {},
         exit = node.wait() => Ok(End::Exited { what: "the node", code: exit.code() }),
         end = until_stopped() => Ok(end),
     };
@@ -129,6 +141,20 @@ fn program(name: &str, words: &[OsString], user: &User) -> Result<Program, Start
     command.env_remove(SECRET_VARIABLE).stdin(Stdio::null());
     user.run(&mut command);
     Ok(Program::new(name, command).with_own_group())
+}
+
+/// Lets the user open `/dev/stdout` and `/dev/stderr`, as runc does for the user of a container (`fixStdioPermissions`).
+/// A file keeps its owner, and so does a terminal that is not the container's own.
+fn share_output_with(user: &User) {
+    for output in [std::io::stdout().as_fd(), std::io::stderr().as_fd()] {
+        let is_pipe = fstat(output).is_ok_and(|it| FileType::from_raw_mode(it.st_mode).is_fifo());
+        if !user.is_current()
+            && (is_pipe || (std::process::id() == 1 && output.is_terminal()))
+            && let Err(error) = fchown(output, Some(user.uid), None)
+        {
+            tracing::warn!("{} cannot open /dev/stdout or /dev/stderr: {error}", user.name);
+        }
+    }
 }
 
 async fn become_member(own: &Arc<OwnMachine>) -> Result<(), Failure> {

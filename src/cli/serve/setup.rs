@@ -7,9 +7,10 @@ use std::sync::Arc;
 
 use super::arguments::Args;
 use crate::config_file::{config_failure, load_config, load_own_config, read_bytes, read_file};
-use crate::seed::host::OwnMachine;
+use crate::seed::host::{OwnMachine, SeedOrigin};
 use crate::{Exit, Failure, file_failure};
 use litefs_py_config::{self as config, Config, EngineKind, TlsSettings};
+use litefs_py_guard::health::{BadUrl, HealthUrl};
 use litefs_py_guard::{User, normalize};
 use litefs_py_mesh::write_private;
 use litefs_py_node::DataDirectory;
@@ -23,6 +24,7 @@ const CONFIG_FILE: &str = "config.yml";
 pub struct Setup {
     pub own: Arc<OwnMachine>,
     pub user: User,
+    pub health: Option<HealthUrl>,
     /// The engine, if one was asked for.
     engine: Option<EngineKind>,
 }
@@ -30,6 +32,9 @@ pub struct Setup {
 impl Setup {
     pub fn new(args: &Args) -> Result<Self, Failure> {
         let user = user(args.user.as_deref())?;
+        let health = args.health.as_deref().map(str::parse).transpose();
+        let health =
+            health.map_err(|error: BadUrl| Failure::new(Exit::Usage, error.to_string()))?;
         let secret = secret(args.secret_file.as_deref(), &user)?;
         let Settings { config, engine } = settings(args, &user)?;
         let seed = Seed::of_peers(&args.cluster, &args.peers, &secret, &config)?;
@@ -42,8 +47,13 @@ impl Setup {
             })?;
         let data_dir = &config.data_dir;
         DataDirectory::make(data_dir).map_err(|error| file_failure("make", data_dir, &error))?;
-        let own = Arc::new(OwnMachine::new(seed, machine, &data_dir.join(CONFIG_FILE))?);
-        Ok(Self { own, user, engine })
+        let own = Arc::new(OwnMachine::new(
+            seed,
+            SeedOrigin::Peers,
+            machine,
+            &data_dir.join(CONFIG_FILE),
+        )?);
+        Ok(Self { own, user, health, engine })
     }
 
     /// Writes the present settings and addresses into the configuration of a member. Its identity and its engine stay.

@@ -7,6 +7,7 @@
 //! the cluster (Rule 78, route-around). `safety` derives the verdicts.
 
 mod comparison;
+mod container;
 mod disk;
 mod exchange;
 mod handover;
@@ -21,6 +22,7 @@ mod traffic;
 mod view;
 
 pub use comparison::PositionsCall;
+pub use container::{ContainerProblems, application_problem, is_application_problem};
 pub use exchange::{HealthExchange, connection_change};
 pub use handover::Handover;
 pub use messages::HealthCall;

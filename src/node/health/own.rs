@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
+use super::container;
 use super::disk::Effort;
 use super::inspection::Inspector;
 use super::messages::{Answer, HOLD_TIME, Health, Question};
@@ -211,6 +212,7 @@ impl OwnHealth {
         problems.extend(self.files.get().iter().flat_map(|it| it.locks.problems(&status.name)));
         problems.extend(self.inspector.problems());
         problems.extend(self.notifier.problems());
+        problems.extend(container::problems(&status.name));
         if files.map_or(Ok(false), |files| files.has_set_aside()).map_err(NoCondition::failed)? {
             let text = "lost+found on the mount has writes that did not reach their files";
             problems.push(SafetyProblem::new(ProblemKind::LostAndFound, "", text));

@@ -2,6 +2,7 @@
 
 use super::condition::{Conditions, NoCondition};
 use super::{clocks, witness};
+use crate::health::is_application_problem;
 use litefs_py_base::QuorumSet;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::engine::SafetyLevel::{AtRisk, Failing, Unknown};
@@ -173,7 +174,22 @@ fn applications(status: &Status, conditions: &Conditions) -> Vec<Problem> {
         found.extend(application(one, status, conditions));
         found.extend(separation(one, status));
     }
+    found.extend(served_application(conditions));
     found
+}
+
+/// The outage of the application that `litefs-py serve` runs on every member. A start on all of them is none.
+fn served_application(conditions: &Conditions) -> Option<Problem> {
+    let mut has_failed = false;
+    for condition in conditions.all() {
+        let problem = condition.problems.iter().find(|it| is_application_problem(it))?;
+        has_failed |= !problem.is_planned && problem.level != Unknown;
+    }
+    has_failed.then(|| {
+        let text = "the application works on no member that answers";
+        let problem = Problem::new(Kind::ApplicationFailed, "", text);
+        Problem { application: None, ..problem }.with_next_step("read the logs of the containers")
+    })
 }
 
 /// Rule 121: a standby is of no use to a group unless it can run all of it.

@@ -425,3 +425,17 @@ fn rule_114_the_clock_of_the_witness_counts() {
     assert!(text.starts_with("the clock of the witness is 3600 s behind that of n2"), "{text}");
     assert_eq!([cluster.can_stop("n1"), cluster.can_stop("n2")], [[false; 2]; 2]);
 }
+
+#[test]
+fn the_application_of_serve_is_failing_when_it_works_on_no_member() {
+    let mut cluster = Cluster::of(3);
+    for name in ["n1", "n2", "n3"] {
+        let starting = crate::application_problem(name, "is starting");
+        cluster.member(name).problems = vec![SafetyProblem { is_planned: true, ..starting }];
+    }
+    assert_eq!(cluster.level(), AtRisk);
+    cluster.member("n1").problems[0].is_planned = false;
+    assert_eq!(cluster.level(), Failing);
+    cluster.member("n3").problems.clear();
+    assert_eq!(cluster.level(), AtRisk);
+}

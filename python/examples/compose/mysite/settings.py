@@ -7,6 +7,7 @@ LITEFS = {
     "CLUSTER_SECRET_FILE": "/secrets/cluster",
     "ENGINE": os.environ["ENGINE"] or None,
     "USER": "www-data",
+    "HEALTH_URL": "http://127.0.0.1:8000/health/readiness",
     "FORWARD": {name: f"http://{host}:8000" for name, host in PEERS.items()},
 }
 DATABASES = {"default": {"ENGINE": "litefs_django.db.backends.litefs", "NAME": "notes.db"}}

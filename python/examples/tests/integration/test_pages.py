@@ -103,6 +103,7 @@ def test_python(machine):
     sql, job, nodes, events, tests = blocks("python.md")
     machine.python(sql + "print(connection.execute('SELECT text FROM notes').fetchall(), token)\n")
     assert "this machine does it" in machine.python(job)
+    assert "this machine does it" not in machine.python(job)
     machine.python(nodes)
     assert "state ['notes/app.db']" in machine.python(
         events.replace("databases))", "databases)); break")

@@ -1,5 +1,6 @@
 """The app: brings the system checks, the commands and the admin page."""
 
+import sys
 from types import ModuleType
 
 from django.apps import AppConfig
@@ -20,6 +21,11 @@ class LitefsConfig(AppConfig):
         super().__init__(app_name, app_module)
         engines.replace_djangos_backend()
         engines.introduce_to_dbbackup()
+        if sys.argv[1:2] == ["litefs_serve"]:
+            # Django would first load all applications, and those may open files on a mount that is not there yet.
+            from litefs_django.management.commands.litefs_serve import Command
+
+            Command().run_from_argv(sys.argv)
 
     def ready(self) -> None:
         """Registers the checks, and lets the first request start the signals."""
@@ -34,6 +40,6 @@ class LitefsConfig(AppConfig):
         register(checks.check_middleware, "litefs")
         register(checks.check_migrate, "litefs")
         register(checks.check_replication, "litefs", deploy=True)
-        register(checks.check_uploads, "litefs", checks.UPLOADS_TAG, deploy=True)
+        register(checks.check_uploads, "litefs", deploy=True)
         register(checks.check_node, "litefs", deploy=True)
         request_started.connect(signals.listen)

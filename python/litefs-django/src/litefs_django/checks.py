@@ -40,7 +40,6 @@ from litefs_py.framework import LITEFS_HOLDS_ONLY
 from litefs_django import conf, engines
 
 MIDDLEWARE = "litefs_django.middleware.LitefsMiddleware"
-UPLOADS_TAG = "litefs_uploads"
 OTHER_STORAGE = f"Use a storage that all nodes share, such as a bucket. {LITEFS_HOLDS_ONLY}."
 # A failover takes up to a second, and other writers may be queued first.
 LEAST_BUSY_TIMEOUT = 2.0

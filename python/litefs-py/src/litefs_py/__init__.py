@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from litefs_py.adapters.http.async_client import AsyncClient
     from litefs_py.adapters.http.client import Client
     from litefs_py.adapters.mount import Mount
+    from litefs_py.adapters.periods import claim_period
     from litefs_py.adapters.restoring import list_backup, restore
 
 __version__ = "0.6.0"
@@ -72,6 +73,7 @@ __all__ = [
     "Unavailable",
     "UnsafeMigration",
     "WaitTimeout",
+    "claim_period",
     "connect",
     "find_program",
     "list_backup",
@@ -90,6 +92,7 @@ _LAZY_IMPORTS = {
     "Client": "litefs_py.adapters.http.client",
     "Connection": "litefs_py.adapters.connection",
     "Mount": "litefs_py.adapters.mount",
+    "claim_period": "litefs_py.adapters.periods",
     "connect": "litefs_py.adapters.connection",
     "find_program": "litefs_py.adapters.binary",
     "list_backup": "litefs_py.adapters.restoring",

@@ -5,9 +5,17 @@ import sqlite3
 import subprocess
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from litefs_py import CommitOutcomeUnknown, NodeDown, QuorumLost, SettingsError, connect
+from litefs_py import (
+    CommitOutcomeUnknown,
+    NodeDown,
+    QuorumLost,
+    SettingsError,
+    claim_period,
+    connect,
+)
 from litefs_py.cluster import Cluster
 from litefs_py.testing import why_not
 
@@ -46,6 +54,18 @@ def test_every_node_writes_and_all_read(litefs_cluster, table):
     assert {one(c, "PRAGMA journal_mode") for c in connections} == {"wal"}
     for connection in connections:
         connection.close()
+
+
+def test_one_node_claims_each_period(litefs_cluster, litefs_database):
+    def claim(node, job="mail"):
+        return claim_period(litefs_database, job, period, mount=node.mount)
+
+    nodes = litefs_cluster.nodes
+    with ThreadPoolExecutor() as pool:
+        for period in ("monday", "tuesday", "wednesday"):
+            assert sorted(pool.map(claim, nodes)) == [False, False, True], period
+            assert not any(map(claim, nodes))
+    assert [claim(node, "report") for node in nodes] == [True, False, False]
 
 
 def test_a_connection_is_reopened_after_a_restart(litefs_cluster, table):

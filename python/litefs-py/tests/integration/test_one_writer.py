@@ -8,7 +8,7 @@ import threading
 from contextlib import closing
 
 import pytest
-from litefs_py import NotPrimaryError
+from litefs_py import NotPrimaryError, claim_period
 from litefs_py.testing import why_not
 
 from harness.processes import TIMEOUT_FACTOR, wait_for
@@ -32,6 +32,12 @@ def table(cluster, litefs_database):
         connection.execute("CREATE TABLE t(a)")
     cluster.settle(litefs_database)
     return litefs_database
+
+
+def test_only_the_primary_claims_a_period(cluster, litefs_database):
+    nodes = [*cluster.followers(), cluster.leader(), *cluster.nodes]
+    claims = [claim_period(litefs_database, "mail", "monday", mount=node.mount) for node in nodes]
+    assert claims == [False, False, True, False, False, False]
 
 
 def switch_over(cluster):

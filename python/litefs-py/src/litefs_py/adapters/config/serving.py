@@ -37,6 +37,10 @@ class ServingSettings(AppSettings):
         default=None,
         description="A file with further [settings of the node](configuration.md), such as its backup.",
     )
+    health_url: str | None = Field(
+        default=None,
+        description="A URL that answers while the server works. Its failure counts for the cluster's safety.",
+    )
 
     def serve_options(self) -> list[str]:
         """Returns the options of `litefs-py serve` that say the same."""
@@ -51,5 +55,6 @@ class ServingSettings(AppSettings):
             "user": self.user,
             "settings": self.node_settings,
             "mount": self.mount,
+            "health": self.health_url,
         }
         return [f"--{name}={value}" for name, value in options.items() if value]
