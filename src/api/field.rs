@@ -260,13 +260,15 @@ impl Field for Timeout {
     }
 }
 
-/// A body of JSON. An empty body counts as `{}`.
+/// A body of JSON. An empty body counts as `null`, or as `{}` for a type that cannot be null.
 impl<T: Serialize + DeserializeOwned + JsonSchema> Field for Json<T> {
     fn read(_: &str, Incoming { body, .. }: &mut Incoming) -> Result<Self, Rejection> {
-        let body = if body.trim_ascii().is_empty() { b"{}" } else { &body[..] };
-        serde_json::from_slice(body)
-            .map(Json)
-            .map_err(|why| Rejection::bad_request(format!("the body: {why}")))
+        let value = if body.trim_ascii().is_empty() {
+            serde_json::from_str("null").or_else(|_| serde_json::from_str("{}"))
+        } else {
+            serde_json::from_slice(body)
+        };
+        value.map(Json).map_err(|why| Rejection::bad_request(format!("the body: {why}")))
     }
 
     fn write(&self, _: &str, outgoing: &mut Outgoing) {

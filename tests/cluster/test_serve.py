@@ -120,7 +120,7 @@ class Container(Machine):
     def problems(self, kind):
         """Returns the cluster's problems of one kind, by their subjects."""
         self.says("starting the application", "migrating")
-        found = self.by_socket("/status")[1]["safety"]["problems"]
+        found = self.by_socket("/cluster")[1]["safety"]["problems"]
         return {one["subject"]: one for one in found if one["kind"] == kind}
 
     def reports(self, kind, *subjects):
@@ -283,7 +283,7 @@ def test_a_failing_application_is_reported_and_its_node_stays(containers, engine
 
     # Only the embedded engine repeats a migration. With LiteFS, only the check runs again.
     assert n3.terminate() == 0
-    n3.run("--migrate-unless=echo checking; false", migrate="exit 3")
+    n3.run(f"--engine={engine}", "--migrate-unless=echo checking; false", migrate="exit 3")
     wait_for(lambda: n3.log().count("checking\n") >= 3, 90, "three checks")
     assert (n3.log().count("\nmigrating\n") == 1) == (engine == "litefs")
     assert "migration has ended with 3" in n1.reports("application_unhealthy", "n3")["n3"]["text"]
@@ -292,7 +292,8 @@ def test_a_failing_application_is_reported_and_its_node_stays(containers, engine
 
     # What an application leaves behind is killed before its next start, also in another session.
     assert n3.terminate() == 0
-    n3.run(application="pgrep -x sleep && echo left behind; setsid sleep 600 & sleep 0.2; exit 4")
+    crashing = "pgrep -x sleep && echo left behind; setsid sleep 600 & sleep 0.2; exit 4"
+    n3.run(f"--engine={engine}", application=crashing)
     wait_for(lambda: n3.log().count("application has ended with 4") >= 2, 90, "two starts")
     assert "left behind" not in n3.log()
     assert "ended with 4" in n1.reports("application_unhealthy", "n3")["n3"]["text"]

@@ -140,7 +140,7 @@ async fn the_handshake_reports_removals_and_unknown_members() {
     until("the reason", || three.rejected_by(NodeId(2)) == Some(Rejection::Removed)).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn rule_152_a_release_is_admitted_until_the_version_is_raised_beyond_it() {
     cov_mark::check!(outdated_release_is_refused);
     let ca = ca();

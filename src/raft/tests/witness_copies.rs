@@ -76,12 +76,16 @@ async fn rule_108_a_clone_does_not_borrow_even_after_its_original_has_stopped() 
     let (mut cluster, clone, partner) = Cluster::new().await;
     cluster.stop(partner).await;
     cluster.stop(clone).await;
-    let original = twin(&cluster, clone, Credit::Paired);
-    cluster.witness.lock().answer(original.clone());
+    let mut original = twin(&cluster, clone, Credit::Paired);
+    let mut poll = |cluster: &Cluster| {
+        let receipt = cluster.witness.lock().answer(original.clone()).receipt;
+        original.caller.as_mut().unwrap().receipt = Some(receipt);
+    };
+    poll(&cluster);
     cluster.allow_loan(clone);
     cluster.start(clone).await;
     until("the proof", || {
-        cluster.witness.lock().answer(original.clone());
+        poll(&cluster);
         problem(&cluster, clone).contains("switch the clone off")
     })
     .await;
