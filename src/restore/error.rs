@@ -32,7 +32,7 @@ pub enum RestoreError {
     PositionOfFiles,
     #[error(
         "nothing was changed, because {paths} cannot be restored: {why}; choose another time or target, or restore \
-         the rest with --skip-damaged (skip_damaged in the API)"
+         the rest with --skip-damaged"
     )]
     Damaged { paths: String, why: String },
     #[error("cannot {what} {}: {why}", path.display())]

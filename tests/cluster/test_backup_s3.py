@@ -274,7 +274,15 @@ def test_blocks_are_fetched_in_parallel_and_only_once(photos, s3, relay, tmp_pat
 
 def test_a_restore_outlasts_an_outage_and_shows_progress(photos, s3, relay, tmp_path):
     target, log = s3.target("backups/photos", relay.server_port), tmp_path / "log"
-    relay.is_refused = lambda path: "/blocks/" in path and "keeps trying" not in log.read_text()
+    first_block = {}
+
+    def is_refused(path):
+        """Only one block arrives before the user has seen both the outage and the progress."""
+        if "/blocks/" not in path or first_block.setdefault("path", path) == path:
+            return False
+        return not all(text in log.read_text() for text in ("keeps trying", "downloading: "))
+
+    relay.is_refused = is_refused
     on_terminal = (
         "import os, pty, sys; sys.exit(os.waitstatus_to_exitcode(pty.spawn(sys.argv[1:])))"
     )

@@ -155,13 +155,20 @@ impl Commands {
     }
 }
 
+/// Keeps the advice that a client of the API can follow. It has the field `skip_damaged`, and no options.
+fn for_client(error: CommandError) -> CommandError {
+    let advice = error.advice.unwrap_or_default().replace("--skip-damaged", "skip_damaged");
+    let steps: Vec<_> = advice.split_terminator("; ").filter(|it| !it.contains("--")).collect();
+    CommandError { advice: (!steps.is_empty()).then(|| steps.join("; ")), ..error }
+}
+
 /// Runs the command and returns the result that it prints, whatever its exit code. If there is none, returns its error.
 async fn run<T: DeserializeOwned>(mut command: Command) -> Result<T, RunError> {
     let output = command.output().await.map_err(RunError::Spawn)?;
     serde_json::from_slice(&output.stdout).map_err(|_| {
         let said = String::from_utf8_lossy(&output.stderr);
         match serde_json::from_str(said.lines().last().unwrap_or_default()) {
-            Ok(error) => RunError::Reported(error),
+            Ok(error) => RunError::Reported(for_client(error)),
             Err(_) => RunError::Exited(output.status, said.trim().to_owned()),
         }
     })
