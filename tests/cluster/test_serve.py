@@ -300,19 +300,26 @@ def test_a_failing_application_is_reported_and_its_node_stays(containers, engine
     assert not n2.problems("member_lost")
 
 
-def test_one_peer_grows_to_three_while_it_serves(containers):
+def test_one_peer_grows_to_three_once_it_lists_them(containers):
+    """Rule 83: with the short list and an empty volume, n1 would found a second cluster beside them."""
     n1, n2, n3 = containers
     n1.run(names=["n1"])
     assert n1.served() == "1"
     for one in (n2, n3):
         one.run()
-    assert [one.served() for one in (n2, n3)] == ["1", "1"]
-    assert n1.log().count("starting the application") == 1
-    n2.reports("settings_differ", "peers of n1")
+        one.says("restart it with the longer list")
+        assert not (one.data / "config.yml").exists()
+    assert n1.terminate() == 0
+    n1.run()
+    assert [one.served() for one in containers] == ["1"] * 3
     assert n1.terminate() == 0
     assert n2.sql("insert into runs values (2)").returncode == 0
-    n1.run()
+    n1.run(names=["n1"])
     assert n1.served() == "1,2"
+    n2.reports("settings_differ", "peers of n1")
+    assert n1.terminate() == 0
+    n1.run()
+    n1.served()
     n2.reports("settings_differ")
 
 

@@ -29,7 +29,7 @@ const TOKEN_VALIDITY: &str = "2m";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SeedOrigin {
     File,
-    /// `litefs-py serve` has made it of a list of peers, which may be longer on a new machine.
+    /// `litefs-py serve` has made it of a list of peers.
     Peers,
 }
 
@@ -85,12 +85,12 @@ impl OwnMachine {
         self.target.send(&SwitchOver { timeout: Timeout::DEFAULT, body }).await.map(drop)
     }
 
-    /// Returns a join token for this name. `listed` is the seed's machine of that name, if it has one.
-    async fn token_for(&self, name: &str, listed: Option<&Machine>) -> Result<String, Failure> {
+    async fn token_for(&self, machine: &Machine) -> Result<String, Failure> {
         let client = self.target.client().await?;
+        let name = &machine.name;
         let later = |why: String| Err(Failure::new(Exit::TryAgain, why));
         let members = client.send(&ListMembers {}).await?;
-        match members.iter().find(|member| member.name == name) {
+        match members.iter().find(|member| member.name == *name) {
             Some(old) if old.reachable => {
                 return later(format!("a member {name} is running at {}", old.address));
             }
@@ -101,16 +101,16 @@ impl OwnMachine {
             }
             Some(old) => {
                 // A member may be out of reach for a moment. It is lost only if the machine at its address is a new one.
-                let at_its_address = listed.filter(|it| it.mesh_address() == old.address);
-                let there = exchange::ask_for_states(&self.tls, at_its_address.into_iter()).await;
-                if !matches!(there[..], [(_, Ok(State::Entering))]) {
+                let there = exchange::ask_for_states(&self.tls, [machine].into_iter()).await;
+                let is_new = there.iter().all(|(_, state)| *state == Ok(State::Entering));
+                if old.address != machine.mesh_address() || !is_new {
                     let address = &old.address;
                     return later(format!(
                         "the member {name} at {address} may still exist; if it is gone, run litefs-py member remove {name}"
                     ));
                 }
                 tell(&format!("{name} has been reinstalled; removing the member that it was"));
-                let remove = RemoveMember { name: name.to_owned(), timeout: Timeout::DEFAULT };
+                let remove = RemoveMember { name: name.clone(), timeout: Timeout::DEFAULT };
                 if let Told::Accepted { what } = client.send(&remove).await? {
                     return later(what);
                 }
@@ -184,14 +184,19 @@ impl Host for OwnMachine {
     }
 
     async fn invite(&self, name: &str) -> Result<String, String> {
-        let listed = self.seed.machines.iter().find(|one| one.name == name);
-        if name == self.name() || (listed.is_none() && self.origin == SeedOrigin::File) {
-            return Err(format!("the seed has no other machine {name:?}"));
-        }
+        let machine =
+            self.seed.machines.iter().find(|one| one.name == name && one.name != self.name());
+        // Rule 83: after the loss of its data, this machine would found a second cluster beside a member that it does not list.
+        let machine = machine.ok_or_else(|| match self.origin {
+            SeedOrigin::File => format!("the seed has no other machine {name:?}"),
+            SeedOrigin::Peers => {
+                format!("its peers lack {name:?}; restart it with the longer list")
+            }
+        })?;
         if self.state()? != State::Member || self.seed.has_expired() {
             return Err(format!("{} cannot let machines in", self.name()));
         }
-        self.token_for(name, listed).await.map_err(|failure| failure.message)
+        self.token_for(machine).await.map_err(|failure| failure.message)
     }
 
     async fn hand_over(&self, name: &str) -> Result<(), String> {
