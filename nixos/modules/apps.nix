@@ -1,4 +1,4 @@
-# `services.litefs-py.apps`: an existing service runs on one machine at a time under a guard, or on every machine.
+# `services.litefs-py.apps`: an existing service runs on one machine at a time, or on every machine.
 #
 # The names of a service's companions come from `systemd.services`, so they cannot define anything there. They get
 # drop-ins from `systemd.packages` instead.
@@ -54,8 +54,8 @@ let
           The service to run, without `.service`. For `paperless`, the default is `paperless-web`.
         '';
         everyMachine = option types.bool false ''
-          Whether it runs on every machine at once, without a guard. It then starts when the mount is there, stops before
-          that goes, and takes no other option than `service`.
+          Whether it runs on every machine at once. With any other option than `service`, such as `health`, a guard runs it
+          there. Otherwise it only starts when the mount is there, and stops before that goes.
         '';
         directory = text name "name" "Its directory, relative to the mount.";
         stateDirectory = text (read.homeOf config.service) ''"/var/lib/''${service}"'' ''
@@ -133,8 +133,9 @@ let
   program = "${system}/bin/litefs-py";
   permits = "/run/litefs-py-permits";
 
-  guarded = lib.filterAttrs (_: app: !app.everyMachine) cfg.apps;
-  unguarded = lib.filterAttrs (_: app: app.everyMachine) cfg.apps;
+  hasGuard = app: !app.everyMachine || app.stated != [ ];
+  guarded = lib.filterAttrs (_: hasGuard) cfg.apps;
+  unguarded = lib.filterAttrs (_: app: !hasGuard app) cfg.apps;
   servicesOf = set: lib.concatMap (app: [ app.service ] ++ app.companions) (lib.attrValues set);
 
   # The options of each guarded application, with what follows from its units. With `uid`, nothing but
@@ -214,6 +215,7 @@ let
       app.name
     ]
     ++ lib.concatLists (lib.mapAttrsToList given flags)
+    ++ optional app.everyMachine "--every-machine"
     ++ optional app.proxyProtocol "--proxy-protocol"
     ++ optional app.keepRunning "--keep-running"
     ++ app.extraArguments;
@@ -380,13 +382,9 @@ in
           }
           {
             assertion = lib.intersectLists (servicesOf guarded) (servicesOf unguarded) == [ ];
-            message = "services.litefs-py: a guard starts its service on one machine only, so remove it from the `apps` with `everyMachine`.";
+            message = "services.litefs-py: only its guard may start a service, so remove it from the `apps` with `everyMachine`.";
           }
         ]
-        ++ lib.mapAttrsToList (name: app: {
-          assertion = app.stated == [ ];
-          message = "services.litefs-py.apps.${name}: with `everyMachine` there is no guard, so remove ${lib.concatStringsSep ", " app.stated}.";
-        }) unguarded
         ++ map (app: {
           assertion = app.openFirewall -> portsOf app != [ ];
           message = "services.litefs-py.apps.${app.name}: `openFirewall` opens the ports of `listen`, which names none; set `listen` and `to`, or open the service's own port.";

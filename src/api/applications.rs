@@ -1,4 +1,4 @@
-//! Applications that run on one machine at a time: what operators ask for, and what guards use.
+//! The requests about applications: what operators ask for, and what guards use.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -79,7 +79,7 @@ requests! {
         name: String, timeout: Timeout, body: Json<StartBody>,
     } => Option<ApplicationStatus> [200: SETTLED] + BY_NAME;
 
-    /// Restart an application on its active machine
+    /// Restart each instance of an application on its machine
     RestartApplication = restart_application: POST "/applications/{name}/restart", Change { name: String, timeout: Timeout }
         => Option<ApplicationStatus> [200: SETTLED] + BY_NAME;
 
@@ -123,6 +123,10 @@ requests! {
     /// For litefs-py run: wait until a quorum has the changes before an answer
     SettleChanges = settle_application: POST "/applications/{name}/syncs", Change { name: String, body: Json<SettleRequest> }
         => Settled [200: "A quorum has them."] + BY_NAME;
+
+    /// For litefs-py run: wait until this node shows all that is committed in an application's directory
+    AwaitCommits = await_application_commits: POST "/applications/{name}/barrier", Change { name: String }
+        => () [200: "The node shows it."] + BY_NAME;
 
     /// For litefs-py run: with Upgrade: litefs-py-chunks, turn this connection into one to the instance
     ConnectToInstance = connect_to_application: POST "/applications/{name}/connections", Change {
@@ -269,6 +273,10 @@ async fn report_application(request: ReportInstance, context: Context) -> Outcom
 
 async fn settle_application(request: SettleChanges, context: Context) -> Outcome<Settled> {
     Ok(context.service()?.settle(request.body.0).await?)
+}
+
+async fn await_application_commits(request: AwaitCommits, context: Context) -> Outcome<()> {
+    Ok(context.service()?.barrier(&request.name).await?)
 }
 
 async fn connect_to_application(

@@ -230,6 +230,9 @@ pub trait Applications: Send + Sync {
 
     fn report<'a>(&'a self, name: &'a str, report: GuardReport) -> Outcome<'a, GuardAnswer>;
 
+    /// Waits until this node shows all that is committed in the application's directory.
+    fn barrier<'a>(&'a self, name: &'a str) -> Outcome<'a, ()>;
+
     fn settle(&self, request: SettleRequest) -> Outcome<'_, Settled>;
 
     /// The application's log on the machine of a member. By default, that is this machine.
@@ -249,7 +252,7 @@ pub trait Applications: Send + Sync {
     /// Connects to the instance, on another machine.
     fn connect<'a>(&'a self, name: &'a str, request: TunnelRequest) -> Outcome<'a, Tunnel>;
 
-    /// Stops the instance and starts it again on its machine, and waits until it is ready.
+    /// Stops each instance in turn and starts it again on its machine, and waits until it is ready.
     fn restart<'a>(&'a self, name: &'a str, time: Duration) -> Outcome<'a, ApplicationStatus>;
 
     /// Connects to the process that runs a command inside the instance of an epoch, if the ticket is valid.

@@ -224,6 +224,7 @@ impl Withhold for ApplicationStatus {
             index: _,
             proven_on: _,
             is_halted: _,
+            instances: _,
             release,
             operation,
         } = self;

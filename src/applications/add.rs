@@ -16,6 +16,7 @@ use crate::start::{
 };
 use crate::stored::{self, Stored};
 use crate::{original, plan, settings};
+use litefs_py_base::ClusterVersion;
 use litefs_py_base::applications::{ApplicationState, is_within};
 use litefs_py_base::approvals::Approval;
 use litefs_py_base::releases::{Before, OperationAction as Action, ReleaseKind};
@@ -60,6 +61,9 @@ pub(crate) fn settings_here(
 pub(crate) fn check_fit(cluster: &Cluster<'_>, settings: &Settings) -> Result<(), Error> {
     let refuse = |why: String| Err(Error::Usage(format!("cannot run {}: {why}", cluster.name)));
     let status = cluster.status()?;
+    if settings.every_machine {
+        status.cluster_version.require(ClusterVersion::V6, "--every-machine")?;
+    }
     let own = &settings.options;
     if let Some(node) =
         own.preferred.as_ref().filter(|it| !status.members.iter().any(|one| one.name == **it))
@@ -231,11 +235,12 @@ impl Addition<'_> {
                 "Its clients cannot be made to wait, because {why}. So it stays added even if it does not work, and keeps all that they write."
             ),
         };
+        let mode = plan::of_mode(adoption.settings());
         let steps = if adoption.is_plain() {
-            format!("{name} will run on one machine at a time.\n")
+            mode
         } else {
             format!(
-                "Most of the copy happens while {name} runs. Its downtime will be about {} s, plus its own stop and start.\n\
+                "{mode}Most of the copy happens while {name} runs. Its downtime will be about {} s, plus its own stop and start.\n\
                  {after_failure}\n",
                 adoption.expected_downtime().as_secs()
             )

@@ -9,6 +9,7 @@ use sha2::{Digest, Sha256};
 use crate::cluster::Cluster;
 use crate::error::Error;
 use litefs_py_backup::Moment;
+use litefs_py_base::engine::{BackupRequest, Naming, PointName};
 use litefs_py_base::releases::{Before, SavedState};
 use litefs_py_base::text::printable;
 use litefs_py_base::{DatabaseName, Position, Txid, hex};
@@ -123,6 +124,44 @@ pub fn save(cluster: &Cluster<'_>, directory: &str) -> Result<(Before, SavedStat
             )));
         }
     }
+}
+
+/// Names the present state as a restore point, while the application keeps running. Returns where and what that state is.
+pub fn save_as(
+    cluster: &Cluster<'_>,
+    directory: &str,
+    point: &PointName,
+) -> Result<(Before, SavedState), Error> {
+    // An operation that ended before it changed anything has left its number, and perhaps this name, to the next one.
+    if has_point(cluster, point) {
+        let point = Some(Naming::Forget(point.clone()));
+        cluster.node.back_up(&BackupRequest { point, ..BackupRequest::default() })?;
+    }
+    cluster.node.back_up(&BackupRequest {
+        any_target: true,
+        point: Some(Naming::Keep(point.clone())),
+        ..BackupRequest::default()
+    })?;
+    let mut saved = None;
+    cluster.node.backup_that(&mut |source| {
+        let Some(kept) = source.catalog.named(point.as_str()) else { return Ok(false) };
+        let moments = Moment::near_entry(&source.target, &source.catalog, kept.index)?;
+        let moment = moments.iter().find(|moment| moment.time_ms == kept.time_ms);
+        saved = moment.map(|it| (Before::Backup { at_ms: it.time_ms }, state_of(it, directory)));
+        Ok(saved.is_some())
+    })?;
+    saved.ok_or_else(|| {
+        Error::TryAgain(format!(
+            "no target of the backup has the restore point {}; try again",
+            point.as_str()
+        ))
+    })
+}
+
+/// Whether a target of the backup has this restore point.
+pub(crate) fn has_point(cluster: &Cluster<'_>, point: &PointName) -> bool {
+    let has = &mut |source: &Source| Ok(source.catalog.named(point.as_str()).is_some());
+    cluster.node.backup_that(has).is_ok_and(|source| source.is_some())
 }
 
 /// The caller has saved what a restore replaces, so the restore need not do that again.

@@ -27,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Besides the application's own start, the machine has to install the definition.
 pub const INSTALL_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// How long the stop waits for the active machine to fetch the new images.
+/// How long the stop waits for the other machines to fetch the new images.
 const FETCH_TIMEOUT: Duration = Duration::from_mins(15);
 
 /// A service may take 5 minutes for its open requests, and as long for its stop.
@@ -186,13 +186,17 @@ impl Cluster<'_> {
         Ok(())
     }
 
-    /// Waits until the active machine has the images of the offered definition.
+    /// Waits until each machine that has an instance has the images of the offered definition.
     pub fn await_images(&self) -> Result<(), Error> {
         let lacks_images = |one: &ApplicationStatus| {
-            let active = one.node.as_ref().filter(|node| **node != self.config.node.name);
-            active.zip(one.operation.as_ref()).is_some_and(|(node, it)| !it.fetched.contains(node))
+            let fetched = one.operation.as_ref().map(|operation| &operation.fetched);
+            one.all_instances().iter().any(|(node, instance)| {
+                instance.epoch.is_some()
+                    && *node != self.config.node.name
+                    && fetched.is_some_and(|fetched| !fetched.contains(node))
+            })
         };
-        self.wait("the active machine's images", FETCH_TIMEOUT, |_, one| {
+        self.wait("the other machines' images", FETCH_TIMEOUT, |_, one| {
             !one.is_some_and(lacks_images)
         })
         .map(drop)

@@ -6,7 +6,7 @@ use crate::error::Error;
 use crate::local_copy::LocalCopy;
 use crate::operation::{Operation, Start};
 use crate::start::{await_start, choices};
-use crate::{backup, going_back, settings};
+use crate::{backup, going_back, rolling, settings};
 use litefs_py_base::ClusterVersion;
 use litefs_py_base::approvals::Approval;
 use litefs_py_base::clock::signed_unix_ms;
@@ -23,6 +23,8 @@ pub enum Deployed {
     Stopped,
     /// The release has passed its first check. [`crate::start::confirm_release`] follows it further.
     Passed { release: u64 },
+    /// All instances have been replaced by ones that work steadily.
+    Rolled { release: u64 },
 }
 
 /// How the data from before the stop are kept.
@@ -94,7 +96,7 @@ impl<'a> Deployment<'a> {
         Ok(cluster.store().keep_only(&ids.chain([offered]).collect::<Vec<_>>())?)
     }
 
-    /// Offers a stored definition, and has its images fetched by this machine and by the active one.
+    /// Offers a stored definition, and has its images fetched by this machine and by those that have an instance.
     pub fn offer(&mut self, id: &str, definition: &Definition) -> Result<(), Error> {
         let cluster = self.cluster;
         self.operation.offer(id, definition)?;
@@ -106,6 +108,12 @@ impl<'a> Deployment<'a> {
         let fetch = || cluster.installation().fetch_images_of(definition, &cluster.store());
         cluster.during("fetching the images", fetch)?;
         cluster.await_images()
+    }
+
+    /// Replaces one instance after the other, in place of [`Self::save`] and [`Self::switch`].
+    pub fn roll(self) -> Result<Deployed, Error> {
+        rolling::roll(&self.operation, self.kind, &self.settings.options.directory)?;
+        Ok(Deployed::Rolled { release: self.operation.release })
     }
 
     /// Saves most of the data while the application still runs: in the backup, or else in a copy.

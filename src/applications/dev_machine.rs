@@ -3,6 +3,7 @@
 //! The nodes share one machine, which has neither systemd nor root to offer. So an application is a command of the
 //! user who runs the cluster, and each node has its installations in its own directory.
 
+use std::ffi::OsString;
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
@@ -10,6 +11,8 @@ use std::path::PathBuf;
 use crate::error::Error;
 use litefs_py_guard::error::failed;
 use litefs_py_guard::{GuardError, Options};
+
+const LOOPBACK: &str = "127.0.0.1";
 
 /// One node of a `dev` cluster.
 pub struct DevMachine {
@@ -38,15 +41,25 @@ impl DevMachine {
     }
 
     /// Real machines have their mounts at the same path. Here, a path on any node's mount means this node's.
-    pub fn with_own_mount(&self, word: &str) -> String {
+    fn with_own_mount(&self, word: &str) -> String {
         let own = &self.mount;
         self.mounts.iter().fold(word.to_owned(), |word, mount| {
             word.replace(&*mount.to_string_lossy(), &own.to_string_lossy())
         })
     }
 
-    /// The options of an application for this node. Fails if they need real machines.
-    pub fn adapt(&self, options: &Options) -> Result<Options, Error> {
+    /// Real machines each have their own loopback interface. Here, each node has its own address on the one that they share.
+    fn with_own_loopback(&self, word: &str) -> String {
+        let position = self.mounts.iter().position(|mount| *mount == self.mount).unwrap_or(0);
+        word.replace(LOOPBACK, &format!("127.0.2.{}", position + 1))
+    }
+
+    /// The options and the command of an application for this node. Fails if they need real machines.
+    pub fn adapt(
+        &self,
+        options: &Options,
+        command: &[String],
+    ) -> Result<(Options, Vec<OsString>), Error> {
         // These would change the one machine that all nodes share.
         let of_real_machines = [
             ("compose", !options.compose.is_empty()),
@@ -61,11 +74,24 @@ impl DevMachine {
             );
             return Err(Error::Usage(why));
         }
-        let mut adapted = options.texts()?;
-        for value in adapted.values_mut().flatten() {
-            *value = self.with_own_mount(value);
+        let mut texts = options.texts()?;
+        let names_loopback = |word: &String| word.contains(LOOPBACK);
+        let can_be_apart =
+            |to: &Vec<String>| to.iter().all(names_loopback) && command.iter().any(names_loopback);
+        if options.every_machine && !texts.get("to").is_none_or(can_be_apart) {
+            return Err(Error::Usage(format!(
+                "the instances of a dev cluster share this machine, so each gets its own address in place of {LOOPBACK}; \
+                 name that in --to and in the command"
+            )));
         }
-        Ok(Options::of_texts(&adapted)?)
+        let adapt = |word: &str| {
+            let word = self.with_own_mount(word);
+            if options.every_machine { self.with_own_loopback(&word) } else { word }
+        };
+        for (_, values) in texts.iter_mut().filter(|(name, _)| *name != "listen") {
+            *values = values.iter().map(|value| adapt(value)).collect();
+        }
+        Ok((Options::of_texts(&texts)?, command.iter().map(|word| adapt(word).into()).collect()))
     }
 
     /// The guards share their ports with each other, so they would not notice that another cluster has one.

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use crate::backup::{REPLACING, Rewind, excluded, name_some};
+use crate::backup::{REPLACING, Rewind, checksum_of, excluded, has_point, name_some};
 use crate::cluster::Cluster;
 use crate::definition::{copy_all, failed_name};
 use crate::error::Error;
@@ -22,11 +22,13 @@ fn failed_point(application: &str, saved: &SavedState) -> Option<PointName> {
     PointName::try_from(format!("failed-{application}-{}", saved.entry)).ok()
 }
 
-fn has_point(cluster: &Cluster<'_>, point: &PointName) -> bool {
-    let has = &mut |source: &litefs_py_restore::Source| {
-        Ok(source.catalog.named(point.as_str()).is_some())
-    };
-    cluster.node.backup_that(has).is_ok_and(|source| source.is_some())
+/// The restore point with the data from before this release, which has rolled.
+pub(crate) fn point_before(application: &str, release: u64) -> Result<PointName, Error> {
+    // Two applications whose names begin alike must not share it.
+    let hash = checksum_of([application.to_owned()]);
+    let short = application.get(..NAME_BYTES_MAX).map(|start| format!("{start}-{}", &hash[..8]));
+    let name = format!("before-{}-{release}", short.as_deref().unwrap_or(application));
+    PointName::try_from(name).map_err(|error| Error::Usage(error.to_string()))
 }
 
 /// Keeps the present data for as long as their release is in the history, and returns where they are.
@@ -51,16 +53,21 @@ fn keep_failed(
     Ok(kept.display().to_string())
 }
 
-/// Removes the restore points of the failed releases that were in the history `before`, and have left it.
+/// Removes the restore points of the releases that were in the history `before`, and have left it.
 pub(crate) fn forget_expired(
     cluster: &Cluster<'_>,
     before: &ReleaseHistory,
     after: &ReleaseHistory,
 ) {
-    let expired = before.releases.iter().filter(|it| {
-        it.outcome == ReleaseOutcome::TakenBack && after.numbered(it.number).is_none()
+    let expired = before.releases.iter().filter(|it| after.numbered(it.number).is_none());
+    let points = expired.filter_map(|release| {
+        let saved = before.saved.get(&release.number)?;
+        // Only a stop ends a saved state at an entry of the log.
+        if saved.until_entry.is_none() {
+            return point_before(cluster.name, release.number).ok();
+        }
+        failed_point(cluster.name, saved).filter(|_| release.outcome == ReleaseOutcome::TakenBack)
     });
-    let points = expired.filter_map(|it| failed_point(cluster.name, before.saved.get(&it.number)?));
     for point in points.filter(|point| has_point(cluster, point)) {
         let request = BackupRequest {
             point: Some(Naming::Forget(point.clone())),

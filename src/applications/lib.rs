@@ -5,7 +5,8 @@
 //! a plan that changes nothing, and then carry it out. [`restoring`] makes a restore such an operation too.
 //!
 //! An update and a rollback share their [`deployment`]. That saves the data at the stop, in the [`backup`] or in a
-//! [`local_copy`], and names that state in the log. [`going_back`] restores the state, and compares the result with it.
+//! [`local_copy`], and names that state in the log. [`going_back`] restores the state, and compares the result with it. A
+//! release of an application that runs on every machine is [`rolling`] instead, unless it needs the stop.
 //!
 //! All calls block. They ask this machine's node through the trait [`Node`], show their progress through an [`Observer`],
 //! and print nothing.
@@ -31,6 +32,7 @@ pub mod remove;
 pub mod request;
 pub mod restoring;
 pub mod rollback;
+mod rolling;
 pub mod settings;
 pub mod start;
 pub mod stored;

@@ -61,8 +61,24 @@ pub fn fit(
             .shared_network(&its_claims)
             .filter(|_| !definition.options.apart && !its.options.apart)
         {
-            ties.insert(other.clone(), format!("they share the network {network}"));
+            match (definition.options.every_machine, its.options.every_machine) {
+                (false, false) => {
+                    _ = ties.insert(other.clone(), format!("they share the network {network}"))
+                }
+                (true, true) => {}
+                _ => {
+                    return refuse(format!(
+                        "it shares the network {network} with {other}, but only one of them runs on every machine; let them reach each other through --listen, and give --apart"
+                    ));
+                }
+            }
         }
+    }
+    let names_it = |(_, its): &(&String, &Definition)| its.options.with.iter().any(|it| it == name);
+    if let Some((other, _)) =
+        others.iter().find(names_it).filter(|_| definition.options.every_machine)
+    {
+        return refuse(format!("{other} has --with {name}; remove that first"));
     }
     if let Some(observed) = &mut definition.observed {
         observed.ties = ties.keys().cloned().collect();
@@ -72,6 +88,8 @@ pub fn fit(
         let is_kept = last.is_some_and(|last| last.options.with.contains(other));
         if !is_kept && known.iter().all(|it| it.name != *other) {
             return refuse(format!("there is no application {other:?} for --with; add that first"));
+        } else if known.iter().any(|it| it.name == *other && it.instances.is_some()) {
+            return refuse(format!("{other} runs on every machine, so it needs no --with"));
         } else if starts_after(&others, other, name) {
             return refuse(format!("{other} starts after it, so it cannot start after {other}"));
         }

@@ -10,12 +10,13 @@ use crate::definition::{Definition, UndoCopy};
 use crate::error::Error;
 use crate::going_back;
 use crate::node::{Node, Observer};
+use crate::start::whereabouts;
 use litefs_py_api::requests::{Json, ListApplications, Operate, Timeout};
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::clock::since_boot;
 use litefs_py_base::releases::{
-    Offer, OperationAction as Action, OperationPhase, OperationRequest, OperationStatus,
-    ReleaseHistory, ReleaseKind, ReleaseOutcome, WORKER_LEASE_MS,
+    Before, Offer, OperationAction as Action, OperationPhase, OperationRequest, OperationStatus,
+    ReleaseHistory, ReleaseKind, ReleaseOutcome, SavedState, WORKER_LEASE_MS,
 };
 use litefs_py_base::root_ticket::RootTicket;
 use litefs_py_guard::one_line;
@@ -192,13 +193,21 @@ impl<'a> Operation<'a> {
         self.is_preparing.store(false, Ordering::SeqCst);
         while began.elapsed() < STOP_TIMEOUT {
             self.act(Action::Pause)?;
-            if self.application()?.is_none_or(|it| it.node.is_none()) {
+            if self.application()?.is_none_or(|it| it.has_stopped()) {
                 // The last answer may have come just before the stop, and then has not closed the epoch.
                 self.act(Action::Pause)?;
                 return self.cluster.barrier().map(drop);
             }
         }
         Err(Error::TryAgain(format!("{name} has not stopped in time")))
+    }
+
+    /// Has the cluster replace one instance after the other. `saved` is the restore point from before, if there is one.
+    pub(crate) fn roll(&self, saved: Option<(Before, SavedState)>) -> Result<(), Error> {
+        let (before, state) = saved.unzip();
+        self.act(Action::Roll { before, state })?;
+        self.is_preparing.store(false, Ordering::SeqCst);
+        Ok(())
     }
 
     /// Runs `work`, which changes the application's data. The process exits if it loses its lease meanwhile.
@@ -238,7 +247,9 @@ impl<'a> Operation<'a> {
                     self.bring_data_back(&status)?;
                     None
                 }
-                phase @ (OperationPhase::Trial | OperationPhase::Verifying) => {
+                phase @ (OperationPhase::Trial
+                | OperationPhase::Verifying
+                | OperationPhase::Rolling) => {
                     let failure = examine(phase)?.map(|why| Action::Fail { why: one_line(&why) });
                     failure.or((phase == OperationPhase::Verifying).then_some(Action::Confirm))
                 }
@@ -262,8 +273,11 @@ impl<'a> Operation<'a> {
             Some((_, ReleaseKind::Add)) | None => Start::TakenBack { why },
             Some(_) => {
                 let state = self.await_settled()?;
-                if let Some(halted) = self.application()?.filter(|it| it.is_halted) {
+                let application = self.application()?;
+                if let Some(halted) = application.as_ref().filter(|it| it.is_halted) {
                     return Ok(Start::Halted { why, advice: halted.advice_on_halt() });
+                } else if let Some(spread) = application.filter(|it| it.instances.is_some()) {
+                    self.cluster.observer.tell(&whereabouts(&spread));
                 } else if state == ApplicationState::Running {
                     self.cluster.observer.tell(&format!("{name} runs again as it did before"));
                 }
@@ -279,7 +293,10 @@ impl<'a> Operation<'a> {
             self.cluster.observer.step(format!("waiting for {} to start", self.cluster.name));
         let mut wanted_since = Instant::now();
         loop {
-            let state = self.application()?.map_or(Waiting, |it| it.state);
+            let state = match self.application()? {
+                Some(application) if !application.has_changing_instance() => application.state,
+                _ => Waiting,
+            };
             if matches!(state, Running | Stopped | Failed) || wanted_since.elapsed() > LEASE * 6 {
                 return Ok(state);
             }

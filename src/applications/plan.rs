@@ -7,7 +7,7 @@ use crate::definition::{Adoption, Capture, Content, Definition, SERVICE};
 use crate::neighbours::Ties;
 use litefs_py_base::report::size;
 use litefs_py_base::text::printable;
-use litefs_py_guard::{Extent, Need, Workload, WriteBehind};
+use litefs_py_guard::{Extent, Need, Settings, Workload, WriteBehind, list};
 
 pub fn section(title: &str, lines: impl IntoIterator<Item = String>) -> String {
     // A name may contain control characters, which a terminal would interpret.
@@ -105,7 +105,7 @@ pub fn of_adoption(cluster: &Cluster<'_>, adoption: &Adoption, ties: &Ties) -> S
         section("Each machine needs", needs),
         section("Moves together with", ties.iter().map(|(name, why)| format!("{name} ({why})"))),
         section("Notes", notes),
-        write_behind(adoption.settings().write_behind).to_owned(),
+        write_behind(adoption.settings()).to_owned(),
         if adoption.is_plain() {
             String::new()
         } else {
@@ -115,9 +115,25 @@ pub fn of_adoption(cluster: &Cluster<'_>, adoption: &Adoption, ties: &Ties) -> S
     .concat()
 }
 
+/// On how many machines the application will run.
+pub fn of_mode(Settings { name, every_machine, once, .. }: &Settings) -> String {
+    if !every_machine {
+        return format!("{name} will run on one machine at a time.\n");
+    }
+    let apart = if once.is_empty() {
+        String::new()
+    } else {
+        format!(", and {} only on the active one", list(once))
+    };
+    format!(
+        "{name} will run on every machine at once{apart}. So it must keep no state in memory or in a database server.\n"
+    )
+}
+
 /// What the loss of the machine can still lose.
-fn write_behind(mode: Option<WriteBehind>) -> &'static str {
-    match mode {
+fn write_behind(settings: &Settings) -> &'static str {
+    match settings.write_behind {
+        None if settings.every_machine => "Losing a machine loses no COMMIT and no closed file.\n",
         None => {
             "Losing the machine loses no COMMIT and no closed file; --write-behind or --write-behind=all would be faster, but \
              could lose their last 100 ms.\n"

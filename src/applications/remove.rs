@@ -42,7 +42,11 @@ impl<'a> Removal<'a> {
         let mut steps = format!("{name} will be stopped, and removed from all machines.\n");
         let mut handback = None;
         if let Some(directory) = copy_to {
-            if cluster.installation().approval().as_ref() != Some(&approval) {
+            if cluster
+                .installation()
+                .approval()
+                .is_none_or(|it| it.definition != approval.definition)
+            {
                 let why = format!(
                     "--copy-to needs a machine that can run {name}; enable {SERVICE} here, or use another"
                 );

@@ -9,6 +9,7 @@ use crate::definition::Definition;
 use crate::deployment::{Deployed, Deployment};
 use crate::error::Error;
 use crate::operation::Operation;
+use crate::rolling::Strategy;
 use crate::update::Attempt;
 use crate::{add, local_copy, plan, settings};
 use litefs_py_base::approvals::Approval;
@@ -34,7 +35,7 @@ pub struct RollbackRequest {
 
 /// Which data the release gets.
 enum Data {
-    Present,
+    Present(Strategy),
     Backup {
         rewind: Box<Rewind>,
         at_ms: i64,
@@ -156,7 +157,7 @@ impl<'a> Rollback<'a> {
         }
         add::check_fit(cluster, &settings)?;
         let data = if request.keep_data {
-            Data::Present
+            Data::Present(Strategy::between(cluster, &present, &definition)?)
         } else {
             find_data(cluster, &history, chosen, &settings.options.directory)?
         };
@@ -172,8 +173,13 @@ impl<'a> Rollback<'a> {
         }
         let data = match &self.data {
             None => return Ok(None),
-            Some(Data::Present) => "Its data stay as they are, so that release has to cope with what later ones have written.\n".to_owned(),
-            Some(Data::Backup { rewind, is_by_time, .. }) => self.describe_loss(rewind, *is_by_time)?,
+            Some(Data::Present(strategy)) => format!(
+                "Its data stay as they are, so that release has to cope with what later ones have written.\n{}",
+                strategy.describe(self.cluster)
+            ),
+            Some(Data::Backup { rewind, is_by_time, .. }) => {
+                self.describe_loss(rewind, *is_by_time)?
+            }
             Some(Data::Copy { at_ms, .. }) => format!(
                 "Its data go back to {}. This discards all that was written since, which stays beside its directory.\n",
                 utc(*at_ms)
@@ -232,7 +238,8 @@ impl<'a> Rollback<'a> {
             operation.act(OperationAction::Change { from_ms: Some(at_ms) })
         };
         match data {
-            Data::Present => {
+            Data::Present(Strategy::Roll) => deployment.roll(),
+            Data::Present(Strategy::Stop(_)) => {
                 deployment.save()?;
                 deployment.switch(|_| Ok(settings.forget_images()?))
             }

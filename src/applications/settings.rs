@@ -16,9 +16,7 @@ pub fn of_options(
     command: &[String],
 ) -> Result<Settings, Error> {
     let (options, command): (Options, Vec<OsString>) = match &cluster.dev {
-        Some(dev) => {
-            (dev.adapt(options)?, command.iter().map(|it| dev.with_own_mount(it).into()).collect())
-        }
+        Some(dev) => dev.adapt(options, command)?,
         None => (options.clone(), command.iter().map(OsString::from).collect()),
     };
     let settings = options.settings(cluster.name, &command, &cluster.config)?;
@@ -49,6 +47,7 @@ pub fn installed(
         config: normalize(config_file),
         version_file,
         revision: approval.revision,
+        definition: approval.definition.clone(),
     });
     // A machine that has missed an update does not take over.
     settings.version = Some(approval.revision.to_string());

@@ -1,5 +1,6 @@
 //! Follows the start of a release, until it has proven to work or has failed, and then waits for its standbys.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use crate::cluster::{Cluster, warnings};
@@ -15,6 +16,9 @@ use litefs_py_guard::{STEADY_TIME, list};
 /// How long a command waits for the other machines' guards, and then for their images. Pulls go on after that.
 const GUARD_TIMEOUT: Duration = Duration::from_secs(8);
 const IMAGE_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// How long a command waits for the instances of the other machines to start.
+const INSTANCES_TIMEOUT: Duration = Duration::from_mins(3);
 
 /// A new release has failed if no machine has been able to start it for this long, and one says why.
 const OBSTACLE_TIME: Duration = Duration::from_secs(10);
@@ -173,8 +177,9 @@ pub fn not_running(name: &str, why: &str) -> Error {
 /// The members on whose machines the application neither runs nor could run.
 fn lacking<'a>(status: &'a Status, application: Option<&ApplicationStatus>) -> Vec<&'a String> {
     let has = |member: &String| {
-        application
-            .is_some_and(|one| one.node.as_ref() == Some(member) || one.standbys.contains(member))
+        application.is_some_and(|one| {
+            one.all_instances().contains_key(member) || one.standbys.contains(member)
+        })
     };
     status.members.iter().map(|it| &it.name).filter(|it| !has(it)).collect()
 }
@@ -196,11 +201,14 @@ pub fn await_standbys(cluster: &Cluster<'_>) -> Result<Placement, Error> {
     };
     cluster.wait("the standbys", GUARD_TIMEOUT, is_complete)?;
     let mut fetched_at = None;
-    let status = cluster.wait("the standbys' images", IMAGE_TIMEOUT, |status, one| {
+    cluster.wait("the standbys' images", IMAGE_TIMEOUT, |status, one| {
         let is_fetching =
             one.is_some_and(|one| one.machines.values().any(|findings| findings.is_fetching));
         fetched_at = is_fetching.then(Instant::now).or(fetched_at);
         is_complete(status, one) || fetched_at.is_none_or(|at| at.elapsed() > GUARD_TIMEOUT)
+    })?;
+    let status = cluster.wait("the other instances", INSTANCES_TIMEOUT, |_, one| {
+        !one.is_some_and(ApplicationStatus::has_changing_instance)
     })?;
     let Some(application) = status.applications.iter().find(|one| one.name == name) else {
         return Ok(Placement::default());
@@ -210,8 +218,10 @@ pub fn await_standbys(cluster: &Cluster<'_>) -> Result<Placement, Error> {
         [] => "no standby yet".to_owned(),
         names => format!("standbys on {}", list(names)),
     };
-    let mut lines =
-        vec![format!("{name} is {} on {place}, with {standbys}", application.state.word())];
+    let mut lines = vec![match application.instances {
+        Some(_) => whereabouts(application),
+        None => format!("{name} is {} on {place}, with {standbys}", application.state.word()),
+    }];
     lines.extend(warnings(&status, Some(name)).cloned());
     lines.extend(notes(application));
     // A guard that is running has said itself what is in its way.
@@ -231,6 +241,25 @@ pub fn await_standbys(cluster: &Cluster<'_>) -> Result<Placement, Error> {
         lines.push(format!("{name}: {member} is no standby; {advice}"));
     }
     Ok(Placement { text: lines.join("\n") + "\n", has_standby: !application.standbys.is_empty() })
+}
+
+/// What an application is doing, and on which machines.
+pub fn whereabouts(application: &ApplicationStatus) -> String {
+    let ApplicationStatus { name, state, node, instances, .. } = application;
+    let Some(instances) = instances.as_ref().filter(|_| *state != ApplicationState::Stopped) else {
+        let place = node.as_ref().map_or_default(|node| format!(" on {node}"));
+        return format!("{name} is {}{place}", state.word());
+    };
+    let mut by_words: BTreeMap<String, Vec<&String>> = BTreeMap::new();
+    for (node, instance) in instances {
+        let release = if instance.is_outdated { " another release" } else { "" };
+        by_words.entry(format!("{}{release}", instance.state.word())).or_default().push(node);
+    }
+    let parts: Vec<_> =
+        by_words.iter().map(|(words, nodes)| format!("{words} on {}", list(nodes))).collect();
+    let parts = if parts.is_empty() { state.word().to_owned() } else { parts.join(" and ") };
+    let active = node.as_ref().map_or_default(|node| format!("; {node} is its active machine"));
+    format!("{name} is {parts}{active}")
 }
 
 /// What its guards want the user to know.

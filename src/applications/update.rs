@@ -1,6 +1,7 @@
 //! Makes a new definition of an application, and [deploys](crate::deployment) it.
 
 use std::collections::BTreeSet;
+use std::fmt::Write;
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
@@ -13,6 +14,7 @@ use crate::error::Error;
 use crate::neighbours::{self, Ties};
 use crate::node::block_on;
 use crate::request::Request;
+use crate::rolling::Strategy;
 use crate::stored::Stored;
 use crate::{backup, plan, settings};
 use litefs_py_base::approvals::Approval;
@@ -234,6 +236,7 @@ pub struct Update<'a> {
     approval: Approval,
     present: Definition,
     origin: Origin,
+    strategy: Strategy,
 }
 
 impl<'a> Update<'a> {
@@ -258,7 +261,12 @@ impl<'a> Update<'a> {
                 ties,
             }
         };
-        Ok(Self { cluster, request, approval, present, origin })
+        let next = match &origin {
+            Origin::Observed { definition, .. } => definition,
+            Origin::Stored(stored) => &stored.definition,
+        };
+        let strategy = Strategy::between(cluster, &present, next)?;
+        Ok(Self { cluster, request, approval, present, origin, strategy })
     }
 
     /// The definition from the mount, if the request names one.
@@ -280,6 +288,14 @@ impl<'a> Update<'a> {
         };
         let Self { cluster, present, .. } = self;
         let settings = adoption.settings();
+        let mut text = plan::of_adoption(cluster, adoption, ties);
+        if settings.every_machine != present.options.every_machine {
+            text += &plan::of_mode(settings);
+        }
+        text += &self.strategy.describe(cluster);
+        if self.strategy == Strategy::Roll {
+            return Ok(text);
+        }
         check_can_save(cluster, settings)?;
         let mut definition = (**definition).clone();
         note_unseen_code(
@@ -305,11 +321,11 @@ impl<'a> Update<'a> {
                 "Clients wait until it has passed its first check. If it does not pass, the present definition runs again, with the data from before the update.\n{OWN_CONNECTIONS}"
             ),
         };
-        let mut text = format!(
-            "{}{} will be stopped, saved, and started with the new definition. It has {:?} to pass (--start-timeout).\n{after_failure}\n",
-            plan::of_adoption(cluster, adoption, ties),
-            cluster.name,
-            settings.start_timeout
+        // Writing to a string cannot fail.
+        let _ = writeln!(
+            text,
+            "{} will be stopped, saved, and started with the new definition. It has {:?} to pass (--start-timeout).\n{after_failure}",
+            cluster.name, settings.start_timeout
         );
         if adoption.ports().next().is_some() {
             text += "Give --force if its ports change on purpose.\n";
@@ -417,6 +433,9 @@ impl<'a> Update<'a> {
         let id = store.write(&definition)?;
         deployment.expire(&id)?;
         deployment.offer(&id, &definition)?;
+        if self.strategy == Strategy::Roll {
+            return deployment.roll();
+        }
         // The containers that somebody has started have been working on the data already, so there is nothing to go back to.
         if !request.as_started {
             deployment.save()?;
@@ -440,6 +459,9 @@ impl<'a> Update<'a> {
         }
         let mut deployment = self.begin()?;
         deployment.offer(&stored.store(self.cluster)?, &stored.definition)?;
+        if self.strategy == Strategy::Roll {
+            return deployment.roll();
+        }
         deployment.save()?;
         // Whoever names a stored definition has chosen its images.
         deployment.switch(|_| Ok(settings.forget_images()?))

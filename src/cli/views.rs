@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 use unicode_width::UnicodeWidthStr;
 
 use super::output::{or_dash, size, table, time, utc};
+use litefs_py_applications::start::whereabouts;
 pub use litefs_py_applications::start::{notes, trouble};
 use litefs_py_base::applications::ApplicationStatus;
 use litefs_py_base::engine::{
@@ -180,6 +181,7 @@ pub fn applications(status: &Status) -> String {
         text = table(["APPLICATION", "STATE", "NODE", "STANDBYS", "DIRECTORY", "ADDRESS"], &rows);
     }
     for one in &status.applications {
+        text.extend(one.instances.as_ref().map(|_| whereabouts(one) + "\n"));
         text.extend(trouble(one).map(|why| format!("{}: {why}\n", one.name)));
         let ties: Vec<_> = one.ties().into_iter().map(String::as_str).collect();
         if !ties.is_empty() {

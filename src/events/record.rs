@@ -40,7 +40,8 @@ pub struct Placement {
 impl Placement {
     pub fn of(name: &str, all: &Applications) -> Self {
         let application = all.get(name);
-        let grant = application.and_then(|one| one.grant).map(|grant| (grant.node, grant.epoch));
+        let grant =
+            application.and_then(Application::active_grant).map(|grant| (grant.node, grant.epoch));
         Self { name: name.to_owned(), state: application.map(Application::state), grant }
     }
 

@@ -3,12 +3,18 @@
 //! Rule 60: a connection belongs to one epoch, and is closed when that ends, so that no client waits for a frozen
 //! machine. While there is no instance, new connections wait. Nothing is read from a client before an instance has
 //! accepted its connection, so no byte is ever sent twice.
+//!
+//! If the application runs on every machine, a connection goes to the instance on this one, and otherwise to any other that
+//! is ready. That instance's node first shows all that is committed, so the client finds what it has written elsewhere.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use rand::seq::SliceRandom;
 use rustix::net::sockopt;
 use rustix::process::{Resource, getrlimit};
 use tokio::net::{TcpListener, TcpStream};
@@ -30,6 +36,9 @@ use litefs_py_mesh::relay::{Side, relay};
 const HOLD_TIMEOUT: Duration = Duration::from_mins(1);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
+/// If an instance has not accepted a connection within this time, the next one is asked too.
+const NEXT_INSTANCE_DELAY: Duration = Duration::from_millis(200);
+
 /// The last answers of an instance that has ended may still be on their way.
 const LINGER_TIME: Duration = Duration::from_millis(250);
 
@@ -43,14 +52,43 @@ const RESERVED_DESCRIPTORS: usize = 64;
 const CLIENT_IDLE_TIME: Duration = Duration::from_mins(1);
 
 /// Where connections go.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Route {
     /// The epoch of the instance on this machine, while it accepts connections.
     pub local: Option<u64>,
-    /// The epoch of the grant on another machine, and whether its instance accepts connections.
-    pub remote: Option<(u64, bool)>,
+    /// The grants of the other machines.
+    pub remote: Vec<RemoteInstance>,
     /// An operation is under way, and will end with an instance.
     pub has_operation: bool,
+}
+
+/// The instance of another machine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RemoteInstance {
+    pub epoch: u64,
+    /// It accepts connections.
+    pub is_ready: bool,
+}
+
+/// An instance that may accept a connection, by its epoch.
+#[derive(Clone, Copy)]
+enum Candidate {
+    Local(u64),
+    Remote(u64),
+}
+
+impl Route {
+    /// The instances that are asked for a new connection, in this order.
+    fn candidates(&self, every_machine: bool) -> Vec<Candidate> {
+        // A machine that was paused may hear of a later epoch before its own instance is killed.
+        let is_valid = |own: &u64| every_machine || self.remote.iter().all(|it| it.epoch < *own);
+        let local = self.local.filter(is_valid);
+        let ready =
+            self.remote.iter().filter(|it| it.is_ready && (every_machine || local.is_none()));
+        let mut remote: Vec<_> = ready.map(|it| Candidate::Remote(it.epoch)).collect();
+        remote.shuffle(&mut rand::rng());
+        local.map(Candidate::Local).into_iter().chain(remote).collect()
+    }
 }
 
 /// Where one connection has gone.
@@ -66,6 +104,9 @@ struct Ports {
     listen: Vec<SocketAddr>,
     to: Vec<SocketAddr>,
     proxy_protocol: bool,
+    every_machine: bool,
+    /// The node has to show all commits before the instance on this machine gets a connection.
+    has_barrier: bool,
 }
 
 pub struct Forwarder {
@@ -112,10 +153,17 @@ impl Forwarder {
         })
     }
 
-    pub fn configure(&self, Settings { listen, to, options, .. }: &Settings) {
+    pub fn configure(&self, settings: &Settings) {
+        let Settings { listen, to, options, every_machine, .. } = settings;
         self.sources.send_replace(None);
-        let proxy_protocol = options.proxy_protocol;
-        self.ports.send_replace(Ports { listen: listen.clone(), to: to.clone(), proxy_protocol });
+        self.ports.send_replace(Ports {
+            listen: listen.clone(),
+            to: to.clone(),
+            proxy_protocol: options.proxy_protocol,
+            every_machine: *every_machine,
+            // A barrier needs a quorum.
+            has_barrier: *every_machine && !options.keep_running,
+        });
     }
 
     /// `port` is the address on which it listens.
@@ -161,7 +209,7 @@ impl Forwarder {
         // A local instance closes its connections by ending. A remote one may be frozen, or behind a network partition.
         let epoch_ends = async {
             let is_over = |route: &Route| {
-                remote_epoch.is_some() && route.remote.map(|(epoch, _)| epoch) != remote_epoch
+                remote_epoch.is_some_and(|epoch| route.remote.iter().all(|it| it.epoch != epoch))
             };
             self.until(is_over).await;
             sleep(LINGER_TIME).await;
@@ -185,9 +233,9 @@ impl Forwarder {
     /// Waits until an instance has accepted a connection.
     async fn connect(&self, port: SocketAddr, client: IpAddr) -> (Side, Destination) {
         loop {
-            let route = *self.route.borrow();
+            let route = self.route.borrow().clone();
             let attempt = async {
-                let connected = self.connect_by(route, port, client).await;
+                let connected = self.connect_by(&route, port, client).await;
                 if connected.is_none() {
                     sleep(RETRY_DELAY).await;
                 }
@@ -195,29 +243,49 @@ impl Forwarder {
             };
             tokio::select! {
                 connected = attempt => if let Some(connected) = connected { return connected },
-                () = self.until(|now| (now.local, now.remote) != (route.local, route.remote)) => {}
+                () = self.until(|now| now.local != route.local || now.remote != route.remote) => {}
             }
         }
     }
 
+    /// Returns the first connection that an instance of this route accepts, or `None` if all have refused.
     async fn connect_by(
         &self,
-        route: Route,
+        route: &Route,
         port: SocketAddr,
         client: IpAddr,
     ) -> Option<(Side, Destination)> {
-        let (port, to) = {
+        let mut waiting = route.candidates(self.ports.borrow().every_machine).into_iter();
+        let Some(first) = waiting.next() else { return std::future::pending().await };
+        let mut attempts = FuturesUnordered::from_iter([self.connect_to(first, port, client)]);
+        while !attempts.is_empty() {
+            if let Ok(Some(Some(connected))) = timeout(NEXT_INSTANCE_DELAY, attempts.next()).await {
+                return Some(connected);
+            }
+            attempts.extend(waiting.next().map(|next| self.connect_to(next, port, client)));
+        }
+        None
+    }
+
+    async fn connect_to(
+        &self,
+        candidate: Candidate,
+        port: SocketAddr,
+        client: IpAddr,
+    ) -> Option<(Side, Destination)> {
+        let (port, to, has_barrier) = {
             let ports = self.ports.borrow();
             let position = ports.listen.iter().position(|at| *at == port)?;
-            (position, *ports.to.get(position)?)
+            (position, *ports.to.get(position)?, ports.has_barrier)
         };
-        match route {
-            // A machine that was paused may hear of a later epoch before its own instance is killed.
-            Route { local: Some(own), remote, .. }
-                if remote.is_none_or(|(epoch, _)| epoch < own) =>
-            {
+        match candidate {
+            Candidate::Local(epoch) => {
+                if has_barrier {
+                    let _place = self.opening.acquire().await;
+                    self.node.barrier().await.ok()?;
+                }
                 let sources = self.sources.borrow().clone();
-                let gate = self.gate.borrow().clone().filter(|gate| gate.epoch == own);
+                let gate = self.gate.borrow().clone().filter(|gate| gate.epoch == epoch);
                 let exchange = self.requests.follow();
                 let connecting =
                     connect_for(Some(client), to, sources.as_ref(), &self.dropped_clients);
@@ -227,14 +295,11 @@ impl Forwarder {
                     Destination::Local(exchange),
                 ))
             }
-            Route { remote: Some((epoch, true)), .. } => {
+            Candidate::Remote(epoch) => {
                 let _place = self.opening.acquire().await;
-                Some((
-                    self.node.connect(epoch, port, client).await.ok()?,
-                    Destination::Remote { epoch },
-                ))
+                let tunnel = self.node.connect(epoch, port, client).await.ok()?;
+                Some((tunnel, Destination::Remote { epoch }))
             }
-            _ => std::future::pending().await,
         }
     }
 }

@@ -64,6 +64,8 @@ pub struct Inquiry {
     pub is_probed: bool,
     /// The Unix time at which the instance was started.
     pub started_ms: u64,
+    /// The services that run only on the active machine have been started here.
+    pub is_active: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use super::clock::since_boot;
 use super::error::GuardError;
-use super::forwarder::Forwarder;
+use super::forwarder::{Forwarder, RemoteInstance};
 use super::node::Node;
 use super::settings::Settings;
 use litefs_py_base::applications::{
@@ -110,6 +110,20 @@ impl Heartbeat {
         });
     }
 
+    /// The time of [`since_boot`] until which this machine is the active one. Returns `None` unless the guard is using a
+    /// grant that makes it so.
+    pub fn active_until(&self) -> Option<Duration> {
+        let (report, renewal) = (self.report.borrow(), self.renewal.borrow());
+        let Renewal { answer, until, .. } = renewal.as_ref()?;
+        let is_in_use = matches!(report.instance, InstanceReport::Running { epoch, .. } if answer.epoch == Some(epoch));
+        (is_in_use && (answer.is_active || !report.every_machine)).then_some(*until)
+    }
+
+    /// Whether the leader's last answer says this.
+    pub fn was_told(&self, is_so: impl FnOnce(&GuardAnswer) -> bool) -> bool {
+        self.renewal.borrow().as_ref().is_some_and(|renewal| is_so(&renewal.answer))
+    }
+
     /// Waits for a renewal for which `is_wanted` returns true.
     pub async fn until(&self, is_wanted: impl Fn(&Renewal) -> bool) -> Renewal {
         let mut renewals = self.renewal.subscribe();
@@ -170,8 +184,12 @@ impl Heartbeat {
                 continue;
             }
             index = status.index;
-            let elsewhere = status.epoch.filter(|_| status.node.as_deref() != Some(own_node));
-            let remote = elsewhere.map(|epoch| (epoch, status.state == ApplicationState::Running));
+            let elsewhere = status.all_instances().into_iter().filter(|(node, _)| node != own_node);
+            let granted = elsewhere.filter_map(|(_, instance)| {
+                let is_ready = instance.state == ApplicationState::Running;
+                Some(RemoteInstance { epoch: instance.epoch?, is_ready })
+            });
+            let remote = granted.collect();
             forwarder.route.send_modify(|route| {
                 route.remote = remote;
                 route.has_operation =

@@ -72,7 +72,8 @@ pub async fn check_start(
         app_version::check(&own).and_then(|()| programs::check(&own))
     })
     .await?;
-    let Some(data) = settings.data_with_images().filter(|_| !found.is_empty()) else {
+    let Some(data) = settings.data_with_images().filter(|_| !found.is_empty() && !settings.rolls())
+    else {
         return Ok(found);
     };
     blocking::check("check the images", move || images::check_age(&found, &data).map(|()| found))
@@ -199,6 +200,10 @@ impl<'a> Inspector<'a> {
         let settings = Arc::clone(self.settings);
         let is_ready = matches!(instance, InstanceReport::Running { is_ready: true, .. });
         let compare = move || {
+            // An instance among several records its software only at its start, or they would overwrite each other's.
+            if settings.every_machine && is_active {
+                return Ok(None);
+            }
             // Root may state a new version while it runs.
             if is_ready {
                 app_version::record(&settings)?;
@@ -258,7 +263,7 @@ impl<'a> Inspector<'a> {
             self.heartbeat.note(|findings| findings.left_behind.clear());
         }
         let Some((_, ready_since)) = self.ready else { return gaps };
-        if let Some(address) = self.address
+        if let Some(address) = self.address.filter(|_| self.heartbeat.active_until().is_some())
             && let Ok(Some(rival)) = address.lasting_rival().await
         {
             gaps.push(format!(

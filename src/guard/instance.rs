@@ -7,6 +7,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use rustix::process::Signal;
@@ -24,15 +25,27 @@ use super::processes::{MARKER_VARIABLE, kill_marked};
 use super::programs;
 use super::settings::Settings;
 use super::tool::{NOT_INHERITED, OWN_PROGRAM};
-use super::watchdog::{News, SIGNAL_MAX, TERMINATE};
+use super::watchdog::{ACTIVATE, News, ORDER_MAX, TERMINATE, Task};
 use litefs_py_base::applications::EXEC_SOCKET;
 
 pub struct Instance {
     /// Writing to it needs no runtime, and never blocks.
     orders: std::os::unix::net::UnixStream,
     end: watch::Receiver<Option<String>>,
-    starting: Arc<Notify>,
+    progress: Arc<Progress>,
+    /// The watchdog has been told that this machine is the active one.
+    is_told_active: AtomicBool,
     pub refusal: LastRefusal,
+}
+
+/// What the watchdog has told so far.
+#[derive(Default)]
+struct Progress {
+    starting: Notify,
+    /// The services that run only on the active machine have been started.
+    is_active: AtomicBool,
+    /// The release command has exited with 0.
+    has_succeeded: AtomicBool,
 }
 
 fn marker(settings: &Settings) -> String {
@@ -90,6 +103,7 @@ impl Instance {
     pub fn start(
         settings: &Settings,
         payload: &Payload,
+        task: &Task,
         epoch: u64,
         deadline: Duration,
         open_files: Option<u64>,
@@ -97,16 +111,18 @@ impl Instance {
         let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
         ours.set_nonblocking(true)?;
         let (ended, end) = watch::channel(None);
-        let starting = Arc::new(Notify::new());
+        let is_active = matches!(task, Task::Active);
+        let progress = Arc::new(Progress { is_active: is_active.into(), ..Progress::default() });
         let instance = Self {
             orders: ours.try_clone()?,
             end,
-            starting: Arc::clone(&starting),
+            progress: Arc::clone(&progress),
+            is_told_active: is_active.into(),
             refusal: LastRefusal::default(),
         };
         tokio::spawn(listen(
             UnixStream::from_std(ours)?,
-            starting,
+            progress,
             instance.refusal.clone(),
             ended,
         ));
@@ -114,6 +130,7 @@ impl Instance {
         let mut command = Command::new(OWN_PROGRAM);
         command.arg0("litefs-py").arg("run-watchdog");
         command.args(open_files.map(|limit| format!("--open-files={limit}")));
+        command.arg("--task").arg(serde_json::to_string(task)?);
         if let Some(installed) = &settings.installation {
             command.arg("--exec-socket").arg(installed.directory.join(EXEC_SOCKET));
         }
@@ -138,11 +155,28 @@ impl Instance {
 
     /// The watchdog kills the instance at this time of [`since_boot`](super::clock::since_boot).
     pub fn run_until(&self, deadline: Duration) {
-        self.order(u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX).max(SIGNAL_MAX + 1));
+        self.order(u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX).max(ORDER_MAX + 1));
     }
 
     pub fn terminate(&self) {
         self.order(TERMINATE);
+    }
+
+    /// Has the services started that run only on the active machine. A further call does nothing.
+    pub fn activate(&self) {
+        if !self.is_told_active.swap(true, Ordering::Relaxed) {
+            self.order(ACTIVATE);
+        }
+    }
+
+    /// Whether the services that run only on the active machine have been started.
+    pub fn is_active(&self) -> bool {
+        self.progress.is_active.load(Ordering::Relaxed)
+    }
+
+    /// Whether it is a release command that has exited with 0.
+    pub fn has_succeeded(&self) -> bool {
+        self.progress.has_succeeded.load(Ordering::Relaxed)
     }
 
     /// Sends a signal to the main process.
@@ -157,7 +191,7 @@ impl Instance {
 
     /// Waits until the watchdog has made its preparations. It may be called only once.
     pub async fn until_starting(&self) {
-        self.starting.notified().await;
+        self.progress.starting.notified().await;
     }
 
     /// Waits until the instance has exited, and says how. It may be called again.
@@ -179,14 +213,16 @@ impl Drop for Instance {
 /// Returns when the watchdog has told the end of the instance, or is gone.
 async fn listen(
     watchdog: UnixStream,
-    starting: Arc<Notify>,
+    progress: Arc<Progress>,
     refusal: LastRefusal,
     end: watch::Sender<Option<String>>,
 ) {
     let mut lines = BufReader::new(watchdog).lines();
     while let Ok(Some(line)) = lines.next_line().await {
         match serde_json::from_str(&line) {
-            Ok(News::Starting) => starting.notify_one(),
+            Ok(News::Starting) => progress.starting.notify_one(),
+            Ok(News::Activated) => progress.is_active.store(true, Ordering::Relaxed),
+            Ok(News::Succeeded) => progress.has_succeeded.store(true, Ordering::Relaxed),
             Ok(News::Refused(what)) => refusal.set(what),
             Ok(News::Unwatched(note)) => tracing::warn!("{note}"),
             Ok(News::Ended(how)) => {

@@ -17,6 +17,10 @@
 //! A [`survey`] finds where else it keeps something, and the guard reports what would be [`left_behind`]. A standby has the
 //! same [`parents`] above the usual paths, and the same [`programs`].
 //!
+//! An application may also run on every machine at once. Each guard then has a grant, which it keeps while its definition is
+//! [replaced](replacement), and the first instance of a release follows its [`release_command`]. Each start checks
+//! that [`sharing`] the directory does no harm.
+//!
 //! A clone runs beside its original, in [`isolation`].
 //!
 //! The guard decides nothing about data. The log refuses the writes of an instance that has lost its grant, whatever
@@ -61,10 +65,13 @@ mod preflight;
 mod processes;
 pub mod programs;
 mod proof;
+mod release_command;
+mod replacement;
 mod restarts;
 mod run;
 mod running;
 pub mod settings;
+pub mod sharing;
 mod signals;
 mod station;
 mod supervisor;
@@ -92,6 +99,7 @@ pub use paths::is_mounted;
 pub use payload::{Kind, Payload};
 pub use places::{Choices, Place, belongs_to_the_machine, normalize};
 pub use preflight::check_address;
+pub use release_command::ReleaseCommand;
 pub use run::{Departure, run};
 pub use running::Running;
 pub use settings::{Installed, Settings, Workload, WriteBehind};
@@ -99,4 +107,4 @@ pub use station::Station;
 pub use systemd::{Unit, Units, is_permitted, systemctl};
 pub use tree::{Extent, remove_all, remove_directory};
 pub use usual_paths::ASIDE_SUFFIX;
-pub use watchdog::run as run_watchdog;
+pub use watchdog::{Task, run as run_watchdog};

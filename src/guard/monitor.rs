@@ -1,14 +1,13 @@
 //! Watches one instance: when it is ready, when it has proven to be steady, and when it has to be given up.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::confinement::LastRefusal;
 use super::health::{Check, Checks, Condition, Inquiry, Probe, STEADY_TIME, Stage};
 use super::heartbeat::{Heartbeat, one_line};
+use super::instance::Instance;
 use super::payload::Payload;
 use super::settings::Settings;
 use super::{instance, proof};
@@ -22,6 +21,9 @@ const UNCHECKED_START_TIME: Duration = Duration::from_secs(1);
 
 /// A degraded instance gets this long to become whole, and then serves as it is, unless it is on trial.
 const DEGRADED_START_TIME: Duration = Duration::from_secs(30);
+
+/// An instance of a rolling release has failed if it is not steady this long after its first passed check.
+const ROLLING_PROOF_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An instance that somebody has stopped is left alone for this long, which is enough for most backups.
 const STOP_TIME_MAX: Duration = Duration::from_mins(15);
@@ -44,7 +46,7 @@ pub struct Monitor<'a> {
     pub epoch: u64,
     /// The Unix time at which the instance was started.
     pub started_ms: u64,
-    pub refusal: &'a LastRefusal,
+    pub instance: &'a Instance,
     /// How its predecessor has ended, if that is a sign of trouble until this one is steady.
     pub last_failure: Option<&'a str>,
 }
@@ -54,7 +56,7 @@ impl Monitor<'_> {
     pub async fn run(&self, stage: Stage, set_readiness: impl FnMut(Readiness)) -> String {
         tokio::select! {
             why = self.watch(stage, set_readiness) => why,
-            never = self.refusal.follow(|| self.set_trouble(None)) => match never {},
+            never = self.instance.refusal.follow(|| self.set_trouble(None)) => match never {},
         }
     }
 
@@ -77,11 +79,25 @@ impl Monitor<'_> {
                 return why;
             }
             self.set_trouble(None);
+            // The other machines serve the clients, so these need not meet a release that crashes soon after its start.
+            let is_rolling = stage == Stage::Trial && self.heartbeat.was_told(|it| it.is_rolling);
+            if is_rolling && timeout(ROLLING_PROOF_TIMEOUT, self.prove()).await.is_err() {
+                let trouble =
+                    self.heartbeat.report.borrow().findings.clone().and_then(|it| it.trouble);
+                let why = trouble.as_deref().unwrap_or("its health check fails");
+                return format!("it does not work steadily ({why})");
+            }
             set_readiness(Readiness::Ready);
             tracing::info!(epoch = self.epoch, "the application is ready");
+            let prove = async {
+                if !is_rolling {
+                    self.prove().await;
+                }
+                std::future::pending().await
+            };
             let interrupted = tokio::select! {
-                interrupted = self.until_interrupted() => interrupted,
-                never = self.prove() => match never {},
+                interrupted = self.until_interrupted(&mut set_readiness) => interrupted,
+                interrupted = prove => interrupted,
             };
             self.heartbeat.note(|findings| findings.steady_epoch = None);
             if let Err(why) = interrupted {
@@ -97,6 +113,7 @@ impl Monitor<'_> {
             stage,
             is_probed: !matches!(self.settings.health.probe, Probe::Port),
             started_ms: self.started_ms,
+            is_active: self.instance.is_active(),
         }
     }
 
@@ -199,12 +216,41 @@ impl Monitor<'_> {
         }
     }
 
-    /// Returns when somebody restarts or stops the instance. Fails when it is unhealthy.
-    async fn until_interrupted(&self) -> Result<(), String> {
+    /// Waits until the next health check is due. An instance that gets no clients meanwhile is checked more often, and the
+    /// wait ends when it works again.
+    async fn pause(&self, is_shunned: bool) {
+        let recovers = async {
+            loop {
+                sleep(START_CHECK_INTERVAL_MAX).await;
+                if matches!(
+                    self.check(Stage::Running).await,
+                    Condition::Up | Condition::Degraded(_)
+                ) {
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            () = sleep(self.settings.health.interval) => {}
+            () = recovers, if is_shunned => {}
+        }
+    }
+
+    /// Returns when somebody restarts or stops the instance. Fails when it is unhealthy. If other machines can take its
+    /// clients, it is not ready from the first failed check on.
+    async fn until_interrupted(
+        &self,
+        set_readiness: &mut impl FnMut(Readiness),
+    ) -> Result<(), String> {
         let health = &self.settings.health;
         let mut failures = 0;
+        let mut is_shunned = false;
         loop {
-            sleep(health.interval).await;
+            if is_shunned != (self.settings.every_machine && failures > 0) {
+                is_shunned = !is_shunned;
+                set_readiness(if is_shunned { Readiness::NotReady } else { Readiness::Ready });
+            }
+            self.pause(is_shunned).await;
             match self.check(Stage::Running).await {
                 Condition::Up | Condition::Unknown(_) => {
                     failures = 0;
@@ -230,7 +276,7 @@ impl Monitor<'_> {
     }
 
     /// Reports when the instance has been fully working for [`STEADY_TIME`].
-    async fn prove(&self) -> Infallible {
+    async fn prove(&self) {
         let began = Instant::now();
         let mut up_since = began;
         loop {
@@ -241,7 +287,7 @@ impl Monitor<'_> {
             })
             .await;
             match self.payload.condition(self.inquiry(Stage::Proving)).await {
-                _ if self.refusal.recent().is_some() => up_since = Instant::now(),
+                _ if self.instance.refusal.recent().is_some() => up_since = Instant::now(),
                 // The user's own check runs once, because it may be expensive.
                 Condition::Up if up_since.elapsed() >= STEADY_TIME => {
                     match self.check(Stage::Proving).await {
@@ -267,12 +313,12 @@ impl Monitor<'_> {
         });
         let settings = Arc::clone(self.settings);
         tokio::task::spawn_blocking(move || proof::store(&settings));
-        std::future::pending().await
     }
 
     fn set_trouble(&self, why: Option<&str>) {
-        let why =
-            why.map(|why| self.refusal.explain(why.to_owned())).or_else(|| self.refusal.recent());
+        let why = why
+            .map(|why| self.instance.refusal.explain(why.to_owned()))
+            .or_else(|| self.instance.refusal.recent());
         self.heartbeat.note(|findings| {
             let unsteady = self.last_failure.filter(|_| findings.steady_epoch.is_none());
             findings.trouble = why.as_deref().or(unsteady).map(one_line);

@@ -32,6 +32,9 @@ pub trait Node: Send + Sync {
         name: &'a str,
     ) -> BoxedFuture<'a, Result<Option<ApplicationStatus>, ApplicationError>>;
 
+    /// Waits until the node shows all that is committed in the application's directory.
+    fn barrier(&self) -> BoxedFuture<'_, Result<(), ApplicationError>>;
+
     /// Connects a client to the instance of this epoch, on another machine. `port` is a position among its ports.
     fn connect(
         &self,

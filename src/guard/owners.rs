@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use super::accounts::User;
 use super::observation::Observed;
 use super::tree::{MOUNT_THREADS, walk};
 use litefs_py_base::accounts::Accounts;
@@ -33,6 +34,15 @@ struct Numbers(BTreeMap<String, BTreeSet<u32>>);
 struct Record {
     users: Numbers,
     groups: Numbers,
+}
+
+impl Record {
+    fn of(data: &Path) -> io::Result<Self> {
+        match fs::read(data.join(RECORD_FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
+            bytes => Ok(serde_json::from_slice(&bytes?)?),
+        }
+    }
 }
 
 /// The new number for each old one.
@@ -122,16 +132,34 @@ pub fn give(top: &Path, uid: u32, gid: u32) -> io::Result<()> {
     renumber(top, &[], &[(found.uid(), uid)].into(), &group.into_iter().collect())
 }
 
+/// The error for a machine that would have to change the owners of files which other machines are using.
+fn other_number(name: &str) -> io::Error {
+    io::Error::other(format!(
+        "{name} has another number here than on the other machines; give it the same on all"
+    ))
+}
+
+/// Fails if [`give`] would take a path from another user than root.
+pub fn check_given(top: &Path, user: &User) -> io::Result<()> {
+    let is_foreign = top.metadata().is_ok_and(|found| ![0, user.uid].contains(&found.uid()));
+    if is_foreign { Err(other_number(&user.name)) } else { Ok(()) }
+}
+
+/// Fails if [`adopt`] would change an owner.
+pub fn check_adopted(data: &Path, observed: &Observed) -> io::Result<()> {
+    let Record { users, groups } = Record::of(data)?;
+    let mut changed = users.next_step(&Accounts::users().numbers_of(&observed.users));
+    changed.extend(groups.next_step(&Accounts::groups().numbers_of(&observed.groups)));
+    changed.keys().next().map_or(Ok(()), |name| Err(other_number(name)))
+}
+
 /// Makes the files in an application's directory belong to this machine's users and groups of the observed names. Those
 /// below `skipped` do so already.
 pub fn adopt(data: &Path, observed: &Observed, skipped: &[&Path]) -> io::Result<()> {
     let users = &Accounts::users().numbers_of(&observed.users);
     let groups = &Accounts::groups().numbers_of(&observed.groups);
     let path = data.join(RECORD_FILE);
-    let stored: Record = match fs::read(&path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Record::default(),
-        bytes => serde_json::from_slice(&bytes?)?,
-    };
+    let stored = Record::of(data)?;
     let store = |record: &Record| durable::write(&path, &serde_json::to_vec_pretty(record)?);
     let mut record = stored.clone();
     let mut is_changed = false;

@@ -382,10 +382,16 @@ impl Payload {
         Ok(())
     }
 
+    /// The user of a command, if that is not the guard's.
+    pub(super) fn other_user(&self) -> Option<&User> {
+        self.user
+            .as_ref()
+            .filter(|user| matches!(self.kind, Kind::Command(_)) && !user.is_current())
+    }
+
     /// Gives a command's data to the user of `--user`. Blocks.
     fn give_to_user(&self, data: &Path) -> io::Result<()> {
-        let is_other = |user: &&User| matches!(self.kind, Kind::Command(_)) && !user.is_current();
-        let Some(user) = self.user.as_ref().filter(is_other) else { return Ok(()) };
+        let Some(user) = self.other_user() else { return Ok(()) };
         let places = self.places.iter().map(|place| data.join(&place.directory));
         places
             .chain(self.is_plain().then(|| data.to_owned()))

@@ -130,7 +130,9 @@ pub fn record(settings: &Settings) -> Result<(), GuardError> {
     let (last, path) = (Record::of(&data), data.join(RECORD_FILE));
     let new = last.clone().after(&settings.node, read(defined.keys()));
     let write = || durable::write(&path, &serde_json::to_vec_pretty(&new)?);
-    if new == last { Ok(()) } else { write().map_err(failed("write", &path)) }
+    // Machines that start at the same time must not all write it.
+    let is_known = new == last || (settings.every_machine && new.programs == last.programs);
+    if is_known { Ok(()) } else { write().map_err(failed("write", &path)) }
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use rustix::process::{Signal, getpid, set_child_subreaper};
 use tokio::sync::{broadcast, watch};
 use tokio::time::{sleep, timeout};
@@ -24,6 +25,7 @@ use super::node::Node;
 use super::payload::Payload;
 use super::preflight::{check_unused, floating_address, resolve};
 use super::proof;
+use super::replacement::{KeptGrant, hold_address};
 use super::settings::{Settings, WriteBehind};
 use super::signals::{Meaning, Signals};
 use super::station::Station;
@@ -55,6 +57,9 @@ const SIGNALS_MAX: usize = 16;
 /// 5. A signal or a later approval ends it: it stops the instance, releases the grant and returns. If the node refuses it, it returns at
 ///    once, and the watchdog kills the instance as the process exits.
 ///
+/// If the application runs on every machine, a later approval does not end the grant. The [`Station`] keeps that for the
+/// next guard, which starts its instance under it.
+///
 /// # Invariants
 ///
 /// - It kills nothing before it is registered, because until then another guard may be running the application here.
@@ -68,6 +73,8 @@ struct Guard {
     address: Option<FloatingAddress>,
     /// It turns true when the guard has to exit, and stays so.
     is_stopping: watch::Sender<bool>,
+    /// Why it exits, once it has to.
+    departure: Cell<Departure>,
     /// The signals that are meant for the application.
     signals: broadcast::Sender<Signal>,
     /// The limit of open files that the application gets.
@@ -103,15 +110,20 @@ pub async fn run(
     check_unused(&settings, &*node, address.as_ref()).await?;
     set_child_subreaper(Some(getpid()))
         .map_err(|error| GuardError::system("adopt orphaned processes")(error.into()))?;
+    let kept_epoch = OptionFuture::from(station.kept_grant.take().map(KeptGrant::pass_on)).await;
     let first = GuardReport {
         guard: station.number,
         options: settings.options.clone(),
+        every_machine: settings.every_machine,
         version: settings.version.clone(),
         to: settings.to.first().map(ToString::to_string),
         further_to: settings.to.iter().skip(1).map(ToString::to_string).collect(),
         port: None,
         sources: None,
-        instance: InstanceReport::Unknown,
+        instance: kept_epoch.map_or(InstanceReport::Unknown, |epoch| InstanceReport::Running {
+            epoch,
+            is_ready: false,
+        }),
         // It would otherwise be listed as a standby while it still waits for systemd, Docker or the network, or before it
         // has compared this machine with its definition.
         is_leaving: address.is_some()
@@ -127,6 +139,7 @@ pub async fn run(
             is_proven: proof::exists(&settings),
             with: settings.ties(),
             revision: settings.installation.as_ref().map(|it| it.revision),
+            definition: settings.installation.as_ref().and_then(|it| it.definition.clone()),
             ..GuardFindings::default()
         }),
     };
@@ -135,6 +148,7 @@ pub async fn run(
         forwarder: Arc::clone(&station.forwarder),
         address,
         is_stopping: watch::Sender::new(false),
+        departure: Cell::new(Departure::Outdated),
         signals: broadcast::Sender::new(SIGNALS_MAX),
         open_files: station.open_files,
         settings: Arc::new(settings),
@@ -143,25 +157,32 @@ pub async fn run(
         guard.heartbeat.set_obstacle(Some(error));
     }
     station.tell_systemd();
-    let departure = Cell::new(Departure::Outdated);
+    let lasting_address =
+        guard.address.as_ref().filter(|_| guard.settings.forwards_to_other_instances());
     let outcome = tokio::select! {
-        never = guard.obey(&mut station.signals, &departure) => match never {},
+        never = guard.obey(&mut station.signals) => match never {},
         never = guard.watch_approval() => match never {},
         never = guard.watch_link() => match never {},
-        outcome = guard.serve(&*node, resolved.ok(), on_start) => outcome,
+        never = hold_address(&guard.heartbeat, lasting_address) => match never {},
+        outcome = guard.serve(&*node, resolved.ok(), kept_epoch, on_start) => outcome,
         error = guard.heartbeat.beat() => Err(error),
         error = guard.heartbeat.follow(&guard.settings.node, &guard.forwarder) => Err(error),
     };
     // If an instance is left, its watchdog kills it as this process exits, and its address expires.
-    outcome.map(|()| departure.get())
+    outcome?;
+    let kept_epoch = guard.kept_epoch();
+    let Guard { settings, heartbeat, forwarder, address, departure, .. } = guard;
+    station.kept_grant = kept_epoch
+        .map(|epoch| KeptGrant::keep(epoch, settings.node.clone(), heartbeat, forwarder, address));
+    Ok(departure.get())
 }
 
 impl Guard {
-    async fn obey(&self, signals: &mut Signals, departure: &Cell<Departure>) -> Infallible {
+    async fn obey(&self, signals: &mut Signals) -> Infallible {
         loop {
             match signals.receive().await {
                 Meaning::Stop => {
-                    departure.set(Departure::Signalled);
+                    self.departure.set(Departure::Signalled);
                     self.is_stopping.send_replace(true);
                 }
                 // Without an instance on this machine, nobody gets it.
@@ -253,6 +274,7 @@ impl Guard {
         &self,
         node: &dyn Node,
         mut payload: Option<Payload>,
+        mut kept_epoch: Option<u64>,
         on_start: impl FnOnce(),
     ) -> Result<(), GuardError> {
         // Once the first report is accepted, this is the only guard of the application on this machine.
@@ -262,7 +284,12 @@ impl Guard {
             Ok(())
         })
         .await?;
-        self.address.iter().try_for_each(FloatingAddress::remove)?;
+        if let Some(epoch) = kept_epoch.take_if(|_| payload.is_none()) {
+            self.release(epoch, self.obstacle());
+        }
+        if kept_epoch.is_none() {
+            self.address.iter().try_for_each(FloatingAddress::remove)?;
+        }
         if payload.is_none() {
             payload = self.until_resolved(node).await;
         }
@@ -282,10 +309,12 @@ impl Guard {
             biased;
             // No client may reach an instance before this has run once.
             never = self.keep_sources() => match never {},
-            last_epoch = self.serve_grants(&payload, registered.answer.index) => last_epoch,
+            last_epoch = self.serve_grants(&payload, registered.answer.index, kept_epoch) => last_epoch,
             never = inspector.run() => match never {},
         };
-        if timeout(LEAVE_TIMEOUT, self.leave(last_epoch)).await.is_err() {
+        if self.kept_epoch().is_none()
+            && timeout(LEAVE_TIMEOUT, self.leave(last_epoch)).await.is_err()
+        {
             tracing::warn!(
                 "cannot tell the leader that this guard exits; a lease that it holds will expire"
             );
@@ -318,35 +347,91 @@ impl Guard {
         Ok(())
     }
 
-    /// Returns the last epoch, when the guard has to exit.
-    async fn serve_grants(&self, payload: &Arc<Payload>, mut last_epoch: u64) -> u64 {
+    fn obstacle(&self) -> Option<String> {
+        self.heartbeat.report.borrow().obstacle.clone()
+    }
+
+    /// Tells the leader that no process and no address of this epoch or an earlier one is left.
+    fn release(&self, last_epoch: u64, failure: Option<String>) {
+        let address = self.address.as_ref().filter(|_| self.settings.forwards_to_other_instances());
+        if let Some(Err(error)) = address.map(FloatingAddress::remove) {
+            tracing::warn!("{error}");
+        }
+        self.heartbeat.set_instance(InstanceReport::Idle { last_epoch, failure });
+    }
+
+    /// The epoch of the grant that has to outlast this guard, because its instance is being replaced.
+    fn kept_epoch(&self) -> Option<u64> {
+        let InstanceReport::Running { epoch, .. } = self.heartbeat.report.borrow().instance else {
+            return None;
+        };
+        let is_replaced = *self.is_stopping.borrow() && self.departure.get() == Departure::Outdated;
+        // The clients of an address that nothing forwards have to get to another machine.
+        let has_direct_clients = self.address.is_some()
+            && !self.settings.forwards_to_other_instances()
+            && self.heartbeat.was_told(|answer| answer.is_active);
+        let lasts =
+            self.heartbeat.was_told(|answer| answer.epoch == Some(epoch) && !answer.is_ending);
+        (self.settings.every_machine && is_replaced && lasts && !has_direct_clients)
+            .then_some(epoch)
+    }
+
+    /// Waits until the inspector has looked at the machine, and returns the obstacle that it has found.
+    async fn until_inspected(&self) -> Option<String> {
+        let has_verdict = |report: &GuardReport| !report.is_leaving || report.obstacle.is_some();
+        // The sender lives as long as `self`.
+        let _ = self.heartbeat.report.subscribe().wait_for(has_verdict).await;
+        self.obstacle()
+    }
+
+    /// Returns the last epoch, when the guard has to exit. It begins with the grant of `kept_epoch`, if there is one.
+    async fn serve_grants(
+        &self,
+        payload: &Arc<Payload>,
+        mut last_epoch: u64,
+        kept_epoch: Option<u64>,
+    ) -> u64 {
         let mut failure = None;
+        if let Some(epoch) = kept_epoch {
+            failure = match self.until_inspected().await {
+                None => self.supervise(payload, epoch).await,
+                obstacle => obstacle,
+            };
+            last_epoch = epoch;
+        }
         loop {
+            if failure.is_none() && self.kept_epoch().is_some() {
+                return last_epoch;
+            }
             let can_close_ports =
                 holding::obstacle(&self.settings, payload, payload.mode.observation()).is_none();
             self.heartbeat.note(|findings| findings.can_close_ports = can_close_ports);
-            self.heartbeat
-                .set_instance(InstanceReport::Idle { last_epoch, failure: failure.take() });
+            self.release(last_epoch, failure);
             let granted = self.until(|renewal| renewal.answer.epoch > Some(last_epoch)).await;
             let Some(epoch) = granted.and_then(|renewal| renewal.answer.epoch) else {
                 return last_epoch;
             };
-            let supervisor = Supervisor {
-                settings: Arc::clone(&self.settings),
-                payload: Arc::clone(payload),
-                heartbeat: &self.heartbeat,
-                forwarder: &self.forwarder,
-                address: self.address.as_ref(),
-                is_stopping: &self.is_stopping,
-                signals: &self.signals,
-                open_files: self.open_files,
-                epoch,
-                closed_ports: tokio::sync::Mutex::default(),
-                checks: Checks::default(),
-            };
-            failure = supervisor.run().await.map(|why| one_line(&why));
+            failure = self.supervise(payload, epoch).await;
             last_epoch = epoch;
         }
+    }
+
+    /// Runs the application for one grant. Returns why it has failed here, if it has.
+    async fn supervise(&self, payload: &Arc<Payload>, epoch: u64) -> Option<String> {
+        let supervisor = Supervisor {
+            settings: Arc::clone(&self.settings),
+            payload: Arc::clone(payload),
+            heartbeat: &self.heartbeat,
+            forwarder: &self.forwarder,
+            address: self.address.as_ref().filter(|_| !self.settings.forwards_to_other_instances()),
+            is_stopping: &self.is_stopping,
+            signals: &self.signals,
+            open_files: self.open_files,
+            epoch,
+            closed_ports: tokio::sync::Mutex::default(),
+            checks: Checks::default(),
+        };
+        supervisor.run().await.map(|why| one_line(&why))
     }
 
     /// Releases the grant, including one that has arrived just now.

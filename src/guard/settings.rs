@@ -12,6 +12,7 @@ use super::error::GuardError;
 use super::health::Health;
 use super::mode::Mode;
 use super::places::Choices;
+use super::release_command::ReleaseCommand;
 use super::systemd::Units;
 use super::tree::remove_all;
 use litefs_py_base::applications::ApplicationOptions;
@@ -49,6 +50,8 @@ pub struct Installed {
     pub version_file: Option<PathBuf>,
     /// The revision of its approval.
     pub revision: u64,
+    /// The id of the definition.
+    pub definition: Option<String>,
 }
 
 #[derive(Debug, Clone)]
@@ -59,6 +62,11 @@ pub struct Settings {
     pub node: String,
     pub mount: PathBuf,
     pub options: ApplicationOptions,
+    /// The application runs on all machines at once.
+    pub every_machine: bool,
+    /// The services of its project that run only on the active machine.
+    pub once: Vec<String>,
+    pub release_command: Option<ReleaseCommand>,
     pub write_behind: Option<WriteBehind>,
     pub version: Option<String>,
     pub workload: Workload,
@@ -104,6 +112,16 @@ impl Settings {
     pub fn ties(&self) -> BTreeSet<String> {
         let shared = self.mode.observation().into_iter().flat_map(|it| &it.ties);
         self.with.iter().chain(shared).cloned().collect()
+    }
+
+    /// Whether the machine can serve clients while it has no instance, by forwarding them to the other machines.
+    pub(super) fn forwards_to_other_instances(&self) -> bool {
+        self.every_machine && !self.listen.is_empty()
+    }
+
+    /// Whether the cluster brings earlier images back without their data, as it does when a release has failed to roll.
+    pub(super) fn rolls(&self) -> bool {
+        self.every_machine && self.installation.is_some()
     }
 
     pub fn lease(&self) -> Duration {

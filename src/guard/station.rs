@@ -14,6 +14,7 @@ use super::address::FloatingAddress;
 use super::error::GuardError;
 use super::forwarder::{self, Forwarder};
 use super::node::Node;
+use super::replacement::KeptGrant;
 use super::settings::Settings;
 use super::signals::{Meaning, Signals};
 
@@ -26,6 +27,8 @@ pub struct Station {
     pub(super) forwarder: Arc<Forwarder>,
     /// The limit of open files that the application gets.
     pub(super) open_files: Option<u64>,
+    /// The grant that the last guard has left for the next one.
+    pub(super) kept_grant: Option<KeptGrant>,
     listeners: BTreeMap<SocketAddr, (Arc<tokio::net::TcpListener>, JoinHandle<()>)>,
     has_told_systemd: bool,
 }
@@ -57,6 +60,7 @@ impl Station {
             number: rand::random(),
             signals: Signals::new().map_err(GuardError::system("handle signals"))?,
             open_files,
+            kept_grant: None,
             listeners: BTreeMap::new(),
             has_told_systemd: false,
         })

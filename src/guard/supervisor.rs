@@ -27,6 +27,8 @@ use super::output_gate::GuardGate;
 use super::payload::Payload;
 use super::restarts::Restarts;
 use super::settings::Settings;
+use super::sharing;
+use super::watchdog::Task;
 use litefs_py_base::applications::{ApplicationState, GuardReport, InstanceReport};
 use litefs_py_base::clock::unix_ms;
 use litefs_py_mesh::output_gate::Counters;
@@ -73,6 +75,7 @@ fn can_close_ports(report: &GuardReport) -> bool {
 /// # Life cycle
 ///
 /// 1. It waits until the node has prepared the directory, and until the applications of `--with` run.
+///    The first instance of a release also waits for the release command.
 /// 2. It starts an [`Instance`], which a [`Monitor`] watches. One that exits is started again while [`Restarts`] allows it.
 /// 3. It comes to an [`End`]. Unless the grant is lost, the instance first gets time to stop by itself. Before a planned
 ///    stop, it also gets time to answer its open requests.
@@ -92,6 +95,7 @@ pub struct Supervisor<'a> {
     pub payload: Arc<Payload>,
     pub heartbeat: &'a Heartbeat,
     pub forwarder: &'a Forwarder,
+    /// The floating address, if that is on the machine only while the instance is.
     pub address: Option<&'a FloatingAddress>,
     /// It turns true when the guard has to exit.
     pub is_stopping: &'a watch::Sender<bool>,
@@ -121,7 +125,8 @@ impl Supervisor<'_> {
             End::Requested => {
                 tracing::info!(epoch = self.epoch, "the application has stopped here");
                 // If that is why it has to move, the status shows it.
-                return self.address.and_then(FloatingAddress::obstacle);
+                let address = self.address.filter(|_| !self.settings.every_machine);
+                return address.and_then(FloatingAddress::obstacle);
             }
             End::Lost => tracing::warn!(
                 epoch = self.epoch,
@@ -150,6 +155,9 @@ impl Supervisor<'_> {
             // The work itself cannot fail.
             let _ = spawn_blocking(move || remove_firewall(&name)).await;
         }
+        if let Err(end) = self.run_release_command().await {
+            return end;
+        }
         let mut restarts = Restarts::default();
         let mut last_failure = None;
         loop {
@@ -166,8 +174,8 @@ impl Supervisor<'_> {
             if let Some(end) = self.end_by_renewal() {
                 return end;
             }
-            // A release on trial gets one start, because each further one would run its migrations again.
-            let delay = if self.is_on_trial() { None } else { restarts.after_exit(ready_for) };
+            // A new release gets one start, because each further one would run its migrations again.
+            let delay = if self.is_new_release() { None } else { restarts.after_exit(ready_for) };
             let Some(delay) = delay else {
                 let when =
                     if ready_for.is_some() { "keeps crashing" } else { "exits before it is ready" };
@@ -224,17 +232,66 @@ impl Supervisor<'_> {
         let images = checked.map_err(|error| End::Failed(error.to_string()))?;
         let settings = Arc::clone(&self.settings);
         let payload = Arc::clone(&self.payload);
+        let has_other_instances = settings.every_machine && !self.is_on_trial();
         let making = spawn_blocking(move || -> std::io::Result<_> {
+            if has_other_instances {
+                sharing::check_servers(&settings, &payload).map_err(std::io::Error::other)?;
+                sharing::check_owners(&settings, &payload)?;
+            }
             instance::make_directory(&settings, &payload)?;
-            let data = settings.data_with_images().filter(|_| !images.is_empty());
-            data.iter().try_for_each(|data| images::record(&images, data))?;
+            if let Some(data) = settings.data_with_images().filter(|_| !images.is_empty()) {
+                if settings.rolls() && images::first_older(&images, &data).is_some() {
+                    settings.forget_images().map_err(std::io::Error::other)?;
+                }
+                images::record(&images, &data)?;
+            }
             // A service gets later mounts by propagation (`mount_namespaces(7)`).
             let of_command = payload.confinement.writable().filter(|_| payload.units().is_none());
             Ok(of_command.map_or_default(RuleTargets::of))
         });
         let made = self.while_granted(None, making).await?;
         made.unwrap_or_else(|error| Err(error.into()))
-            .map_err(|error| End::Failed(format!("its directory cannot be created: {error}")))
+            .map_err(|error| End::Failed(format!("its directory cannot be used: {error}")))
+    }
+
+    fn start(&self, task: &Task) -> Result<Instance, End> {
+        let Self { settings, payload, epoch, open_files, .. } = self;
+        let started =
+            Instance::start(settings, payload, task, *epoch, self.deadline(), *open_files);
+        started.map_err(|error| End::Failed(format!("it cannot be started: {error}")))
+    }
+
+    /// Runs the release command, if this machine has the first instance of a release.
+    async fn run_release_command(&self) -> Result<(), End> {
+        let is_due = self.heartbeat.was_told(|answer| answer.is_first_of_release);
+        let Some(command) = self.settings.release_command.clone().filter(|_| is_due) else {
+            return Ok(());
+        };
+        let run = async {
+            self.prepare_start().await?;
+            tracing::info!(epoch = self.epoch, "running the release command");
+            let process = self.start(&Task::Release(command))?;
+            let limit = self.settings.start_timeout;
+            let ended = async {
+                tokio::select! {
+                    ended = timeout(limit, process.exited()) => ended,
+                    never = self.hold_until_passed() => match never {},
+                }
+            };
+            let why = match self.while_granted(Some(&process), ended).await? {
+                Ok(_) if process.has_succeeded() => return Ok(()),
+                Ok(how) => {
+                    format!("its release command has failed ({})", process.refusal.explain(how))
+                }
+                Err(_) => {
+                    format!("its release command has not ended within --start-timeout of {limit:?}")
+                }
+            };
+            Err(End::Failed(why))
+        };
+        let outcome = Box::pin(run).await;
+        self.kill().await;
+        outcome
     }
 
     /// Runs the instance until it exits. Returns how, and for how long it had been ready, or `None` for a requested restart.
@@ -247,15 +304,8 @@ impl Supervisor<'_> {
         let rule_targets = self.prepare_start().await?;
         tracing::info!(epoch = self.epoch, "starting the application");
         let started_ms = unix_ms();
-        let instance = Instance::start(
-            &self.settings,
-            &self.payload,
-            self.epoch,
-            self.deadline(),
-            self.open_files,
-        );
-        let instance =
-            instance.map_err(|error| End::Failed(format!("it cannot be started: {error}")))?;
+        let is_active = self.heartbeat.active_until().is_some();
+        let instance = self.start(if is_active { &Task::Active } else { &Task::Further })?;
         let mut ready_since = None;
         let watched = async {
             let mut signals = self.signals.subscribe();
@@ -266,10 +316,10 @@ impl Supervisor<'_> {
                 checks: &self.checks,
                 epoch: self.epoch,
                 started_ms,
-                refusal: &instance.refusal,
+                instance: &instance,
                 last_failure,
             };
-            let stage = if self.is_on_trial() { Stage::Trial } else { Stage::Starting };
+            let stage = if self.is_new_release() { Stage::Trial } else { Stage::Starting };
             let monitoring = monitor.run(stage, |readiness| {
                 self.set_readiness(readiness);
                 let is_ready = readiness == Readiness::Ready;
@@ -570,6 +620,10 @@ impl Supervisor<'_> {
         let Some(until) = self.granted_until() else { return Ok(()) };
         instance.run_until(self.deadline());
         self.admit_clients();
+        if self.heartbeat.active_until().is_none() {
+            return Ok(());
+        }
+        instance.activate();
         let Some(address) = self.address else { return Ok(()) };
         let held = address.hold(until.saturating_sub(since_boot()));
         held.map_err(|error| End::Failed(error.to_string()))
@@ -596,8 +650,7 @@ impl Supervisor<'_> {
         if self.is_lost() {
             return Some(End::Lost);
         }
-        let is_ending =
-            self.heartbeat.renewal.borrow().as_ref().is_some_and(|it| it.answer.is_ending);
+        let is_ending = self.heartbeat.was_told(|answer| answer.is_ending);
         (is_ending || *self.is_stopping.borrow()).then_some(End::Requested)
     }
 
@@ -608,7 +661,12 @@ impl Supervisor<'_> {
     }
 
     fn is_on_trial(&self) -> bool {
-        self.heartbeat.renewal.borrow().as_ref().is_some_and(|it| it.answer.is_on_trial)
+        self.heartbeat.was_told(|answer| answer.is_on_trial)
+    }
+
+    /// Whether the instance belongs to a release that fails with it.
+    fn is_new_release(&self) -> bool {
+        self.heartbeat.was_told(|answer| answer.is_on_trial || answer.is_rolling)
     }
 
     fn admit_clients(&self) {

@@ -2,7 +2,7 @@
 //! happens even if the guard is killed or frozen (Rule 57).
 //!
 //! Its standard input is a socket. The guard sends numbers of 8 bytes, big-endian: a deadline in milliseconds of
-//! [`since_boot`], [`TERMINATE`], or a signal. The watchdog answers with [`News`], as one line of JSON each.
+//! [`since_boot`], [`TERMINATE`], [`ACTIVATE`], or a signal. The watchdog answers with [`News`], as one line of JSON each.
 
 use std::cell::Cell;
 use std::ffi::OsString;
@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::AsyncReadExt;
 use tokio::net::UnixStream;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::blocking;
@@ -34,6 +34,7 @@ use super::heartbeat::one_line;
 use super::isolation::Isolation;
 use super::payload::{Kind, Payload};
 use super::processes::terminate_descendants;
+use super::release_command::ReleaseCommand;
 use super::running::Running;
 use super::signals::Signals;
 use super::systemd::Units;
@@ -43,8 +44,12 @@ use litefs_py_base::clock::unix_ms;
 /// Asks the instance to stop by itself.
 pub const TERMINATE: u64 = 0;
 
-/// The other numbers up to this one are signals for the main process.
-pub const SIGNAL_MAX: u64 = 64;
+/// Says that the machine has become the active one. The numbers between this and [`TERMINATE`] are signals for the main
+/// process.
+pub const ACTIVATE: u64 = 65;
+
+/// All higher numbers are deadlines.
+pub const ORDER_MAX: u64 = ACTIVATE;
 
 /// How often systemd is asked about a service that has no main process to watch.
 const UNIT_POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -55,10 +60,25 @@ const LOG_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How long a planned stop waits for the last lines of the containers.
 const LAST_LINES_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// What a watchdog runs.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum Task {
+    /// The whole application, on its active machine.
+    Active,
+    /// The application beside that of the active machine, so without the services that run once.
+    Further,
+    Release(ReleaseCommand),
+}
+
+/// What a watchdog tells its guard.
 #[derive(Serialize, Deserialize)]
 pub enum News {
     /// The watchdog is prepared, and starts the instance now.
     Starting,
+    /// The services that run only on the active machine have been started too.
+    Activated,
+    /// The release command has exited with 0.
+    Succeeded,
     /// The confinement has refused a write.
     Refused(String),
     /// Refused writes cannot be watched.
@@ -78,6 +98,7 @@ impl News {
 /// With `exec_socket`, it takes the commands of `litefs-py app exec`.
 pub async fn run(
     payload: &Payload,
+    task: &Task,
     launch: &Launch,
     exec_socket: Option<&Path>,
     isolation: &Isolation,
@@ -95,7 +116,7 @@ pub async fn run(
     let answers = Arc::new(guard.try_clone()?);
     let mut guard = UnixStream::from_std(guard)?;
     let deadline = Duration::from_millis(guard.read_u64().await?);
-    let units = payload.units();
+    let units = payload.units().filter(|_| !matches!(task, Task::Release(_)));
     let refusals = watch_refusals(units, launch, &answers);
     News::Starting.tell(&answers);
     units.iter().try_for_each(|units| units.permit(deadline))?;
@@ -109,10 +130,20 @@ pub async fn run(
         Kind::Compose(project) => Running::Project(project.clone()),
     };
     let instance = async {
-        let how = match &payload.kind {
-            Kind::Command(command) => run_command(command, launch, orders, &main_pid).await,
-            Kind::Units(units) => run_units(units, orders).await,
-            Kind::Compose(project) => run_project(project, orders).await,
+        let how = match (task, &payload.kind) {
+            (Task::Release(command), kind) => {
+                let status = run_release_command(command, kind, launch, orders).await?;
+                if status.success() {
+                    News::Succeeded.tell(&answers);
+                }
+                Ok(status.to_string())
+            }
+            (_, Kind::Command(words)) => {
+                let status = run_command(child_for(words), launch, orders, &main_pid).await;
+                status.map(|status| status.to_string())
+            }
+            (_, Kind::Units(units)) => run_units(units, orders).await,
+            (_, Kind::Compose(project)) => run_project(project, task, orders, &answers).await,
         };
         if let Some(refusals) = &refusals {
             refusals.settle().await;
@@ -162,7 +193,7 @@ async fn obey(
         }
         while let Some(order) = received.first_chunk().copied().map(u64::from_be_bytes) {
             received.drain(..size_of::<u64>());
-            if order <= SIGNAL_MAX {
+            if order <= ORDER_MAX {
                 // It fails if the instance has ended.
                 let _ = pass_on.send(order);
             } else {
@@ -181,21 +212,51 @@ fn send_signal(pid: u32, order: u64) {
     let _ = kill_process(pid, signal);
 }
 
-/// Returns how the main process ended. After [`TERMINATE`], it waits for all processes, because the main one may be a
-/// shell.
-async fn run_command(
-    command: &[OsString],
-    launch: &Launch,
-    mut orders: mpsc::UnboundedReceiver<u64>,
-    main_pid: &Cell<u32>,
-) -> io::Result<String> {
-    let mut child_ended = signal(SignalKind::child())?;
+/// The process that runs a program, and ends with the watchdog.
+fn child_for(words: &[OsString]) -> Command {
     let mut child = Command::new(OWN_PROGRAM);
     child
         .args(["dev-child", "--parent", &std::process::id().to_string(), "--"])
-        .args(command)
+        .args(words)
         .stdin(Stdio::null())
         .process_group(0);
+    child
+}
+
+/// Returns how the command has ended. That of a service gets the service's user, variables and working directory.
+async fn run_release_command(
+    command: &ReleaseCommand,
+    kind: &Kind,
+    launch: &Launch,
+    orders: mpsc::UnboundedReceiver<u64>,
+) -> io::Result<ExitStatus> {
+    let mut child = child_for(&command.words());
+    let mut launch = launch.clone();
+    match kind {
+        Kind::Command(_) => {}
+        Kind::Units(units) => {
+            let why = "a release command cannot run as a DynamicUser";
+            launch.user = Some(units.user().ok_or_else(|| io::Error::other(why))?.name);
+            units.main.lend_surroundings(&mut child)?;
+        }
+        Kind::Compose(project) => {
+            project.open()?;
+            let run = command.in_container(project)?;
+            return tokio::process::Command::from(run).kill_on_drop(true).status().await;
+        }
+    }
+    run_command(child, &launch, orders, &Cell::new(0)).await
+}
+
+/// Returns how the main process ended. After [`TERMINATE`], it waits for all processes, because the main one may be a
+/// shell.
+async fn run_command(
+    child: Command,
+    launch: &Launch,
+    mut orders: mpsc::UnboundedReceiver<u64>,
+    main_pid: &Cell<u32>,
+) -> io::Result<ExitStatus> {
+    let mut child_ended = signal(SignalKind::child())?;
     let pid = launch.start(child).await?;
     let main = Pid::from_raw(pid.cast_signed());
     main_pid.set(pid);
@@ -214,7 +275,7 @@ async fn run_command(
         let has_children = loop {
             match wait(WaitOptions::NOHANG) {
                 Ok(Some((pid, status))) if Some(pid) == main => {
-                    how = Some(ExitStatus::from_raw(status.as_raw()).to_string());
+                    how = Some(ExitStatus::from_raw(status.as_raw()));
                 }
                 Ok(Some(_)) => {}
                 waited => break waited.is_ok(),
@@ -300,7 +361,9 @@ async fn show(mut command: Command) -> io::Result<ExitStatus> {
 /// Docker restarts a container that crashes, and the health check notices if that does not help.
 async fn run_project(
     project: &Project,
+    task: &Task,
     mut orders: mpsc::UnboundedReceiver<u64>,
+    guard: &std::os::unix::net::UnixStream,
 ) -> io::Result<String> {
     let compose = |words: &[&str]| {
         let mut command = project.compose();
@@ -313,15 +376,27 @@ async fn run_project(
         let _ = show(compose(&[&["logs", &since], follow].concat())).await;
     };
     let mut since_ms = unix_ms();
-    let mut terminated =
-        pin!(async { while orders.recv().await.is_some_and(|order| order != TERMINATE) {} });
+    let up = || compose(&["up", "--detach", "--pull=never", "--no-build", "--remove-orphans"]);
+    let activation = Notify::new();
+    let mut terminated = pin!(async {
+        while let Some(order) = orders.recv().await.filter(|order| *order != TERMINATE) {
+            if order == ACTIVATE {
+                activation.notify_one();
+            }
+        }
+    });
     let stop =
         async || tool::output_async(compose(&["stop"])).await.map(|_| "it was stopped".into());
     // Not on another thread, where it could end after the kill.
     project.open()?;
-    let up = compose(&["up", "--detach", "--pull=never", "--no-build", "--remove-orphans"]);
+    let mut first_up = up();
+    if matches!(task, Task::Active) {
+        project.permit_once()?;
+    } else {
+        first_up.args(project.once.iter().map(|service| format!("--scale={service}=0")));
+    }
     let started = tokio::select! {
-        started = tool::output_async(up) => Some(started),
+        started = tool::output_async(first_up) => Some(started),
         () = &mut terminated => None,
     };
     let Some(started) = started else { return stop().await };
@@ -329,11 +404,24 @@ async fn run_project(
         show_output(since_ms, &[]).await;
         return started;
     }
+    // This returns only if the services that run once cannot be started.
+    let mut activated = pin!(async {
+        activation.notified().await;
+        if !project.once.is_empty() {
+            project.permit_once()?;
+            let mut up_once = up();
+            up_once.arg("--no-deps").args(&project.once);
+            tool::output_async(up_once).await?;
+        }
+        News::Activated.tell(guard);
+        std::future::pending().await
+    });
     loop {
         // This ends when all containers have stopped, or when Docker does.
         let mut output = pin!(show_output(since_ms, &["--follow"]));
         tokio::select! {
             () = &mut output => since_ms = unix_ms(),
+            failed = &mut activated => return failed,
             () = &mut terminated => {
                 let stopped = stop().await;
                 let _ = timeout(LAST_LINES_TIMEOUT, output).await;

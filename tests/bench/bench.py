@@ -31,6 +31,7 @@ from deploys import deploys
 from directories import files, starts
 from distance import distance
 from elections import elections
+from every_machine import every_machine
 from five import five
 from growth import CASES, growth
 from guarded import guarded, pgbench, scattered
@@ -59,7 +60,7 @@ PARTS = {
     part.__name__: part
     for part in (
         resources, writes, reads, native, bulk, parallel, spread, fifty, lag, events, counts,
-        switchover, failover, restarts, real, guarded, commits, scattered, pgbench, adding, deploys, wear, applications, half_faults,
+        switchover, failover, restarts, real, guarded, commits, scattered, pgbench, adding, deploys, every_machine, wear, applications, half_faults,
         elections, peers, distance, amplification, backup, files, starts, five, witness, large, joining, twenty, litefs,
         growth, soak,
     )

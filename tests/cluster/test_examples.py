@@ -36,6 +36,8 @@ OTHERS = {
     "docs/applications/python.md",
     "docs/applications/django.md",
     "docs/applications/django-in-compose.md",
+    "docs/applications/django-on-three-hosts.md",
+    "docs/applications/fastapi-on-three-hosts.md",
     "docs/applications/fastapi.md",
     "docs/applications/sqlalchemy.md",
     "docs/install/nixos.md",
@@ -80,7 +82,6 @@ ELSEWHERE = {
     "docker compose run": "wants Docker; make torture PART=added runs it, by node_in_compose.py",
     "services.uptime-kuma.enable": "wants Nix; test_nix_manual.py evaluates it",
     "tests/scripts/setup.sh python packages nixpkgs": "make torture PART=packages runs these tests",
-    "DATABASES = ": "a test below compares it with the page on Django, which has its own tests",
     "litefs-py witness": "wants a cluster of two nodes; test_witness.py runs these commands",
     "nas:/backup": "wants a NAS",
     "litefs-py config set notify https": "wants ntfy.sh; test_notify.py runs a server of its own",
@@ -305,11 +306,6 @@ def test_make_demo_runs_the_demo():
 )
 def test_yaml_for_another_program_is_well_formed(block):
     assert isinstance(yaml.safe_load(block.text), dict)
-
-
-def test_the_readme_has_the_settings_of_the_django_page():
-    (shown,) = [block for block in blocks("README.md") if block.language == "python"]
-    assert any(shown.text in block.text for block in blocks("docs/applications/django.md"))
 
 
 def test_the_readme_sets_options_that_the_nixos_module_has():

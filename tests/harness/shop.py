@@ -1,13 +1,15 @@
 """A shop that is deployed on a `dev` cluster, and a customer who orders all the time.
 
-Run as a program, this is the shop: `shop.py PORT VERSION [FLAW [FILE]]`. Each start records its version in the database, as a
-migration would. The flaws are:
+Run as a program, this is the shop: `shop.py [HOST:]PORT VERSION [FLAW [FILE]]`. Each start records its version in the
+database, as a migration would. The flaws are:
 
 - `broken`: it destroys its orders, and exits;
 - `unhealthy`: it takes orders, but fails its health check;
 - `slow`: like `unhealthy`, until FILE exists;
 - `fails`: like `unhealthy`, but it exits when FILE exists;
 - `late`: it works until FILE exists, and exits from then on;
+- `brief`: it works for a second, and exits;
+- `local`: it exits at once if FILE is a part of its directory's path;
 - `tcp` and `udp`: it fetches one order from a `Queue` on the port FILE, acknowledges it, and exits;
 - `unix`: it fetches one order from the Unix socket FILE, acknowledges it, and exits when that connection ends;
 - `alone`: like `broken`, after it has talked to itself, and has found the port FILE closed.
@@ -23,7 +25,7 @@ import sqlite3
 import sys
 import threading
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 SOCKET_TYPES = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM}
@@ -53,7 +55,10 @@ def talk_to_itself(closed_port: int) -> None:
         assert client.connect_ex(("127.0.0.1", closed_port))
 
 
-def serve(port, version, flaw="", file=""):
+def serve(address, version, flaw="", file=""):
+    host, _, port = address.rpartition(":")
+    if flaw == "local" and file in os.environ["LITEFS_PY_APP_DATA"]:
+        sys.exit("this machine lacks something")
     database = sqlite3.connect(Path(os.environ["LITEFS_PY_APP_DATA"]) / "shop.db", timeout=20)
     with database:
         database.execute("create table if not exists orders(id)")
@@ -76,14 +81,17 @@ def serve(port, version, flaw="", file=""):
         talk_to_itself(int(file))
     if flaw in ("broken", "alone", "unix", *SOCKET_TYPES):
         sys.exit("the migration has failed")
-    with socket.create_server(("127.0.0.1", int(port))) as server:
+    if flaw == "brief":
+        threading.Timer(1, os._exit, [1]).start()
+    with socket.create_server((host or "127.0.0.1", int(port))) as server:
         server.settimeout(0.02)
         while not stopping.is_set() and not (flaw in ("late", "fails") and Path(file).exists()):
             try:
                 connection, _ = server.accept()
             except TimeoutError:
                 continue
-            with connection:
+            # A guard resets a connection that another instance has accepted sooner.
+            with connection, suppress(ConnectionResetError):
                 request = connection.recv(1000).decode()
                 if request.startswith("GET"):
                     is_ill = flaw in ("unhealthy", "fails") or (
@@ -91,6 +99,10 @@ def serve(port, version, flaw="", file=""):
                     )
                     status = "500 No" if is_ill else "200 OK"
                     connection.sendall(f"HTTP/1.1 {status}\r\nContent-Length: 0\r\n\r\n".encode())
+                elif request.startswith("?"):
+                    query = "select count(*) from orders where id = ?"
+                    (count,) = database.execute(query, (int(request[1:]),)).fetchone()
+                    connection.sendall(b"%d" % count)
                 elif request:
                     with database:
                         database.execute("insert into orders values (?)", (int(request),))
@@ -105,6 +117,10 @@ class Customer:
         # The version that has acknowledged each order, and when.
         self.acknowledged, self.times = {}, []
         self.refusals = 0
+        # The orders that were sent and got no answer.
+        self.failures = 0
+        # How long each acknowledged order has taken, in seconds.
+        self.waits = []
         self.is_done = threading.Event()
         self.thread = threading.Thread(target=self.order, daemon=True)
 
@@ -118,18 +134,21 @@ class Customer:
 
     def order(self):
         while not self.is_done.wait(0.03):
-            number = time.time_ns()
+            number, began = time.time_ns(), time.monotonic()
             try:
                 with socket.create_connection(("127.0.0.1", self.port)) as connection:
                     connection.sendall(str(number).encode())
                     if version := connection.recv(100).decode():
                         self.times.append(time.monotonic())
+                        self.waits.append(self.times[-1] - began)
                         self.acknowledged[number] = version
+                    else:
+                        self.failures += 1
             except ConnectionRefusedError:
                 self.refusals += 1
             except OSError:
                 # An instance that ends closes its connections, and the order may or may not be there.
-                pass
+                self.failures += 1
 
     def versions(self):
         return set(self.acknowledged.copy().values())
@@ -203,16 +222,50 @@ class Shop:
         return next(one for one in json.loads(listed.stdout) if one["name"] == self.name)
 
     def column(self, table):
+        return set(self.rows(table))
+
+    def rows(self, table):
         node = next(node for node in self.cluster.nodes if not node.killed)
         self.cluster.command("barrier", "--dir", self.cluster.directory, "--node", node.name)
         path = node.directory / "mount" / self.name / "shop.db"
         with closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True, timeout=20)) as database:
-            return {value for (value,) in database.execute(f"select * from {table}")}
+            return [value for (value,) in database.execute(f"select * from {table}")]
 
     def lost(self, customer):
         """The acknowledged orders that the database lacks."""
         acknowledged = set(customer.acknowledged.copy())
         return acknowledged - self.column("orders")
+
+
+class Site(Shop):
+    """The shop as an application that runs on every machine."""
+
+    # It records each of its runs.
+    MIGRATION = (
+        "import os, sqlite3, sys; "
+        "database = sqlite3.connect(os.environ['LITEFS_PY_APP_DATA'] + '/shop.db', timeout=20); "
+        "database.execute('create table if not exists migrations(version)'); "
+        "database.execute('insert into migrations values (?)', sys.argv[1:2]); "
+        "database.commit(); sys.exit(int(sys.argv[2]))"
+    )
+
+    def version(self, *arguments: str, exit_code: int = 0) -> list[object]:
+        """Its release command ends with `exit_code`."""
+        migration = [sys.executable, "-I", "-c", self.MIGRATION, arguments[0], str(exit_code)]
+        command = [sys.executable, "-I", __file__, f"127.0.0.1:{self.own_port}", *arguments]
+        return [
+            "--every-machine",
+            "--release-command",
+            shlex.join(migration),
+            "--yes",
+            "--",
+            *command,
+        ]
+
+    def instances(self) -> dict[str, str]:
+        """The state of each machine's instance."""
+        instances = self.status()["instances"].items()
+        return {node: "outdated" if one["is_outdated"] else one["state"] for node, one in instances}
 
 
 if __name__ == "__main__":

@@ -176,6 +176,11 @@ def test_a_fixed_number_for_another_user_is_reported(evaluate):
 STATE = 'StateDirectory = "web";'
 
 
+def test_a_service_on_every_machine_gets_a_guard_with_its_options(evaluate):
+    told = evaluate('apps.web = { everyMachine = true; health = "http://[::1]/"; };', web(STATE))
+    assert not told["failed"] and {"every-machine", "health"} <= guard(told).keys()
+
+
 @pytest.mark.parametrize(
     ("settings", "service", "said"),
     [
@@ -185,7 +190,6 @@ STATE = 'StateDirectory = "web";'
             STATE,
             "remove it from the `apps`",
         ),
-        ('apps.web = { everyMachine = true; address = "a"; };', STATE, "so remove address"),
         ('apps.web.companions = [ "backup.service" ];', STATE, "without `.service`"),
         ("apps.web.openFirewall = true;", STATE, "set `listen` and `to`"),
         ("apps.wbe = { };", STATE, "there is no service wbe"),

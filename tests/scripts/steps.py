@@ -249,6 +249,7 @@ def package_steps() -> list[Step]:
     users = [
         machines_step("machines", "--fast"),
         machines_step("added", "added_databases", "compose_failover", "seed", "migrations", "knot"),
+        machines_step("hosts", "django_hosts"),
         pytest_step("packages", "tests/packaging"),
     ]
     return [

@@ -240,6 +240,8 @@ def parts(seed: int, scale: int = 1) -> dict[str, Part]:
         "seeded": machines(35, "seeded", before=(image,)),
         "old-kernel": machines(20, "old_kernel", before=([*image, "--debian=12"],)),
         "site": with_site(10, "12"),
+        "hosts-fastapi": replace(machines(5, "fastapi_hosts"), inputs=(*MACHINES, "python")),
+        "hosts-wagtail": machines(30, "wagtail_hosts").after(LITEFS_PY_SEED=str(seed)),
         "example": replace(
             machines(15, "example", "example_deploys", "example_hosts"),
             inputs=(*MACHINES, "python"),

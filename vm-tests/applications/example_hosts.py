@@ -12,7 +12,7 @@ first_commands, _ = block_of(n1, "On three hosts")
 for engine in ("embedded", "litefs"):
     with subtest(f"{engine}: the cluster forms"):
         for host in reversed(machines):
-            own = first_commands.replace("$N1", f"${host.name.upper()}")
+            own = first_commands.replace("$N1 >>", f"${host.name.upper()} >>")
             own = own.replace(" n1 ", f" {host.name} ")
             put(host, f"{EXAMPLE}/.env", f"SECRET={secret}\nENGINE={engine}\n")
             put(host, "/root/up.sh", f"cd {EXAMPLE}\n{own}touch /root/is-up\n")
@@ -25,6 +25,10 @@ for engine in ("embedded", "litefs"):
         for host in machines:
             stored |= store(n1, [f"{host.name}-{number}" for number in range(3)], address(host))
         t.assertEqual(sum(times_applied(host, "0001_initial") for host in machines), 1)
+
+    with subtest(f"{engine}: a deploy from another shell keeps the host in the cluster"):
+        in_example(n2, "touch changed; docker compose up --build --wait n2 proxy")
+        t.assertIn(f"{address(n2)}:4321", n2.succeed("docker port notes-n2-1"))
 
     with subtest(f"{engine}: the primary's host loses its power"):
         make_primary(n1, "n1")

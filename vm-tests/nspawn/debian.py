@@ -29,9 +29,9 @@ FOR_SERVERS = [
 # Debian 13 for the guests of qemu/direct.py. NixOS has systemd-coredump too.
 GUESTS = "guests"
 FOR_GUESTS = ["kmod", "systemd-coredump"]
-# Debian 13 in place of the public images that the example in python/examples/compose is based on.
+# Debian 13 in place of the public images that the examples in python/examples are based on.
 IMAGE = "image"
-FOR_IMAGE = ["python3", "python3-pip", "python-is-python3", "fuse3", "haproxy"]
+FOR_IMAGE = ["python3", "python3-pip", "python-is-python3", "fuse3", "haproxy", "caddy"]
 # Debian 13 with the packages of these mail programs in /root/mail. They exclude each other, so a scenario installs them in turn.
 MAIL = "mail"
 MAIL_PROGRAMS = ["dma", "exim4-daemon-light", "postfix"]

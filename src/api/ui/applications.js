@@ -47,11 +47,13 @@ async function steer(name, verb, body, wanted) {
 }
 
 // Like ACTIONS, for one application. `obstacle` says why the button does nothing at present.
-const applicationActions = ({ name, state, standbys, version, options }) => ({
+const applicationActions = ({ name, state, standbys, version, options, instances }) => ({
   move: {
     obstacle: state === "stopped" ? "It is stopped." : !standbys.length && "It has no standby.",
     title: `Move ${name}?`,
-    text: "It stops, and starts on the other machine. Its clients lose their connections.",
+    text: instances
+      ? "The other machine becomes the active one, and the instance of the present one restarts. The clients of a floating address lose their connections."
+      : "It stops, and starts on the other machine. Its clients lose their connections.",
     fields: () => [select("To", "to", [["", "any standby"], ...standbys.map((node) => [node, node])])],
     run: ({ to }) => steer(name, "move", to ? { to } : {}, "running"),
   },
@@ -65,7 +67,7 @@ const applicationActions = ({ name, state, standbys, version, options }) => ({
   start: {
     obstacle: (state === "running" || state === "starting") && `It is ${state}.`,
     title: `Start ${name}?`,
-    text: "The cluster chooses the machine.",
+    text: instances ? "It starts on every machine." : "The cluster chooses the machine.",
     fields: () => version ? [select("Revision", "version", [["", `${version} or later`], ["any", "any: I have restored older data"]])] : [],
     run: (answers) => steer(name, "start", { reset_version: answers.version === "any" }, "running"),
   },
@@ -110,6 +112,10 @@ function showCard(card, application) {
   const named = (member) => (isUp(member) ? member : `${member} (unreachable)`);
   setText(part(card, "machine"), node ? named(node) : "none", node && !isUp(node) ? "bad" : "");
   setText(part(card, "standbys"), standbys.map(named).join(", ") || "none", standbys.some(isUp) ? "" : "warn");
+  const instances = Object.entries(application.instances ?? {});
+  const describe = ([member, one]) => `${named(member)} ${one.state}${one.is_outdated ? " another release" : ""}`;
+  setText(part(card, "instances"), instances.map(describe).join(", ") || "none", instances.some(([, one]) => one.state === "failed") ? "bad" : "");
+  part(card, "instances").parentElement.hidden = !application.instances;
   // Each machine knows only of itself.
   const hasAllAnswers = application.guards.every((guard) => application.machines?.[guard]) && view.status.members.every((one) => one.reachable);
   setText(part(card, "proven"), application.proven_on?.join(", ") ?? (hasAllAnswers ? "no machine yet" : "unknown"));

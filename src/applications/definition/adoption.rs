@@ -32,6 +32,7 @@ use litefs_py_guard::parents::Parents;
 use litefs_py_guard::payload::Payload;
 use litefs_py_guard::places::{Place, undecided};
 use litefs_py_guard::settings::{Settings, Workload};
+use litefs_py_guard::sharing;
 use litefs_py_guard::tree::{Extent, join, remove_all, walk};
 use litefs_py_guard::usual_paths::UsualPaths;
 
@@ -146,6 +147,9 @@ impl Adoption {
             capture: None,
         };
         adoption.survey(last.map_or(&[], |last| &last.places)).await?;
+        if adoption.settings.every_machine {
+            sharing::check_servers(&adoption.settings, &adoption.payload)?;
+        }
         adoption.plan_workload(last, wishes).await?;
         let mut checked = adoption.needs();
         checked.retain(|need| adoption.is_checked(need));

@@ -86,15 +86,20 @@ pub async fn provide_images(given: &Invocation, which: Pull) -> Result<(), Guard
         .iter()
         .filter(|(_, one)| one.build.as_ref().is_some_and(|it| has_sources(it.context.path())));
     let built: Vec<_> = built.map(|(name, _)| name).collect();
+    // A worker often names the image that another service builds, and no registry has that.
+    let buildable = config.services.iter().filter(|(_, one)| one.build.is_some());
+    let own_images: Vec<_> = buildable.map(|(name, _)| config.image(name)).collect();
+    let pulled = config.services.keys().filter(|name| !own_images.contains(&config.image(name)));
+    let pulled: Vec<_> = pulled.collect();
     let mut pull = invocation.command();
-    pull.args(["pull", "--ignore-buildable"]).args((!takes_newest).then_some("--policy=missing"));
+    pull.arg("pull").args((!takes_newest).then_some("--policy=missing")).arg("--").args(&pulled);
     let docker = Docker::find().await?;
     let mut is_lacking = false;
-    for (name, _) in config.services.iter().filter(|(_, one)| one.build.is_none()) {
+    for name in &pulled {
         is_lacking |= Image::find(&docker, &config.image(name)).await?.is_none();
     }
     // Compose pulls `latest` even if it is there.
-    if takes_newest || is_lacking {
+    if (takes_newest && !pulled.is_empty()) || is_lacking {
         tool::output_async(pull).await.map_err(GuardError::system("pull the images"))?;
     }
     if !built.is_empty() {

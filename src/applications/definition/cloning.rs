@@ -319,7 +319,7 @@ impl Cloning {
     }
 }
 
-/// The options without those that lead to the original, or tie it to others.
+/// The options without those that lead to the original, or tie it to others. A clone runs on one machine.
 fn without_ties(options: &Options) -> Options {
     Options {
         address: None,
@@ -330,6 +330,10 @@ fn without_ties(options: &Options) -> Options {
         app_version: None,
         with: Vec::new(),
         apart: true,
+        every_machine: false,
+        once: Vec::new(),
+        release_command: None,
+        release_service: None,
         ..options.clone()
     }
 }

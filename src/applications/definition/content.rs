@@ -96,6 +96,23 @@ impl Definition {
         own.why_replaced(&later, data)
     }
 
+    /// Why its instances cannot be replaced by those of the `next` definition one after the other. Returns `None` if they can.
+    pub fn obstacle_to_rolling(&self, next: &Self) -> Option<&'static str> {
+        let (own, its) = (&self.options, &next.options);
+        let obstacles = [
+            (!own.every_machine || !its.every_machine, "--every-machine changes"),
+            (self.places != next.places, "other directories are replicated"),
+            (own.listen != its.listen, "--listen changes"),
+            (own.address != its.address || own.interface != its.interface, "--address changes"),
+            (own.proxy_protocol != its.proxy_protocol, "--proxy-protocol changes"),
+            (own.prefer != its.prefer, "--prefer changes"),
+            (own.lease != its.lease, "--lease changes"),
+            (own.keep_running != its.keep_running, "--keep-running changes"),
+            (own.user != its.user, "--user changes"),
+        ];
+        obstacles.into_iter().find_map(|(applies, why)| applies.then_some(why))
+    }
+
     /// Its images, its units or its command, for people.
     pub fn software(&self) -> String {
         let Some(project) = &self.project else {

@@ -1,4 +1,4 @@
-//! Applications that run on one machine at a time, as the API reports them and as their guards describe them.
+//! The applications of a cluster, as the API reports them and as their guards describe them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -178,7 +178,7 @@ impl ApplicationState {
 pub struct ApplicationStatus {
     pub name: String,
     pub state: ApplicationState,
-    /// The node of the active machine, which alone may write the application's directory.
+    /// The node of the active machine. Unless the application runs on every machine, only that node may write its directory.
     pub node: Option<String>,
     /// A number that grows each time a machine becomes the active one.
     pub epoch: Option<u64>,
@@ -186,7 +186,7 @@ pub struct ApplicationStatus {
     pub grants: u64,
     /// The nodes on whose machines a guard runs, except standbys that clients cannot reach.
     pub guards: Vec<String>,
-    /// The nodes that could take the application over.
+    /// The nodes whose machines could become the active one.
     pub standbys: Vec<String>,
     /// The highest version that has been started, if the guards state one.
     pub version: Option<String>,
@@ -215,9 +215,54 @@ pub struct ApplicationStatus {
     /// still be at its path.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_halted: bool,
+    /// The instance of each machine, by the name of its node. Only an application that runs on every machine has this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub instances: Option<BTreeMap<String, InstanceStatus>>,
+}
+
+/// What one machine does for an application that runs on every machine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct InstanceStatus {
+    pub state: ApplicationState,
+    /// The epoch of the machine's grant, if it has one.
+    pub epoch: Option<u64>,
+    /// The instance still runs an earlier release than the present one.
+    pub is_outdated: bool,
+}
+
+impl InstanceStatus {
+    /// Whether the cluster is about to start, stop or replace the instance.
+    pub fn is_changing(&self) -> bool {
+        use ApplicationState::{Starting, Stopping, Waiting};
+        self.is_outdated || matches!(self.state, Waiting | Starting | Stopping)
+    }
 }
 
 impl ApplicationStatus {
+    /// The instance of each machine. An application that runs on one machine at a time has at most one.
+    pub fn all_instances(&self) -> BTreeMap<String, InstanceStatus> {
+        let only = InstanceStatus { state: self.state, epoch: self.epoch, is_outdated: false };
+        let on_one_machine = || self.node.iter().map(|node| (node.clone(), only)).collect();
+        self.instances.clone().unwrap_or_else(on_one_machine)
+    }
+
+    /// The nodes on whose machines it serves clients.
+    pub fn serving_nodes(&self) -> Vec<String> {
+        let mut all = self.all_instances();
+        all.retain(|_, instance| instance.state == ApplicationState::Running);
+        all.into_keys().collect()
+    }
+
+    /// Whether no machine has a grant any more.
+    pub fn has_stopped(&self) -> bool {
+        self.all_instances().values().all(|instance| instance.epoch.is_none())
+    }
+
+    /// Whether the cluster is about to start, stop or replace an instance of an application that runs on every machine.
+    pub fn has_changing_instance(&self) -> bool {
+        self.instances.iter().flatten().any(|(_, instance)| instance.is_changing())
+    }
+
     /// What the operator can do about an application that [is halted](Self::is_halted).
     pub fn advice_on_halt(&self) -> String {
         format!(
@@ -263,6 +308,9 @@ pub struct GuardFindings {
     /// The revision of the definition on this machine.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
+    /// The id of that definition.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub definition: Option<String>,
     /// The guard can close the application's ports to all but itself and the health check.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub can_close_ports: bool,
@@ -304,6 +352,9 @@ pub struct GuardReport {
     /// A random number that tells this guard from another one on the same machine.
     pub guard: u32,
     pub options: ApplicationOptions,
+    /// The application runs on every machine at once.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub every_machine: bool,
     /// The version of the application on this machine.
     pub version: Option<String>,
     /// Where the instance on this machine listens, as `host:port`.
@@ -355,13 +406,13 @@ impl GuardReport {
             return Err("a failure has at most 256 bytes");
         }
         let none = GuardFindings::default();
-        let GuardFindings { trouble, notes, left_behind, with, .. } =
+        let GuardFindings { trouble, notes, left_behind, with, definition, .. } =
             self.findings.as_ref().unwrap_or(&none);
         if with.len() > APPLICATIONS_MAX || !with.iter().all(|other| is_valid_name(other)) {
             return Err("--with takes the names of at most 256 applications");
         }
-        let mut texts =
-            self.gaps.iter().chain(&self.obstacle).chain(trouble).chain(notes).chain(left_behind);
+        let texts = self.gaps.iter().chain(&self.obstacle).chain(trouble).chain(definition);
+        let mut texts = texts.chain(notes).chain(left_behind);
         if self.gaps.len().max(notes.len()).max(left_behind.len()) > GAPS_MAX
             || texts.any(|text| text.len() > TEXT_BYTES_MAX || text.contains(char::is_control))
         {
@@ -378,7 +429,7 @@ impl OperationAction {
             Self::Begin { kind: ReleaseKind::Found, .. } => {
                 return Err("no operation has this kind");
             }
-            Self::SaveState { state, .. } => {
+            Self::SaveState { state, .. } | Self::Roll { state: Some(state), .. } => {
                 std::iter::once(&state.databases_checksum).chain(&state.files_checksum).collect()
             }
             Self::Offer(offer) => vec![&offer.definition, &offer.software],
@@ -397,6 +448,7 @@ impl OperationAction {
 
 /// The leader's answer to a report.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[expect(clippy::struct_excessive_bools, reason = "they are the fields of a JSON message")]
 pub struct GuardAnswer {
     /// The grant of this machine. It holds for the lease time, counted from the moment at which the report was sent.
     pub epoch: Option<u64>,
@@ -412,7 +464,16 @@ pub struct GuardAnswer {
     /// The release has not passed its first check yet, so no client may reach the instance.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_on_trial: bool,
-    /// The revision of the application's approval.
+    /// The application runs on every machine, and this is the active one for the rest of its epoch.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_active: bool,
+    /// The instance belongs to a release that is rolling. It gets one start, and no client until it works steadily.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_rolling: bool,
+    /// This is the first instance of its release, so the release command has to succeed before it starts.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_first_of_release: bool,
+    /// The revision of the approval that the guard has to install.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
     /// The output gate that the guard has to open for write-behind. The guard's own node adds it.

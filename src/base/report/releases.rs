@@ -112,6 +112,8 @@ pub enum OperationPhase {
     Verifying,
     /// Its data are being brought back.
     Reverting,
+    /// The application runs on every machine, and its instances are replaced one after the other.
+    Rolling,
 }
 
 /// An operation that is under way.
@@ -251,6 +253,11 @@ pub enum OperationAction {
     SaveState {
         before: Before,
         state: SavedState,
+    },
+    /// Puts the new release into effect without a stop. It names the restore point that was made, if there is a backup.
+    Roll {
+        before: Option<Before>,
+        state: Option<SavedState>,
     },
 }
 

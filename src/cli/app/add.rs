@@ -86,7 +86,11 @@ fn carry_out(args: &Args, cluster: &Cluster<'_>, plan: Plan<'_>) -> Result<(), F
             plan::confirm(&addition.describe(), args.yes)?;
             let placement = addition.run()?;
             print(&placement.text)?;
-            if placement.has_standby { offer_test(args) } else { Ok(()) }
+            if placement.has_standby && !args.given.0.every_machine {
+                offer_test(args)
+            } else {
+                Ok(())
+            }
         }
     }
 }

@@ -208,8 +208,10 @@ impl Agent {
             }
             *is_started = true;
         }
-        let is_installed =
-            || installation.approval().is_some_and(|it| it.revision >= approval.revision);
+        // An instance that a failed release has not reached keeps its revision.
+        let is_current =
+            |it: Approval| it.revision >= approval.revision || it.definition == approval.definition;
+        let is_installed = || installation.approval().is_some_and(is_current);
         let is_replaced = || cluster.approval().is_ok_and(|it| it.as_ref() != Some(approval));
         while !is_installed() {
             if is_replaced() {

@@ -10,6 +10,7 @@ use litefs_py_api::requests::{
     Drain, ForgetApplication, GetStatus, Json, MoveApplication, MoveBody, RestartApplication,
     StartApplication, StartBody, StopApplication, Timeout, Undrain,
 };
+use litefs_py_applications::start::whereabouts;
 use litefs_py_applications::warnings;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 
@@ -42,7 +43,8 @@ pub enum Control {
         #[arg(long)]
         reset_version: bool,
     },
-    /// Stop an application and start it again on the same machine, and wait until it is ready.
+    /// Stop an application and start it again on the same machine, and wait until it is ready. If it runs on every
+    /// machine, one instance follows the other.
     Restart {
         #[command(flatten)]
         named: Named,
@@ -146,8 +148,7 @@ async fn settle(
 
 /// Fails if the application has not reached the requested state.
 fn report(named: &Named, status: &ApplicationStatus, is_done: bool) -> Result<String, Failure> {
-    let place = status.node.as_ref().map_or_default(|node| format!(" on {node}"));
-    let line = format!("{} is {}{place}", status.name, status.state.word());
+    let line = whereabouts(status);
     if !is_done {
         let why = views::trouble(status)
             .unwrap_or_else(|| "litefs-py app list shows how it continues".to_owned());

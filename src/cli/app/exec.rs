@@ -50,7 +50,9 @@ async fn await_instance(client: &Client, mut status: ApplicationStatus) -> Resul
     let deadline = Instant::now() + START_TIMEOUT;
     loop {
         let ApplicationStatus { name, state, index, .. } = &status;
-        if let (ApplicationState::Running, Some(epoch)) = (state, status.epoch) {
+        let is_ready =
+            status.node.as_ref().is_some_and(|node| status.serving_nodes().contains(node));
+        if let Some(epoch) = status.epoch.filter(|_| is_ready) {
             return Ok(epoch);
         }
         if *state == ApplicationState::Stopped || Instant::now() >= deadline {

@@ -33,7 +33,7 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Action {
-    /// Make a Compose project, a service or a command fail over, with its data.
+    /// Make a Compose project, a service or a command fail over with its data, or run on every machine.
     Add(add::Args),
     /// List the applications, and where they run.
     List(Common),

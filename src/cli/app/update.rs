@@ -3,7 +3,7 @@
 use super::{add, local_node, plan};
 use crate::Failure;
 use crate::output::print;
-use litefs_py_applications::start::confirm_release;
+use litefs_py_applications::start::{await_standbys, confirm_release};
 use litefs_py_applications::update::{Attempt, Update, UpdateRequest};
 use litefs_py_applications::{Cluster, Deployed};
 
@@ -70,6 +70,10 @@ pub fn report(cluster: &Cluster<'_>, deployed: &Deployed) -> Result<(), Failure>
         Deployed::Stopped => print(&format!(
             "{name} is stopped, and stays so; litefs-py app start {name} starts it\n"
         )),
+        Deployed::Rolled { release } => {
+            print(&format!("release {release} of {name} has replaced all instances\n"))?;
+            print(&await_standbys(cluster)?.text)
+        }
         Deployed::Passed { release } => {
             print(&format!(
                 "release {release} of {name} has passed its first check, and serves clients\n"

@@ -16,11 +16,12 @@ use litefs_py_api::requests::{Barrier, GetApplication, Timeout};
 use litefs_py_base::applications::check_name;
 use litefs_py_guard::{
     self as guard, Departure, GuardError, Isolation, Options, Payload, Running, Settings, Station,
+    Task,
 };
 use node::ApiNode;
 
 #[derive(Debug, clap::Args)]
-#[command(group = clap::ArgGroup::new("payload").required(true))]
+#[command(group = clap::ArgGroup::new("payload").required(true), mut_args = hide_options_of_definition)]
 pub struct Args {
     /// The name of the application.
     name: String,
@@ -33,10 +34,18 @@ pub struct Args {
     command: Vec<OsString>,
 }
 
+/// These options stay known, so that the refusal can say what to use instead.
+fn hide_options_of_definition(argument: clap::Arg) -> clap::Arg {
+    let is_hidden = argument.get_long().is_some_and(|name| Options::OF_DEFINITION.contains(&name));
+    if is_hidden { argument.hide(true) } else { argument }
+}
+
 #[derive(Debug, clap::Args)]
 pub struct WatchdogArgs {
     #[arg(long)]
     open_files: Option<u64>,
+    #[arg(long, value_parser = from_json::<Task>)]
+    task: Task,
     /// Run what the guard of this application has installed, instead of a command.
     #[arg(long)]
     application: Option<String>,
@@ -109,6 +118,10 @@ impl From<GuardError> for Failure {
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {
+    if args.options.release_command.is_some() {
+        let why = "litefs-py run has no releases, so it takes no --release-command; use litefs-py app add";
+        return Err(Failure::new(Exit::Usage, why));
+    }
     let config = args.target.running_config()?;
     let settings = args.options.settings(&args.name, &args.command, &config)?;
     logging::init(&config.log)?;
@@ -143,7 +156,14 @@ pub fn run_watchdog(args: &WatchdogArgs) -> Result<(), Failure> {
             None => Payload::of_command(args.command.clone()),
         };
         let isolation = args.isolation.clone().unwrap_or_default();
-        guard::run_watchdog(&payload, &args.launch, args.exec_socket.as_deref(), &isolation).await
+        guard::run_watchdog(
+            &payload,
+            &args.task,
+            &args.launch,
+            args.exec_socket.as_deref(),
+            &isolation,
+        )
+        .await
     };
     block_on(async {
         watch().await.map_err(|error| {

@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 
 use crate::Failure;
 use litefs_py_api::requests::{
-    ConnectToInstance, GetApplication, Json, ReportInstance, SettleChanges,
+    AwaitCommits, ConnectToInstance, GetApplication, Json, ReportInstance, SettleChanges,
 };
 use litefs_py_api::{Address, Client, ClientError, READ_TIMEOUT};
 use litefs_py_api::{Received, Request};
@@ -83,6 +83,10 @@ impl Node for ApiNode {
                 status => status.map(Some),
             }
         })
+    }
+
+    fn barrier(&self) -> BoxedFuture<'_, Result<(), ApplicationError>> {
+        Box::pin(self.send(AwaitCommits { name: self.name.clone() }))
     }
 
     fn connect(

@@ -96,6 +96,25 @@ impl Applying<'_> {
         Incident { level, next_step: Some(next_step), ..incident }
     }
 
+    /// The incident of an application that runs on every machine: the first failure on a machine, or a new active machine.
+    fn of_instances(
+        &self,
+        name: &str,
+        before: &Application,
+        after: &Application,
+    ) -> Option<Incident> {
+        let is_first = |(node, _): &&(NodeId, String)| before.failures_on(*node) == 0;
+        if let Some((node, why)) = after.last_failure.as_ref().filter(is_first)
+            && after.failures_on(*node) > 0
+        {
+            let what = format!("failed on {}: {why}", (self.name_of)(*node));
+            return Some(self.failover(name, &what, SafetyLevel::AtRisk));
+        }
+        let active = after.holder().filter(|_| before.holder().is_none())?;
+        let what = format!("has {} as its active machine", (self.name_of)(active));
+        Some(self.incident(IncidentKind::ApplicationMoved, name, &what))
+    }
+
     fn release(&self, application: &str, release: &Release) -> Option<Incident> {
         let Release { number, kind, outcome, failure, .. } = release;
         let why = failure.as_ref().map_or_default(|why| format!(": {why}"));
@@ -136,7 +155,7 @@ impl Instances {
             // A release is one incident, with its stops, starts and failures.
             let change =
                 if before.operation(name).is_some_and(|it| it.phase != OperationPhase::Preparing) {
-                    if now.grant.is_some() {
+                    if now.is_granted() {
                         self.0.remove(name);
                     } else {
                         self.0.insert(name.to_owned(), Last::Replaced);
@@ -169,6 +188,9 @@ impl Instances {
                 name,
                 "was stopped by an operator",
             ));
+        }
+        if after.instances.is_some() {
+            return entry.of_instances(name, before, after);
         }
         match (before.grant, after.grant) {
             (Some(old), Some(new)) if old.epoch == new.epoch => {

@@ -1,6 +1,6 @@
 //! Judges a project by its containers.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde_json::json;
@@ -130,6 +130,19 @@ impl Project {
         self.docker.has_event(&filters, since_ms, Some(now_ms)).await
     }
 
+    /// A port of this service to which clients are forwarded, and on which it does not listen. Docker's proxy accepts a
+    /// connection to it all the same, so the client would not be sent to another machine.
+    fn closed_client_port(
+        &self,
+        service: &str,
+        listening: &BTreeMap<String, BTreeSet<Port>>,
+    ) -> Option<u16> {
+        let is_open = |number: &u16| {
+            listening.get(service).into_iter().flatten().any(|it| it.number == *number)
+        };
+        self.client_ports.get(service)?.iter().copied().find(|number| !is_open(number))
+    }
+
     pub async fn condition(&self, observed: Option<&Observed>, inquiry: Inquiry) -> Condition {
         let nothing = || Condition::Down("no container is running".to_owned());
         let is_empty = self.processes().is_empty();
@@ -142,14 +155,26 @@ impl Project {
             Err(error) => return Condition::Unknown(error.to_string()),
         };
         started.0.retain(Container::is_guarded);
-        let ports = observed.map_or_default(|it| started.ports(&it.port_numbers()));
+        let mut known = observed.map_or_default(Observed::port_numbers);
+        known.extend(self.client_ports.values().flatten());
+        let ports =
+            if observed.is_none() && known.is_empty() { [].into() } else { started.ports(&known) };
         let mut worst = Condition::Up;
-        for service in self.images.keys() {
+        let is_once = |service: &String| self.once.contains(service);
+        for service in self.services().filter(|it| inquiry.is_active || !is_once(it)) {
+            // The other services of an instance serve their clients without one that runs once.
+            let weigh = |condition| match condition {
+                Condition::Down(why) | Condition::Stopped(why) if is_once(service) => {
+                    Condition::Degraded(why)
+                }
+                other => other,
+            };
             let is_lasting = self.lasting.contains(service)
                 || observed.is_some_and(|it| it.ports_of(service).next().is_some());
             let its = || started.0.iter().filter(|one| one.serves(service));
             if its().next().is_none() {
-                worst = worst.or_worse(Condition::Down(format!("{service} has no container")));
+                worst =
+                    worst.or_worse(weigh(Condition::Down(format!("{service} has no container"))));
             }
             for one in its().filter(|one| is_lasting || !one.has_succeeded()) {
                 let condition = match observed {
@@ -157,6 +182,9 @@ impl Project {
                         Condition::Stopped(format!("somebody has stopped {service}"))
                     }
                     _ if !one.is_running() => Condition::Down(ended(one)),
+                    _ if let Some(port) = self.closed_client_port(service, &ports) => {
+                        Condition::Down(format!("{service} does not listen on port {port}"))
+                    }
                     Some(observed) => {
                         of_observed(
                             one,
@@ -181,7 +209,7 @@ impl Project {
                     Condition::Down(why) if is_on_trial && one.restart_count > 0 => {
                         Condition::Crashed(Some(one.restart_count), why)
                     }
-                    other => other,
+                    other => weigh(other),
                 });
             }
         }

@@ -48,6 +48,16 @@ async fn inspect(project: &Project, settings: &Arc<Settings>) -> Result<Finding,
     });
     // The original containers wait here until the guard's own replace them.
     foreign.retain(|one| one.state.status != "exited");
+    if settings.every_machine {
+        // Without its permit, a service that runs once is only created.
+        let Some(one) = foreign.iter().find(|one| one.is_running()) else {
+            return Ok(Finding::ToAdopt(BTreeSet::new()));
+        };
+        return Ok(Finding::Refused(format!(
+            "somebody has replaced {} on one machine, instead of using litefs-py app update",
+            one.service()
+        )));
+    }
     let mut other_images = Images::new();
     for container in foreign.iter().filter(|one| pinned[one.service()].id != one.image) {
         let image = Image::find(&project.docker, &container.image).await?;

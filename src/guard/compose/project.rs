@@ -1,6 +1,6 @@
 //! A project under a guard: its containers start only with the permit, and all of them are in one control group.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt, symlink};
@@ -11,7 +11,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::config::{Config, Resource, Text, Volume};
+use super::config::{Config, Published, Resource, Service, Text, Volume};
 use super::containers::{self, Container, GUARDED_LABEL, Mount};
 use super::docker::Docker;
 use super::images::{self, Images};
@@ -21,6 +21,7 @@ use super::started::Started;
 use crate::cgroup::{self, Cgroup};
 use crate::error::GuardError;
 use crate::isolation::SealedTree;
+use crate::observation::{Port, Protocol, list};
 use crate::paths::guard_directory;
 use crate::places::Place;
 use crate::settings::Settings;
@@ -28,6 +29,7 @@ use crate::tool::{self, docker};
 
 /// Docker's error names this file when it refuses a start.
 const PERMIT_FILE: &str = "only-litefs-py-starts-this-application";
+const ONCE_PERMIT_FILE: &str = "only-the-active-machine-starts-this-service";
 const PERMIT_TARGET: &str = "/.litefs-py-permit";
 
 /// Which unguarded containers are stopped, and lose their restart policy.
@@ -53,6 +55,12 @@ pub struct Project {
     pub(super) images: BTreeMap<String, String>,
     /// The services whose containers should never exit.
     pub(super) lasting: Vec<String>,
+    /// The services that run only on the active machine. They have a permit of their own.
+    #[serde(default)]
+    pub(crate) once: Vec<String>,
+    /// If it runs on every machine, these are the ports inside each service's container that `--to` leads to.
+    #[serde(skip)]
+    pub(super) client_ports: BTreeMap<String, BTreeSet<u16>>,
     pub stop_timeout: Duration,
     #[serde(skip)]
     override_file: Config,
@@ -99,15 +107,54 @@ impl Project {
             cgroup,
             images: names,
             lasting: lasting.map(|(name, _)| name.clone()).collect(),
+            once: settings.once.clone(),
+            client_ports: client_ports(&model, settings),
             stop_timeout: model.stop_timeout(),
             override_file: layout.override_file(|place| settings.data().join(&place.directory)),
         };
+        project.check_once(&model)?;
+        if let Some(command) = &settings.release_command {
+            command.service_in(&project)?;
+        }
         project.confine(&model, settings);
         if let Some(tree) = SealedTree::of(settings) {
             project.seal(&model, &layout, &tree);
         }
         project.find_originals(&mut layout, settings).await?;
         Ok((project, model, layout))
+    }
+
+    /// The services that have containers.
+    pub(crate) fn services(&self) -> impl Iterator<Item = &String> {
+        self.images.keys()
+    }
+
+    /// Fails unless the other machines can do without the services that run once.
+    fn check_once(&self, model: &Model) -> Result<(), GuardError> {
+        let refuse = |why| Err(GuardError::Usage(why));
+        if let Some(unknown) = self.once.iter().find(|name| !self.images.contains_key(*name)) {
+            return refuse(format!("--once {unknown}: the services are {}", list(self.services())));
+        }
+        if let Some(name) = self.once.iter().find(|name| self.client_ports.contains_key(*name)) {
+            return refuse(format!(
+                "--to leads to {name}, so that has to run on every machine, and not --once"
+            ));
+        }
+        if !self.once.is_empty() && self.services().all(|name| self.once.contains(name)) {
+            return refuse(
+                "--once names all services; leave out --every-machine instead".to_owned(),
+            );
+        }
+        for (name, service) in
+            model.config.services.iter().filter(|(it, _)| !self.once.contains(it))
+        {
+            if let Some(needed) = service.depends_on.keys().find(|it| self.once.contains(it)) {
+                return refuse(format!(
+                    "{name} runs on every machine, so it cannot depend on {needed}, which --once keeps on one"
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// The label that Compose gives to the project's containers, as a filter of Docker has it.
@@ -117,15 +164,14 @@ impl Project {
 
     /// The restart policies stay, so Docker restarts a container that crashes. Without the permit, each start fails.
     fn confine(&mut self, model: &Model, settings: &Settings) {
-        let permit = Volume {
-            read_only: true,
-            ..Volume::strict_bind(&self.permit(), Text::new(PERMIT_TARGET))
-        };
         for name in model.config.services.keys() {
+            let file = if self.once.contains(name) { ONCE_PERMIT_FILE } else { PERMIT_FILE };
+            let permit =
+                Volume::strict_bind(&self.guard_directory.join(file), Text::new(PERMIT_TARGET));
             let service = self.override_file.services.entry(name.clone()).or_default();
             service.cgroup_parent = Some(self.cgroup.parent.clone());
             service.labels = [(GUARDED_LABEL.to_owned(), Text::new(&settings.name))].into();
-            service.volumes.push(permit.clone());
+            service.volumes.push(Volume { read_only: true, ..permit });
             service.hostname =
                 settings.mode.observation().and_then(|it| it.hostnames.get(name).cloned());
         }
@@ -233,10 +279,6 @@ impl Project {
         self.user_files().filter_map(|file| file.parent())
     }
 
-    fn permit(&self) -> PathBuf {
-        self.guard_directory.join(PERMIT_FILE)
-    }
-
     fn override_path(&self) -> PathBuf {
         Path::new(OVERRIDES).join(format!("{}.yaml", self.name))
     }
@@ -316,14 +358,21 @@ impl Project {
     /// Lets containers start. Blocks.
     pub fn open(&self) -> io::Result<()> {
         self.cgroup.open()?;
-        fs::write(self.permit(), "")
+        fs::write(self.guard_directory.join(PERMIT_FILE), "")
+    }
+
+    /// Lets the containers of the services that run once start too. Blocks.
+    pub fn permit_once(&self) -> io::Result<()> {
+        fs::write(self.guard_directory.join(ONCE_PERMIT_FILE), "")
     }
 
     /// Rule 81: takes the permit away first, so that no container starts after the kill and runs beside its successor.
     /// Blocks.
     pub fn kill(&self) {
-        // It may be missing.
-        let _ = fs::remove_file(self.permit());
+        for file in [PERMIT_FILE, ONCE_PERMIT_FILE] {
+            // It may be missing.
+            let _ = fs::remove_file(self.guard_directory.join(file));
+        }
         self.cgroup.kill();
     }
 
@@ -433,6 +482,22 @@ impl Project {
     pub async fn started(&self) -> Result<Started, GuardError> {
         Started::find(&self.docker, &self.name).await
     }
+}
+
+/// The ports inside each service's container that `--to` leads to, if the project runs on every machine.
+fn client_ports(model: &Model, settings: &Settings) -> BTreeMap<String, BTreeSet<u16>> {
+    let is_target = |published: &&Published| {
+        let is_to = |port: Port| settings.to.iter().any(|to| to.port() == port.number);
+        settings.every_machine
+            && published.protocol == Protocol::Tcp
+            && published.port().is_some_and(is_to)
+    };
+    let targets = |(name, service): (&String, &Service)| {
+        let numbers: BTreeSet<_> =
+            service.ports.iter().filter(is_target).map(|it| it.target).collect();
+        (!numbers.is_empty()).then(|| (name.clone(), numbers))
+    };
+    model.config.services.iter().filter_map(targets).collect()
 }
 
 /// Whether a container's mount is a place, or lies in it.

@@ -26,8 +26,8 @@ pub type OptionTexts = BTreeMap<String, Vec<String>>;
 #[derive(Debug, Clone, Default, PartialEq, clap::Args, Serialize, Deserialize)]
 #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
 pub struct Options {
-    /// The application's directory on the mount. Only the machine that runs the application can write there.
-    /// By default, it has the application's name.
+    /// The application's directory on the mount. Without --every-machine, only the machine that runs the application can write
+    /// there. By default, it has the application's name.
     #[arg(long, value_name = "DIRECTORY")]
     #[serde(with = "one", skip_serializing_if = "Option::is_none")]
     pub data: Option<PathBuf>,
@@ -44,6 +44,24 @@ pub struct Options {
     #[arg(long, value_name = "NAME.service", group = "payload", value_parser = Unit::named)]
     #[serde(with = "many", skip_serializing_if = "Vec::is_empty")]
     pub unit: Vec<Unit>,
+    /// Run the application on all machines at once, and replace one instance after the other in an update. It has to keep all
+    /// its state in SQLite databases and in files.
+    #[arg(long)]
+    #[serde(with = "switch", skip_serializing_if = "Not::not")]
+    pub every_machine: bool,
+    /// With --every-machine, run this service of the Compose project only on the active machine. Repeat it for several.
+    #[arg(long, value_name = "SERVICE")]
+    #[serde(with = "many", skip_serializing_if = "Vec::is_empty")]
+    pub once: Vec<String>,
+    /// With --every-machine, run this shell command once for each release, such as 'python manage.py migrate'. The release
+    /// starts only if it exits with 0 within --start-timeout.
+    #[arg(long, value_name = "COMMAND")]
+    #[serde(with = "one", skip_serializing_if = "Option::is_none")]
+    pub release_command: Option<String>,
+    /// The service of the Compose project in whose image --release-command runs. A project with one service needs none.
+    #[arg(long, value_name = "SERVICE")]
+    #[serde(with = "one", skip_serializing_if = "Option::is_none")]
+    pub release_service: Option<String>,
     /// Keep this directory, file or Compose volume on the mount, and show it where the application expects it.
     #[arg(long, value_name = "PATH")]
     #[serde(with = "many", skip_serializing_if = "Vec::is_empty")]
@@ -161,6 +179,9 @@ pub enum Arity {
 impl Options {
     /// Only `litefs-py run` takes these.
     pub const OF_RUN: [&str; 1] = ["data-at"];
+
+    /// Only an added application has releases.
+    pub const OF_DEFINITION: [&str; 2] = ["release-command", "release-service"];
 
     /// The long names of all options.
     pub fn arities() -> BTreeMap<String, Arity> {

@@ -12,6 +12,7 @@ use crate::health::{Health, HealthUrl, Probe};
 use crate::mode::Mode;
 use crate::paths::{is_mounted, resolve};
 use crate::places::{Choices, normalize};
+use crate::release_command::ReleaseCommand;
 use crate::settings::{Settings, Workload};
 use crate::systemd::Units;
 use litefs_py_base::applications::{ApplicationOptions, OptionFault, check_guard, is_valid_name};
@@ -160,6 +161,37 @@ impl Options {
         }
     }
 
+    /// Checks the options that make sense only with `--every-machine`, or only without it.
+    fn check_mode(&self) -> Result<(), OptionFault> {
+        let fault = |options, why| Err(OptionFault::new(options, why));
+        let names_service = !self.once.is_empty() || self.release_service.is_some();
+        if self.release_service.is_some() && self.release_command.is_none() {
+            fault(&["release-service"], "--release-service needs --release-command")
+        } else if names_service && self.compose.is_empty() {
+            fault(
+                &["once", "release-service"],
+                "--once and --release-service name services of a Compose project",
+            )
+        } else if !self.every_machine && (names_service || self.release_command.is_some()) {
+            let why = "--once and --release-command need --every-machine; an update removes them with --unset";
+            fault(&["once", "release-command"], why)
+        } else if !self.every_machine {
+            Ok(())
+        } else if self.write_behind.is_some() {
+            let why =
+                "--write-behind needs a single writer, and with --every-machine all machines write";
+            fault(&["write-behind", "every-machine"], why)
+        } else if !self.with.is_empty() {
+            let why = "--with keeps applications on one machine, and with --every-machine this one is on all";
+            fault(&["with", "every-machine"], why)
+        } else if self.keep_running && !self.once.is_empty() {
+            let why = "with --keep-running, the services of --once would run twice while a machine is cut off";
+            fault(&["keep-running", "once"], why)
+        } else {
+            Ok(())
+        }
+    }
+
     fn workload(&self, command: &[OsString]) -> Result<Workload, OptionFault> {
         if !self.compose.is_empty() {
             let invocation = Invocation::of(self.compose.clone(), self.env_file.clone());
@@ -216,6 +248,7 @@ impl Options {
         };
         check_guard(name, &options, self.app_version.as_deref()).map_err(usage)?;
         self.check_combination(name).map_err(usage)?;
+        self.check_mode().map_err(usage)?;
         let probe = match self.health.as_deref().map(str::parse::<HealthUrl>) {
             Some(Ok(url)) => Probe::Url(url),
             Some(Err(bad)) => return Err(error(&["health"], &bad.to_string())),
@@ -228,6 +261,12 @@ impl Options {
             node: config.node.name.clone(),
             mount,
             options,
+            every_machine: self.every_machine,
+            once: self.once.clone(),
+            release_command: self
+                .release_command
+                .clone()
+                .map(|text| ReleaseCommand { text, service: self.release_service.clone() }),
             write_behind: self.write_behind,
             version: self.app_version.clone(),
             workload: self.workload(command).map_err(usage)?,

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
+use std::process::Command;
 
 use super::properties::words;
 use super::unit::{Unit, systemctl};
@@ -73,6 +74,17 @@ impl Unit {
             all.extend(parse_file(&fs::read_to_string(path).unwrap_or_default()));
         }
         Ok(all)
+    }
+
+    /// Gives a command the variables and the working directory that the service's own processes get.
+    pub fn lend_surroundings(&self, command: &mut Command) -> io::Result<()> {
+        let shown = self.show("WorkingDirectory,StateDirectory")?;
+        if let Ok(state) = std::env::join_paths(shown.state_directories()) {
+            command.env("STATE_DIRECTORY", state);
+        }
+        let directory = Some(shown.working_directory()).filter(|it| it.is_absolute());
+        command.envs(self.environment()?).current_dir(directory.unwrap_or("/".as_ref()));
+        Ok(())
     }
 }
 

@@ -288,7 +288,7 @@ impl Units {
 
     /// The user that should own the files which the units see at `path`. Returns `None` if that is root, or
     /// if systemd sets the owner itself, as it does for a state directory.
-    fn owner_of(&self, path: &Path) -> io::Result<Option<User>> {
+    pub(crate) fn owner_of(&self, path: &Path) -> io::Result<Option<User>> {
         let services = self.all().filter(|unit| unit.is_service());
         let shown =
             services.map(|unit| unit.show("User,DynamicUser,StateDirectory,WorkingDirectory"));

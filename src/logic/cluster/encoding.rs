@@ -11,7 +11,8 @@ use litefs_py_base::ClusterVersion;
 
 /// "litefs-py cluster state".
 const MAGIC: [u8; 8] = *b"LFSPYCST";
-/// This format has the applications' saved states behind all that format 7 has.
+/// This format has the applications' saved states behind all that format 7 has. If any application runs on every machine,
+/// the instances follow.
 const FORMAT: u32 = 8;
 const FORMAT_7: u32 = 7;
 const HEADER: usize = 16;
@@ -41,13 +42,14 @@ impl State {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let header = |format: u32| [&MAGIC[..], &format.to_be_bytes(), &[0; 4]].concat();
+        let saved = self.applications.saved_states();
+        let instances = self.applications.all_instances();
         let encoded = if self.version < ClusterVersion::V6 {
             postcard::serialize_with_flavor(self, header(FORMAT_7))
+        } else if instances.is_empty() {
+            postcard::serialize_with_flavor(&(self, saved), header(FORMAT))
         } else {
-            postcard::serialize_with_flavor(
-                &(self, self.applications.saved_states()),
-                header(FORMAT),
-            )
+            postcard::serialize_with_flavor(&(self, saved, instances), header(FORMAT))
         };
         // Encoding into memory cannot fail, because every map knows its length. If it did, `decode` would refuse the
         // empty result.
@@ -81,12 +83,7 @@ impl State {
             return Err(DecodeError::Checksum { expected, found });
         }
         let decoded = match version {
-            FORMAT => {
-                postcard::take_from_bytes::<(Self, _)>(body).map(|((mut state, saved), rest)| {
-                    Arc::make_mut(&mut state.applications).set_saved_states(saved);
-                    (state, rest)
-                })
-            }
+            FORMAT => Self::take_present_format(body),
             FORMAT_7 => postcard::take_from_bytes::<Self>(body),
             old => old_formats::decode(old, body),
         };
@@ -98,6 +95,21 @@ impl State {
             return Err(DecodeError::Content("its parts contradict each other".into()));
         }
         Ok(state)
+    }
+
+    /// Decodes the body of a state in the present format, and also returns the bytes that are left.
+    fn take_present_format(
+        body: &[u8],
+    ) -> Result<(Self, &[u8]), litefs_py_base::binary::DecodeError> {
+        let ((mut state, saved), rest) = postcard::take_from_bytes::<(Self, _)>(body)?;
+        let applications = Arc::make_mut(&mut state.applications);
+        applications.set_saved_states(saved);
+        if rest.is_empty() {
+            return Ok((state, rest));
+        }
+        let (instances, rest) = postcard::take_from_bytes(rest)?;
+        applications.set_instances(instances);
+        Ok((state, rest))
     }
 }
 

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::applications::{ApplicationChange, OperationStep};
+use super::applications::{ApplicationChange, OperationStep, Step};
 use super::{Authority, Claims, Cursors, Imported, LeaseChange, Refused, Registration};
 use litefs_py_base::EngineKind;
 use litefs_py_base::approvals::Approval;
@@ -170,10 +170,19 @@ impl Change {
     #[must_use]
     pub fn needed_version(&self) -> ClusterVersion {
         match self {
-            Self::Application(ApplicationChange::Operation {
-                step: OperationStep::Request { action: OperationAction::SaveState { .. }, .. },
-                ..
-            }) => ClusterVersion::V6,
+            Self::Application(
+                ApplicationChange::Operation {
+                    step:
+                        OperationStep::Request {
+                            action: OperationAction::SaveState { .. } | OperationAction::Roll { .. },
+                            ..
+                        },
+                    ..
+                }
+                | ApplicationChange::Step {
+                    step: Step::EveryMachine(_) | Step::Instance(..), ..
+                },
+            ) => ClusterVersion::V6,
             Self::Settings(_)
             | Self::Cursors(_)
             | Self::Claims(_)

@@ -16,11 +16,11 @@ use super::leader::Leader;
 use super::messages::{Heard, keeps_changing, unavailable};
 use super::write_behind::WriteBehind;
 use crate::parts::Parts;
-use litefs_py_base::NodeId;
 use litefs_py_base::applications::{
     ApplicationError, ClientSources, GuardAnswer, GuardFindings, GuardReport, InstanceReport,
 };
 use litefs_py_base::engine::{ProblemKind, SafetyProblem};
+use litefs_py_base::{ClusterVersion, NodeId};
 use litefs_py_commit::AllDatabases;
 use litefs_py_files::Files;
 use litefs_py_logic::cluster::applications::{Applications, Fenced, Grant, Guard, Report};
@@ -37,6 +37,9 @@ const WARNING_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// How long one report waits for this node to catch up. The next one waits again.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a new client waits for this node to show all commits, before it is sent elsewhere or waits again.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A node that is further behind gets no grant.
 const LAG_MAX: Duration = Duration::from_secs(2);
@@ -144,7 +147,7 @@ impl Guards {
     /// answer and no grant can be released, so there is nothing to wait for.
     fn awaited(&self) -> Option<String> {
         let all = self.leader.applications();
-        let (name, _) = all.all().find(|(_, one)| one.holder() == Some(self.me))?;
+        let (name, _) = all.all().find(|(_, one)| one.grant_on(self.me).is_some())?;
         self.membership.reaches_majority().then(|| name.clone())
     }
 
@@ -152,7 +155,7 @@ impl Guards {
     /// instance of another epoch. The connection counts among the open requests from now on.
     pub fn address_of(&self, name: &str, epoch: u64, port: usize) -> Option<InstancePort> {
         let all = self.leader.applications();
-        all.get(name).filter(|application| !application.is_ending())?;
+        all.get(name).filter(|application| !application.is_ending_on(self.me))?;
         all.holder_in(name, epoch)?;
         let ready = InstanceReport::Running { epoch, is_ready: true };
         let guards = self.by_name.lock();
@@ -167,6 +170,26 @@ impl Guards {
             dropped_clients: Arc::clone(dropped_clients),
             exchange: requests.follow(),
         })
+    }
+
+    /// Waits until this node shows all that was committed in an application's directory before the call. A client then
+    /// finds what it has written through the instance of another machine.
+    pub async fn barrier(&self, name: &str) -> Result<()> {
+        let all = self.leader.applications();
+        let application =
+            all.get(name).ok_or_else(|| ApplicationError::Unknown(name.to_owned()))?;
+        let pass = async {
+            let visibility = self.databases.visibility();
+            let index = visibility
+                .until_applied(BARRIER_TIMEOUT)
+                .await
+                .map_err(|error| unavailable(&error))?;
+            visibility.until_directory_shows(&application.options.directory, index).await;
+            self.files.cache.until_cache_is_current().await.map_err(|error| unavailable(&error))
+        };
+        timeout(BARRIER_TIMEOUT, pass)
+            .await
+            .map_err(|_| unavailable("this node is behind its leader"))?
     }
 
     pub fn request_restart(&self, name: &str, epoch: u64) {
@@ -331,6 +354,12 @@ impl Guards {
         if let Some(preferred) = options.preferred.as_deref().filter(|_| is_new) {
             self.leader.member(preferred)?;
         }
+        if report.every_machine {
+            let version = self.leader.raft.cluster_version();
+            version
+                .require(ClusterVersion::V6, "--every-machine")
+                .map_err(|error| unavailable(&error))?;
+        }
         let is_preferred = options.preferred.as_ref() == Some(&self.name);
         let is_fit = !self.databases.shared().is_read_only()
             && !self.databases.is_catching_up()
@@ -342,6 +371,7 @@ impl Guards {
             name: name.to_owned(),
             node: self.me,
             options,
+            every_machine: report.every_machine,
             guard: Guard { version, is_preferred },
             instance,
             is_leaving,
@@ -352,6 +382,7 @@ impl Guards {
             fenced: None,
             with: report.findings.iter().flat_map(|findings| findings.with.clone()).collect(),
             revision: report.findings.as_ref().and_then(|findings| findings.revision),
+            definition: report.findings.as_ref().and_then(|findings| findings.definition.clone()),
             left_behind: report.findings.as_ref().and_then(|it| it.left_behind.first().cloned()),
             holds_clients: report
                 .findings
@@ -364,8 +395,10 @@ impl Guards {
         let all = self.leader.applications();
         let Some(application) = all.get(&report.name) else { return Ok(()) };
         let InstanceReport::Idle { last_epoch, .. } = &report.instance else { return Ok(()) };
-        let is_ending = |grant: &Grant| grant.node == report.node && grant.epoch <= *last_epoch;
-        let Some(grant) = application.grant.filter(is_ending) else { return Ok(()) };
+        let is_ending = |grant: &Grant| grant.epoch <= *last_epoch;
+        let Some(grant) = application.grant_on(report.node).filter(is_ending) else {
+            return Ok(());
+        };
         // This runs on a thread of its own, because a publication must not be cancelled halfway.
         let files = Arc::clone(&self.files);
         let directory = application.options.directory.clone();
@@ -457,8 +490,13 @@ impl Guards {
         let files = Arc::clone(&self.files);
         let databases = Arc::clone(&self.databases);
         let directory = report.options.directory.clone();
+        let every_machine = report.every_machine;
         let prepare = async move {
             databases.visibility().until_directory_shows(&directory, epoch).await;
+            // The locks in the directory are those of the other machines' instances.
+            if every_machine {
+                return Ok(());
+            }
             files.epochs.begin_epoch(&directory).await.map_err(|error| error.to_string())
         };
         let preparation = prepare.boxed().shared();

@@ -16,13 +16,13 @@ use super::messages::{
 use crate::health::HealthView;
 use crate::parts::Parts;
 use litefs_py_base::NodeId;
-use litefs_py_base::applications::{ApplicationAction, ApplicationError, GuardAnswer};
+use litefs_py_base::applications::{ApplicationAction, ApplicationError};
 use litefs_py_base::approvals::Approval;
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_commit::AllDatabases;
 use litefs_py_logic::cluster::applications::{
-    Application, ApplicationChange, Applications, Conflict, Decision, Goal, OperationConflict,
-    OperationStep, Report, Scheduler, Step,
+    ApplicationChange, Applications, Conflict, Decision, Goal, OperationConflict, OperationStep,
+    Report, Scheduler, Step,
 };
 use litefs_py_logic::cluster::{Change, Refused};
 use litefs_py_members::{ChangeFailure, Membership, NodeGroup, Peers};
@@ -276,8 +276,7 @@ impl Leader {
                 self.decide(|scheduler, now, all| scheduler.hear(now, all, report))?;
             let decision =
                 decision.map_err(|conflict| refused(&format!("run {}", report.name), &conflict))?;
-            let application = all.get(&report.name);
-            let index = application.map_or(0, |application| application.index);
+            let index = all.get(&report.name).map_or(0, |application| application.index);
             let epoch = match decision {
                 Decision::Change(change) => {
                     self.commit(term, change).await?;
@@ -287,15 +286,8 @@ impl Leader {
                 Decision::Renew(epoch) => self.confirm(term).await.map(|()| Some(epoch))?,
                 Decision::Wait => None,
             };
-            let is_ending = application.is_some_and(Application::is_ending);
-            return Ok(Heard::Guard(GuardAnswer {
-                epoch,
-                is_ending,
-                index,
-                is_on_trial: all.withholds_clients(&report.name, report.revision),
-                revision: self.approval(&report.name).map(|approval| approval.revision),
-                ..GuardAnswer::default()
-            }));
+            let revision = self.approval(&report.name).map(|approval| approval.revision);
+            return Ok(Heard::Guard(report.answer(&all, epoch, revision)));
         }
         Err(keeps_changing())
     }

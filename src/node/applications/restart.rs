@@ -1,6 +1,6 @@
 //! Restarts an instance within its epoch, so it stays on its machine, and an interrupted command leaves nothing stopped.
 //!
-//! The active machine's node puts the request into its answers to the guard, which reports the last one that it has seen
+//! The node of its machine puts the request into its answers to the guard, which reports the last one that it has seen
 //! when it starts an instance.
 
 use std::time::Duration;
@@ -22,7 +22,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 type Result<T> = std::result::Result<T, ApplicationError>;
 
 calls! {
-    /// To the active machine. It answers when the new instance is ready, or when the time has passed.
+    /// To the machine of an instance. It answers when the new instance is ready, or when the time has passed.
     pub RestartCall = 110: Json<RestartRequest> => Json<Result<()>>;
 }
 
@@ -34,8 +34,12 @@ pub struct RestartRequest {
 }
 
 impl RestartRequest {
-    /// Returns the node that has to carry it out, too.
-    pub fn new(leader: &Leader, name: &str, time: Duration) -> Result<(Self, NodeId)> {
+    /// A request for each instance, with the node that has to carry it out.
+    pub fn for_instances(
+        leader: &Leader,
+        name: &str,
+        time: Duration,
+    ) -> Result<Vec<(Self, NodeId)>> {
         let all = leader.applications();
         let application = all.get(name).ok_or_else(|| ApplicationError::Unknown(name.into()))?;
         if let Some(operation) = all.operation(name) {
@@ -43,7 +47,11 @@ impl RestartRequest {
             return Err(ApplicationError::Refused(format!("cannot restart {name}: {conflict}")));
         }
         let state = application.state();
-        let Some(grant) = application.grant.filter(|_| !application.is_ending()) else {
+        let staying = application.all_grants().filter(|it| !application.is_ending_on(it.node));
+        let requests: Vec<_> = staying
+            .map(|it| (Self { name: name.to_owned(), epoch: it.epoch, time }, it.node))
+            .collect();
+        if requests.is_empty() {
             let advice = if state == ApplicationState::Stopped {
                 format!("litefs-py app start {name} starts it")
             } else {
@@ -51,8 +59,8 @@ impl RestartRequest {
             };
             let why = format!("cannot restart {name}: it is {}; {advice}", state.word());
             return Err(ApplicationError::Refused(why));
-        };
-        Ok((Self { name: name.to_owned(), epoch: grant.epoch, time }, grant.node))
+        }
+        Ok(requests)
     }
 
     pub async fn send(&self, leader: &Leader, node: NodeId) -> Result<()> {

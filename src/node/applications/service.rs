@@ -25,7 +25,7 @@ use litefs_py_api::{self as api, ByteStream, Tunnel, TunnelRequest};
 use litefs_py_base::NodeId;
 use litefs_py_base::applications::{
     ApplicationAction, ApplicationError, ApplicationLog, ApplicationState, ApplicationStatus,
-    GuardAnswer, GuardFindings, GuardReport, LogRequest, SettleRequest, Settled,
+    GuardAnswer, GuardFindings, GuardReport, InstanceStatus, LogRequest, SettleRequest, Settled,
 };
 use litefs_py_base::approvals::Approvals;
 use litefs_py_base::engine::{BoxedFuture, SafetyProblem};
@@ -54,7 +54,13 @@ pub struct ApplicationService {
 }
 
 /// Whether the application has reached a state that may last.
-fn is_settled(application: &Application) -> bool {
+fn is_settled(all: &Applications, name: &str) -> bool {
+    let Some(application) = all.get(name) else { return true };
+    if let Some(instances) = all.instance_statuses(name) {
+        let is_moving = application.is_ending() || application.holder().is_none();
+        let awaits_active = application.state() == ApplicationState::Running && is_moving;
+        return !awaits_active && !instances.values().any(InstanceStatus::is_changing);
+    }
     match application.state() {
         ApplicationState::Running | ApplicationState::Stopped | ApplicationState::Failed => true,
         ApplicationState::Waiting => application.candidates().next().is_none(),
@@ -173,12 +179,12 @@ impl ApplicationService {
         let deadline = Instant::now() + time;
         let logged = self.leader.ask_to_act(&Act { name: name.to_owned(), action }).await?;
         self.catch_up(logged, deadline).await?;
-        let settles = |all: &Applications| all.get(name).is_none_or(is_settled);
+        let settles = |all: &Applications| is_settled(all, name);
         // After a timeout, the returned status shows the progress.
         let _ = timeout_at(deadline, self.leader.until(settles)).await;
         let all = self.leader.applications();
         if let Some(stopped) =
-            all.get(name).filter(|one| one.goal == Goal::Stop && one.grant.is_none())
+            all.get(name).filter(|one| one.goal == Goal::Stop && !one.is_granted())
         {
             self.guards()?.close_epoch(&stopped.options.directory).await?;
         }
@@ -214,7 +220,7 @@ impl ApplicationService {
         let logged =
             self.leader.ask_to_operate(&Operate { name: name.to_owned(), worker, action }).await?;
         self.catch_up(logged, deadline).await?;
-        let has_stopped = |all: &Applications| all.get(name).is_none_or(|one| one.grant.is_none());
+        let has_stopped = |all: &Applications| !all.get(name).is_some_and(Application::is_granted);
         // After a timeout, the worker asks again.
         if is_pause
             && let Ok(all) = timeout_at(deadline, self.leader.until(has_stopped)).await
@@ -231,7 +237,7 @@ impl ApplicationService {
         let logged = self.leader.ask_to_drain(&Drain { node, is_drained: true }).await?;
         self.catch_up(logged, deadline).await?;
         let is_empty = |all: &Applications| {
-            all.all().all(|(_, one)| one.holder() != Some(node) && is_settled(one))
+            all.all().all(|(name, one)| one.grant_on(node).is_none() && is_settled(all, name))
         };
         let emptied = timeout_at(deadline, self.leader.until(is_empty)).await;
         emptied.map_err(|_| {
@@ -333,6 +339,10 @@ impl api::Applications for ApplicationService {
         Box::pin(async move { self.guards()?.report(name, report).await })
     }
 
+    fn barrier<'a>(&'a self, name: &'a str) -> BoxedFuture<'a, Result<()>> {
+        Box::pin(async move { self.guards()?.barrier(name).await })
+    }
+
     fn settle(&self, request: SettleRequest) -> BoxedFuture<'_, Result<Settled>> {
         Box::pin(async move { self.guards()?.write_behind.settle(request).await })
     }
@@ -380,13 +390,14 @@ impl api::Applications for ApplicationService {
     ) -> BoxedFuture<'a, Result<ApplicationStatus>> {
         Box::pin(async move {
             let deadline = Instant::now() + time;
-            let (request, node) = RestartRequest::new(&self.leader, name, time)?;
-            if node == self.peers.me() {
-                self.restart_here(&request).await?;
-            } else {
-                request.send(&self.leader, node).await?;
+            for (request, node) in RestartRequest::for_instances(&self.leader, name, time)? {
+                if node == self.peers.me() {
+                    self.restart_here(&request).await?;
+                } else {
+                    request.send(&self.leader, node).await?;
+                }
             }
-            let settled = self.leader.until(|all| all.get(name).is_none_or(is_settled));
+            let settled = self.leader.until(|all| is_settled(all, name));
             let all = timeout_at(deadline, settled).await;
             self.describe(&all.unwrap_or_else(|_| self.leader.applications()), name)
         })

@@ -38,7 +38,11 @@ fn holders(leader: &Leader) -> BTreeSet<NodeId> {
     let all = leader.applications();
     let me = leader.peers.me();
     let guarded = all.all().filter(|(_, one)| one.guards.contains_key(&me));
-    guarded.filter_map(|(_, one)| one.holder()).filter(|holder| *holder != me).collect()
+    guarded
+        .flat_map(|(_, one)| one.all_grants())
+        .map(|grant| grant.node)
+        .filter(|holder| *holder != me)
+        .collect()
 }
 
 impl SpareConnections {

@@ -21,7 +21,7 @@ pub fn describe(
         name: name.to_owned(),
         state: application.state(),
         node: application.holder().as_ref().map(name_of),
-        epoch: application.grant.map(|grant| grant.epoch),
+        epoch: application.active_grant().map(|grant| grant.epoch),
         grants: application.grants,
         guards: application.guards.keys().map(name_of).collect(),
         standbys: all.standbys(application).iter().map(name_of).collect(),
@@ -35,6 +35,9 @@ pub fn describe(
         release: newest.map(|release| Release { software: String::new(), ..release.clone() }),
         operation: all.operation(name).map(|operation| describe_operation(operation, members)),
         is_halted: application.goal == Goal::Halt,
+        instances: all
+            .instance_statuses(name)
+            .map(|by_node| by_node.iter().map(|(node, one)| (name_of(node), *one)).collect()),
     }
 }
 

@@ -156,6 +156,10 @@ pub async fn serve(leader: &Leader, guards: &Guards, mut connection: Connection)
         let mut instance = onward.into_stream();
         return copy_bidirectional(&mut client, &mut instance).await.ok().map(drop);
     }
+    let all = leader.applications();
+    if all.get(name).is_some_and(|it| it.instances.is_some() && !it.options.keep_running) {
+        guards.barrier(name).await.ok()?;
+    }
     // The gate is taken first, because the node drops it when the epoch ends.
     let gate = guards.write_behind.gate(epoch);
     let port = guards.address_of(name, epoch, wishes.port)?;

@@ -172,10 +172,24 @@ fn applications(status: &Status, conditions: &Conditions) -> Vec<Problem> {
     let mut found = Vec::new();
     for one in &status.applications {
         found.extend(application(one, status, conditions));
+        found.extend(failed_instances(one));
         found.extend(separation(one, status));
     }
     found.extend(served_application(conditions));
     found
+}
+
+/// The machines on which an application fails, while it serves clients on others.
+fn failed_instances(application: &ApplicationStatus) -> Option<Problem> {
+    let ApplicationStatus { name, state, instances, failure, .. } = application;
+    let failed =
+        instances.iter().flatten().filter(|(_, one)| one.state == ApplicationState::Failed);
+    let nodes: Vec<_> = failed.map(|(node, _)| node.as_str()).collect();
+    (*state == ApplicationState::Running && !nodes.is_empty()).then(|| {
+        let last = failure.as_ref().map_or_default(|why| format!("; it last failed {why}"));
+        let text = format!("{name}: it does not work on {}{last}", nodes.join(", "));
+        Problem::new(Kind::ApplicationUnhealthy, name, text)
+    })
 }
 
 /// The outage of the application that `litefs-py serve` runs on every member. A start on all of them is none.
@@ -217,7 +231,8 @@ fn separation(application: &ApplicationStatus, status: &Status) -> Option<Proble
 
 /// Rule 159: an application that an operation keeps from its clients is never safe.
 fn operation(ApplicationStatus { name, operation, .. }: &ApplicationStatus) -> Option<Problem> {
-    let operation = operation.as_ref().filter(|it| it.phase != OperationPhase::Preparing)?;
+    let serves = |phase| matches!(phase, OperationPhase::Preparing | OperationPhase::Rolling);
+    let operation = operation.as_ref().filter(|it| !serves(it.phase))?;
     let kind = operation.kind.word();
     Some(match &operation.trouble {
         Some(why) => {

@@ -102,7 +102,9 @@ impl World {
                 keep_running: false,
             },
             guard: Guard { version: None, is_preferred: node == 0 },
+            every_machine: false,
             revision: None,
+            definition: None,
             holds_clients: false,
             left_behind: None,
             instance: match instance {

@@ -33,6 +33,12 @@ impl History {
         self.releases.iter().rfind(|release| release.has_taken_effect())
     }
 
+    /// The release whose definition is the approved one. It may still be on trial, or rolling.
+    pub(super) fn in_effect(&self) -> Option<&Release> {
+        let tried = self.operation.as_ref().filter(|operation| operation.awaits_verdict());
+        tried.map(|operation| &operation.release).or_else(|| self.present())
+    }
+
     pub(super) fn expire(&mut self, kept_from: u64) {
         let kept_from = self.present().map_or(kept_from, |present| present.number.min(kept_from));
         self.releases.retain(|release| release.number >= kept_from);

@@ -67,7 +67,7 @@ pub enum OperationStep {
     },
     /// The new release is about to get a grant.
     Start(Exposure),
-    /// Its instance has passed its first check.
+    /// Its instance has passed its first check. If it rolls, all its instances have.
     Pass,
     Fail {
         why: String,
@@ -121,6 +121,16 @@ impl Operation {
     /// Whether the new release is in effect, and clients have to wait.
     pub fn is_on_trial(&self) -> bool {
         matches!(self.phase, OperationPhase::Trial | OperationPhase::Verifying)
+    }
+
+    /// Whether the instances are being replaced one after the other.
+    pub fn is_rolling(&self) -> bool {
+        self.phase == OperationPhase::Rolling
+    }
+
+    /// Whether the new release is in effect, and the leader decides whether it stays.
+    pub(super) fn awaits_verdict(&self) -> bool {
+        self.is_on_trial() || self.is_rolling()
     }
 
     /// Whether the data have to be brought back, and nobody is doing that.

@@ -3,11 +3,14 @@
 //! Each leader has a scheduler of its own, for one term. Renewals are only in its memory. The caller supplies the time,
 //! and proposes the changes in that term alone.
 
+mod every_machine;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::instances::InstanceStep;
 use super::operation::{Exposure, Operation, OperationStep, Worker};
 use super::table::{
     Application, ApplicationChange, Applications, Conflict, FAILURES_MAX, Goal, Grant, Guard, Move,
@@ -15,7 +18,7 @@ use super::table::{
 };
 use super::ties::{Partners, Ties};
 use super::trials::{self, Trials};
-use litefs_py_base::applications::{ApplicationOptions, InstanceReport};
+use litefs_py_base::applications::{ApplicationOptions, GuardAnswer, InstanceReport};
 use litefs_py_base::releases::OperationPhase;
 use litefs_py_base::{NodeId, TransactionId};
 
@@ -71,6 +74,9 @@ pub struct Report {
     pub name: String,
     pub node: NodeId,
     pub options: ApplicationOptions,
+    /// The application runs on every machine at once.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub every_machine: bool,
     pub guard: Guard,
     pub instance: InstanceReport,
     pub is_leaving: bool,
@@ -92,6 +98,9 @@ pub struct Report {
     /// The revision of the guard's definition.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
+    /// The id of the guard's definition.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub definition: Option<String>,
     /// The guard can keep all clients from an instance that is on trial.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub holds_clients: bool,
@@ -103,6 +112,33 @@ pub struct Report {
 impl Report {
     fn has_fault(&self) -> bool {
         self.is_cut_off || self.has_disk_fault
+    }
+
+    /// The option in which the guard differs from the application.
+    fn first_difference(&self, application: &Application) -> Option<&'static str> {
+        let has_other_mode = self.every_machine != application.instances.is_some();
+        let of_mode = has_other_mode.then_some("--every-machine");
+        application.options.first_difference(&self.options).or(of_mode)
+    }
+
+    /// The leader's answer to this report. `epoch` is that of the grant which it has renewed, and `revision` is that of the
+    /// application's approval.
+    pub fn answer(
+        &self,
+        all: &Applications,
+        epoch: Option<u64>,
+        revision: Option<u64>,
+    ) -> GuardAnswer {
+        let application = all.get(&self.name);
+        let answer = GuardAnswer {
+            epoch,
+            is_ending: application.is_some_and(|it| it.is_ending_on(self.node)),
+            index: application.map_or(0, |it| it.index),
+            is_on_trial: all.withholds_clients(&self.name, self.node, self.revision),
+            revision,
+            ..GuardAnswer::default()
+        };
+        every_machine::complete_answer(all, self, answer)
     }
 }
 
@@ -147,6 +183,8 @@ pub struct Scheduler {
     expired: BTreeSet<u64>,
     /// What the last report of each application's holder has said about data outside the mount.
     left_behind: BTreeMap<String, String>,
+    /// Since when the machine whose turn it is has had no instance, for each application that runs on every machine.
+    vacant_turns: BTreeMap<String, Duration>,
     ties: Ties,
     trials: Trials,
 }
@@ -157,8 +195,8 @@ fn change(name: &str, application: &Application, step: Step) -> ApplicationChang
 
 /// Rule 61: the first failure moves the application at once, so that a broken machine does not keep it down. Each
 /// further one doubles the pause, up to 8 s.
-fn backoff(application: &Application) -> Duration {
-    match application.failure_count() {
+fn backoff(failure_count: u32) -> Duration {
+    match failure_count {
         0 | 1 => Duration::ZERO,
         count => BACKOFF_UNIT * 2_u32.pow((count - 1).min(5)),
     }
@@ -172,6 +210,7 @@ impl Scheduler {
             phases: BTreeMap::new(),
             expired: BTreeSet::new(),
             left_behind: BTreeMap::new(),
+            vacant_turns: BTreeMap::new(),
             ties: Ties::default(),
             trials: Trials::default(),
         }
@@ -217,7 +256,7 @@ impl Scheduler {
         if !report.is_leaving {
             self.ties.note(name, &report.with);
         }
-        let grant = application.grant.filter(|grant| grant.node == report.node);
+        let grant = application.grant_on(report.node);
         // Rule 158: a guard may find only during the trial that it cannot keep all clients away.
         let is_held = |it: &Operation| it.is_on_trial() && it.exposure == Exposure::Held;
         if grant.is_some()
@@ -234,20 +273,31 @@ impl Scheduler {
             && *last_epoch >= grant.epoch
         {
             let failure = failure.clone().filter(|_| *last_epoch == grant.epoch);
+            if application.instances.is_some() {
+                self.note(now, report, Standby::Unavailable);
+                return Ok(Decision::Change(every_machine::release(
+                    all,
+                    application,
+                    report,
+                    failure,
+                )));
+            }
             return take(Step::Release { failure });
         }
         if grant.is_none() && all.is_outdated(name, report.revision) {
             self.note(now, report, Standby::Unavailable);
             return Ok(Decision::Wait);
         }
-        if let Some(flag) = application.options.first_difference(options) {
+        if let Some(flag) = report.first_difference(application) {
             if application.guards.keys().any(|node| *node != report.node) {
                 return Err(Conflict::Options(flag));
             }
             all.check_options(name, options)?;
             // The previous guard on this machine may have left a grant, which this one will release.
-            return if grant.is_some() {
+            return if application.is_granted() {
                 Ok(Decision::Wait)
+            } else if application.options == *options {
+                take(Step::EveryMachine(report.every_machine))
             } else {
                 take(Step::Configure(options.clone()))
             };
@@ -274,6 +324,10 @@ impl Scheduler {
         };
         self.note(now, report, Standby::Available);
         let name = &report.name;
+        if let Some(instance) = application.instance_on(report.node) {
+            let due = every_machine::follow_instance(all, application, instance, report, is_ready);
+            return due.map_or(Decision::Renew(grant.epoch), Decision::Change);
+        }
         match &report.left_behind {
             Some(path) => self.left_behind.insert(name.clone(), path.clone()),
             None => self.left_behind.remove(name),
@@ -312,9 +366,16 @@ impl Scheduler {
             return if known.is_some() { take(Step::Leave(node)) } else { Decision::Wait };
         }
         // A machine with a fault is no standby, but it is better than none.
-        let is_listed = !report.has_fault()
-            || (application.grant.is_none()
-                && self.choose(now, all, name, None).is_none_or(|best| self.has_fault(name, best)));
+        let is_listed = match &application.instances {
+            _ if !report.has_fault() => true,
+            Some(instances) => !report.has_disk_fault || instances.ready().next().is_none(),
+            None => {
+                application.grant.is_none()
+                    && self
+                        .choose(now, all, name, None)
+                        .is_none_or(|best| self.has_fault(name, best))
+            }
+        };
         if !is_listed && known.is_some() {
             return take(Step::Leave(node));
         }
@@ -326,21 +387,49 @@ impl Scheduler {
         if is_idle && application.is_fenced(node) {
             return first.map_or(Decision::Fence, |first| take(Step::Unfence(first)));
         }
-        let is_vacant = application.grant.is_none() && application.goal == Goal::Run;
-        if !is_vacant || self.choose(now, all, name, Some(node)) != Some(node) {
-            return Decision::Wait;
-        }
-        let has_failed = application.failures_on(node) > 0;
-        if has_failed && self.phase_age(now, name, application) < backoff(application) {
-            return Decision::Wait;
-        }
-        if report.revision.is_some() && self.awaits_home(now, (name, application), node) {
+        let may_start = match &application.instances {
+            _ if application.goal != Goal::Run => false,
+            Some(instances) => self.may_start_instance(now, all, (application, instances), report),
+            None => self.may_take_over(now, all, application, report),
+        };
+        if !may_start {
             return Decision::Wait;
         }
         let trial = all.operation(name).filter(|operation| operation.is_on_trial());
+        let grant = |first| match application.instances {
+            // A trial covers the services that run once, too.
+            Some(_) => {
+                let definition = report.definition.clone();
+                Step::Instance(
+                    node,
+                    InstanceStep::Grant { first, definition, is_active: trial.is_some() },
+                )
+            }
+            None => Step::Grant(first),
+        };
         trial
             .and_then(|operation| Self::before_trial(all, application, operation, report))
-            .unwrap_or_else(|| first.map_or(Decision::Fence, |first| take(Step::Grant(first))))
+            .unwrap_or_else(|| first.map_or(Decision::Fence, |first| take(grant(first))))
+    }
+
+    /// Whether this guard gets the grant of an application that runs on one machine at a time.
+    fn may_take_over(
+        &mut self,
+        now: Duration,
+        all: &Applications,
+        application: &Application,
+        Report { name, node, revision, .. }: &Report,
+    ) -> bool {
+        if application.grant.is_some() || self.choose(now, all, name, Some(*node)) != Some(*node) {
+            return false;
+        }
+        let has_failed = application.failures_on(*node) > 0;
+        if has_failed
+            && self.phase_age(now, name, application) < backoff(application.failure_count())
+        {
+            return false;
+        }
+        revision.is_none() || !self.awaits_home(now, (name, application), *node)
     }
 
     /// Whether the guard of the machine on which the application ran is alive, and may be about to be listed again.
@@ -383,8 +472,9 @@ impl Scheduler {
         self.heard.retain(|(name, _), _| all.get(name).is_some());
         self.phases.retain(|name, _| all.get(name).is_some());
         let epochs: BTreeSet<u64> =
-            all.all().filter_map(|(_, one)| Some(one.grant?.epoch)).collect();
+            all.all().flat_map(|(_, one)| one.all_grants()).map(|grant| grant.epoch).collect();
         self.expired.retain(|epoch| epochs.contains(epoch));
+        self.vacant_turns.retain(|name, _| all.get(name).is_some());
         self.ties.forget_removed(all);
         self.trials.forget_ended(all);
         let mut changes = Vec::new();
@@ -394,6 +484,10 @@ impl Scheduler {
         }
         let mut followers = Vec::new();
         for (name, application) in all.all() {
+            if let Some(due) = self.due_for_instances(now, all, name, application) {
+                changes.push(due);
+                continue;
+            }
             let Some(step) = self.due_step(now, all, name, application) else { continue };
             if let Step::Move(planned) = step {
                 followers.extend(self.followers(all, name, planned));
@@ -424,23 +518,21 @@ impl Scheduler {
         application: &Application,
     ) -> Option<Step> {
         let age = self.phase_age(now, name, application);
-        let limit = Duration::from_millis(application.options.lease_ms) + LEASE_MARGIN;
         if let Some(grant) = application.grant
-            && (self.silence(now, name, grant.node) > limit || self.expired.contains(&grant.epoch))
+            && self.expires(now, (name, application), grant)
         {
-            cov_mark::hit!(silent_grant_expires);
-            self.expired.insert(grant.epoch);
             return Some(Step::Expire);
         }
         let mut guards = application.guards.keys();
-        if let Some(node) = guards.find(|node| self.silence(now, name, **node) > limit) {
+        if let Some(node) = guards.find(|node| self.is_gone(now, (name, application), **node)) {
             return Some(Step::Leave(*node));
         }
         if application.goal == Goal::GiveUp {
             return Some(Step::Start { reset_version: false });
         }
-        let grant = application.grant.filter(|_| !application.is_ending())?;
-        if grant.is_ready && age >= STABLE_TIME && application.last_failure.is_some() {
+        let grant = application.active_grant().filter(|_| !application.is_ending())?;
+        let is_ready = application.all_grants().all(|grant| grant.is_ready);
+        if is_ready && age >= STABLE_TIME && application.last_failure.is_some() {
             return Some(Step::ClearFailures);
         }
         let partners = self.ties.partners(all, name);
@@ -468,6 +560,26 @@ impl Scheduler {
             && self.check_movable(all, name).is_ok();
         (is_wanted || has_better_machine || has_better_disk)
             .then_some(Step::Move(Move { to, is_requested: false }))
+    }
+
+    /// Whether this node's guard has been silent for longer than an instance can outlive its last renewal.
+    fn is_gone(
+        &self,
+        now: Duration,
+        (name, application): (&str, &Application),
+        node: NodeId,
+    ) -> bool {
+        self.silence(now, name, node)
+            > Duration::from_millis(application.options.lease_ms) + LEASE_MARGIN
+    }
+
+    /// Whether the expiry of this grant is due. It is never renewed again then.
+    fn expires(&mut self, now: Duration, named: (&str, &Application), grant: Grant) -> bool {
+        if self.is_gone(now, named, grant.node) {
+            cov_mark::hit!(silent_grant_expires);
+            self.expired.insert(grant.epoch);
+        }
+        self.expired.contains(&grant.epoch)
     }
 
     /// Rule 121: where an application has to move so that its whole group runs on one machine.

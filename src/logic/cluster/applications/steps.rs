@@ -7,14 +7,19 @@
 //! Preparing -> Paused -> (Changing) -> Trial -> (Verifying) -> passed
 //!     |          |           |           |
 //!  no trace  taken back      +-----------+--> Reverting -> taken back
+//!
+//! Preparing -> Rolling -> passed
+//!                 |
+//!             taken back
 //! ```
 
 use super::history::History;
+use super::instances::InstanceGoal;
 use super::operation::{Data, Found, Operation, OperationStep, Retreat, Worker};
 use super::table::{Application, Applications, Goal};
 use litefs_py_base::approvals::Approval;
 use litefs_py_base::releases::{
-    Before, OperationAction, OperationPhase, Release, ReleaseKind, ReleaseOutcome,
+    Before, OperationAction, OperationPhase, Release, ReleaseKind, ReleaseOutcome, SavedState,
 };
 
 /// Why a step of an operation is refused.
@@ -106,6 +111,7 @@ impl Turn<'_> {
         }
         let mut operation = self.history.operation.take().ok_or(OperationConflict::NotWorker)?;
         let is_on_trial = operation.is_on_trial();
+        let awaits_verdict = operation.awaits_verdict();
         match step {
             OperationStep::Request { worker, action, .. } => {
                 return self.obey(operation, *worker, action);
@@ -113,14 +119,14 @@ impl Turn<'_> {
             OperationStep::Start(exposure) if is_on_trial => {
                 operation.exposure = operation.exposure.max(*exposure);
             }
-            OperationStep::Pass if is_on_trial => {
+            OperationStep::Pass if awaits_verdict => {
                 if operation.before != Some(Before::Original) || operation.worker.is_none() {
                     self.end(operation, ReleaseOutcome::Passed);
                     return Ok(());
                 }
                 operation.phase = OperationPhase::Verifying;
             }
-            OperationStep::Fail { why } if is_on_trial => {
+            OperationStep::Fail { why } if awaits_verdict => {
                 self.fail(operation, why);
                 return Ok(());
             }
@@ -128,7 +134,7 @@ impl Turn<'_> {
                 operation.worker = None;
                 if is_on_trial {
                     operation.phase = OperationPhase::Trial;
-                } else if operation.phase != OperationPhase::Reverting {
+                } else if !awaits_verdict && operation.phase != OperationPhase::Reverting {
                     self.fail(operation, "its command has ended, or cannot reach the cluster");
                     return Ok(());
                 }
@@ -215,8 +221,8 @@ impl Turn<'_> {
         action: &OperationAction,
     ) -> Outcome {
         use OperationAction as Action;
-        use OperationPhase::{Changing, Paused, Preparing, Reverting, Trial, Verifying};
-        let is_granted = self.application.as_ref().is_some_and(|it| it.grant.is_some());
+        use OperationPhase::{Changing, Paused, Preparing, Reverting, Rolling, Trial, Verifying};
+        let is_granted = self.application.as_ref().is_some_and(|it| it.is_granted());
         match (action, operation.phase) {
             (Action::Fetched, _) => _ = operation.fetched.insert(worker.node),
             (Action::Claim, _) if operation.is_stuck() && operation.can_revert_on(worker.node) => {
@@ -226,6 +232,7 @@ impl Turn<'_> {
             (Action::Renew | Action::Claim, _)
             | (Action::Pause, Paused | Reverting)
             | (Action::Try, Trial | Verifying)
+            | (Action::Roll { .. }, Rolling)
             | (Action::Fail { .. } | Action::Cancel { .. }, Reverting) => {}
             (Action::Expire { kept_from }, Preparing) => self.history.expire(*kept_from),
             (Action::Offer(offer), Preparing | Paused)
@@ -236,6 +243,10 @@ impl Turn<'_> {
                 operation.offer = Some(offer.clone());
             }
             (Action::Pause, Preparing) => self.pause(&mut operation),
+            (Action::Roll { before, state }, Preparing) => {
+                self.roll(&mut operation)?;
+                self.save(&mut operation, *before, state.as_ref());
+            }
             (
                 Action::Save(_) | Action::SaveState { .. } | Action::Change { .. } | Action::Try,
                 Paused,
@@ -244,14 +255,9 @@ impl Turn<'_> {
             }
             (Action::Save(_) | Action::SaveState { .. }, Paused)
                 if operation.data == Data::Inherited => {}
-            (Action::Save(before) | Action::SaveState { before, .. }, Paused) => {
-                if let Action::SaveState { state, .. } = action {
-                    self.history.saved.insert(operation.release.number, state.clone());
-                }
-                operation.before = Some(*before);
-                if let Before::Backup { at_ms } = before {
-                    operation.release.data_before_ms = Some(*at_ms);
-                }
+            (Action::Save(before), Paused) => self.save(&mut operation, Some(*before), None),
+            (Action::SaveState { before, state }, Paused) => {
+                self.save(&mut operation, Some(*before), Some(state));
             }
             (Action::Change { from_ms }, Paused | Changing) => {
                 self.leave_saved_state(&operation);
@@ -295,13 +301,42 @@ impl Turn<'_> {
         Ok(())
     }
 
+    /// Notes where the data from before the operation are.
+    fn save(
+        &mut self,
+        operation: &mut Operation,
+        before: Option<Before>,
+        state: Option<&SavedState>,
+    ) {
+        self.history.saved.extend(state.map(|state| (operation.release.number, state.clone())));
+        operation.before = before;
+        if let Some(Before::Backup { at_ms }) = before {
+            operation.release.data_before_ms = Some(at_ms);
+        }
+    }
+
+    /// Approves the offered definition while the instances keep running. The leader then replaces one after the other.
+    fn roll(&mut self, operation: &mut Operation) -> Outcome {
+        let can_roll = |it: &&mut &mut Application| {
+            it.instances.is_some() && it.goal == Goal::Run && operation.offer.is_some()
+        };
+        let application =
+            self.application.as_mut().filter(can_roll).ok_or(OperationConflict::OutOfOrder)?;
+        application.start();
+        operation.earlier_grants = application.grants;
+        operation.phase = OperationPhase::Rolling;
+        operation.release.began_ms = self.time_ms;
+        self.approve(operation.release.definition.clone());
+        Ok(())
+    }
+
     fn pause(&mut self, operation: &mut Operation) {
         operation.phase = OperationPhase::Paused;
         operation.release.began_ms = self.time_ms;
         let Some(application) = &mut self.application else { return };
         let has_failed =
             self.history.present().is_some_and(|it| it.outcome == ReleaseOutcome::Failed);
-        let is_ready = application.grant.is_some_and(|grant| grant.is_ready);
+        let is_ready = application.all_grants().any(|grant| grant.is_ready);
         operation.found = if application.goal == Goal::Stop {
             Found::Stopped
         } else if application.goal == Goal::Halt {
@@ -320,7 +355,7 @@ impl Turn<'_> {
     fn try_out(&mut self, mut operation: Operation) {
         let has_guards = self.application.as_ref().is_some_and(|it| !it.guards.is_empty());
         if operation.offer.is_some() {
-            self.approve(operation.release.definition.clone());
+            self.replace_guards(operation.release.definition.clone());
             if operation.found == Found::Halted {
                 operation.found = Found::Broken;
             }
@@ -346,13 +381,19 @@ impl Turn<'_> {
             return;
         }
         operation.release.failure = Some(why.to_owned());
+        // Clients have been writing all the time, so the data stay.
+        if operation.is_rolling() {
+            self.approve(operation.earlier_definition.clone());
+            self.resume(&operation);
+            return self.end(operation, ReleaseOutcome::TakenBack);
+        }
         let retreat = operation.retreat();
         if retreat == Retreat::Nothing {
             return self.end(operation, ReleaseOutcome::Failed);
         }
         if operation.is_on_trial() {
             if operation.offer.is_some() {
-                self.approve(operation.earlier_definition.clone());
+                self.replace_guards(operation.earlier_definition.clone());
             }
             if let Some(application) = &mut self.application {
                 application.version.clone_from(&operation.earlier_version);
@@ -381,8 +422,16 @@ impl Turn<'_> {
         let revision = self.approval.as_ref().map_or(1, |last| last.revision.saturating_add(1));
         *self.approval = Some(Approval { revision, definition });
         self.history.revision = revision;
-        if let Some(application) = &mut self.application {
-            application.guards.clear();
+    }
+
+    /// Approves a definition that all guards have to install at once.
+    fn replace_guards(&mut self, definition: Option<String>) {
+        self.approve(definition);
+        let Some(application) = &mut self.application else { return };
+        application.guards.clear();
+        if let Some(instances) = &mut application.instances {
+            instances.turn = None;
+            instances.by_node.values_mut().for_each(|one| one.goal = InstanceGoal::Reject);
         }
     }
 

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::history::History;
+use super::instances::{InstanceGoal, InstanceStep, Instances};
 use super::operation::{Operation, OperationStep};
 use crate::cluster::Refused;
 use litefs_py_base::app_version::is_older;
@@ -65,8 +66,9 @@ pub struct Application {
     pub options: ApplicationOptions,
     pub goal: Goal,
     pub guards: BTreeMap<NodeId, Guard>,
+    /// The grant that lets one node alone write the directory. An application that runs on every machine never has one.
     pub grant: Option<Grant>,
-    /// The move stays planned until the next grant.
+    /// The move stays planned until a machine next becomes the active one.
     pub planned_move: Option<Move>,
     /// How often it has failed on each node since it last ran well, and the last failure.
     pub failures: BTreeMap<NodeId, u32>,
@@ -79,6 +81,9 @@ pub struct Application {
     pub grants: u64,
     /// The last entry that changed it.
     pub index: u64,
+    /// Only an application that runs on every machine has these. The state stores them at its end.
+    #[serde(skip)]
+    pub instances: Option<Instances>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -106,6 +111,9 @@ pub enum Step {
     },
     GiveUp,
     Forget,
+    /// Says whether the application runs on every machine from now on. No node has a grant at that time.
+    EveryMachine(bool),
+    Instance(NodeId, InstanceStep),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -219,12 +227,14 @@ impl Application {
             first_transactions: BTreeMap::new(),
             grants: 0,
             index: 0,
+            instances: None,
         }
     }
 
     pub fn state(&self) -> ApplicationState {
-        match (self.grant, self.goal) {
-            (Some(_), _) if self.is_ending() => ApplicationState::Stopping,
+        let best = self.all_grants().max_by_key(|it| (!self.is_ending_on(it.node), it.is_ready));
+        match (best, self.goal) {
+            (Some(grant), _) if self.is_ending_on(grant.node) => ApplicationState::Stopping,
             (Some(grant), _) if grant.is_ready => ApplicationState::Running,
             (_, Goal::Run) if self.keeps_failing() => ApplicationState::Failed,
             (Some(_), _) => ApplicationState::Starting,
@@ -245,13 +255,43 @@ impl Application {
         self.failures.values().copied().fold(0, u32::saturating_add)
     }
 
+    /// The grant of each machine that has one.
+    pub fn all_grants(&self) -> impl Iterator<Item = Grant> {
+        let instances = self.instances.iter().flat_map(|all| all.by_node.values());
+        self.grant.into_iter().chain(instances.map(|instance| instance.grant))
+    }
+
+    /// Whether any machine has a grant.
+    pub fn is_granted(&self) -> bool {
+        self.all_grants().next().is_some()
+    }
+
+    pub fn grant_on(&self, node: NodeId) -> Option<Grant> {
+        self.all_grants().find(|grant| grant.node == node)
+    }
+
+    /// The grant of the active machine.
+    pub fn active_grant(&self) -> Option<Grant> {
+        self.grant.or_else(|| self.grant_on(self.instances.as_ref()?.active?))
+    }
+
+    /// The node of the active machine.
     pub fn holder(&self) -> Option<NodeId> {
-        self.grant.map(|grant| grant.node)
+        self.active_grant().map(|grant| grant.node)
     }
 
     /// Whether the holder has to release its grant.
     pub fn is_ending(&self) -> bool {
         self.goal != Goal::Run || self.planned_move.is_some()
+    }
+
+    /// Whether this node has to release its grant.
+    pub fn is_ending_on(&self, node: NodeId) -> bool {
+        match self.instance_on(node) {
+            Some(instance) if instance.goal != InstanceGoal::Run => true,
+            Some(_) if self.holder() != Some(node) => self.goal != Goal::Run,
+            _ => self.is_ending(),
+        }
     }
 
     /// Whether this node's grant has expired, and its guard has not confirmed since that the instance is gone.
@@ -261,7 +301,7 @@ impl Application {
 
     /// While nobody has the grant, all nodes that are not fenced may write.
     pub fn may_write(&self, node: NodeId) -> bool {
-        self.holder().is_none_or(|holder| holder == node) && !self.is_fenced(node)
+        self.grant.is_none_or(|grant| grant.node == node) && !self.is_fenced(node)
     }
 
     pub(super) fn prefers(&self, node: NodeId) -> bool {
@@ -272,8 +312,8 @@ impl Application {
         self.failures.get(&node).copied().unwrap_or(0)
     }
 
-    /// Rule 62: whether this node may get the grant. An older version of the application must not run on migrated data.
-    fn check_candidate(&self, node: NodeId) -> Result<(), Conflict> {
+    /// Rule 62: whether this node may get a grant. An older version of the application must not run on migrated data.
+    pub(super) fn check_version(&self, node: NodeId) -> Result<(), Conflict> {
         let guard = self.guards.get(&node).ok_or(Conflict::NoGuard)?;
         match (&guard.version, &self.version) {
             (Some(own), Some(last)) if is_older(own, last) => {
@@ -284,24 +324,51 @@ impl Application {
         }
     }
 
-    /// The nodes that may get the grant, apart from its holder.
+    /// Whether this node may become the active one. If the application runs on every machine, it has to be ready there.
+    fn check_candidate(&self, node: NodeId) -> Result<(), Conflict> {
+        match &self.instances {
+            Some(instances) if instances.ready().any(|ready| ready == node) => Ok(()),
+            Some(_) => Err(Conflict::NoGuard),
+            None => self.check_version(node),
+        }
+    }
+
+    /// The nodes that may become the active one, apart from the present one.
     pub fn candidates(&self) -> impl Iterator<Item = NodeId> {
         let others = self.guards.keys().copied().filter(|node| Some(*node) != self.holder());
         others.filter(|node| self.check_candidate(*node).is_ok())
     }
 
-    fn grant_to(&mut self, first: TransactionId, epoch: u64) {
-        let node = first.node;
+    /// Ends the planned move, because this node becomes the active one. Returns whether the application is pinned there.
+    pub(super) fn end_move_on(&mut self, node: NodeId) -> bool {
         let is_requested =
             self.planned_move.take().is_some_and(|moved| moved.is_requested && moved.to == node);
-        let is_pinned = is_requested || !self.failures.is_empty();
-        self.grant = Some(Grant { node, epoch, is_ready: false, is_pinned });
-        self.first_transactions.insert(node, Some(first));
+        is_requested || !self.failures.is_empty()
+    }
+
+    /// Counts a new grant, under which the node of this transaction writes from this transaction on.
+    pub(super) fn admit(&mut self, first: TransactionId) {
+        self.first_transactions.insert(first.node, Some(first));
         self.grants = self.grants.saturating_add(1);
-        // The instance may migrate the data as soon as it starts.
+        self.note_version_of(first.node);
+    }
+
+    /// Notes the version that this node is about to start. The instance may migrate the data as soon as it starts.
+    pub(super) fn note_version_of(&mut self, node: NodeId) {
         if let Some(version) = self.guards.get(&node).and_then(|guard| guard.version.clone()) {
             self.version = Some(version);
         }
+    }
+
+    pub(super) fn note_failure(&mut self, node: NodeId, why: &str) {
+        self.failures.insert(node, self.failures_on(node).saturating_add(1));
+        self.last_failure = Some((node, why.to_owned()));
+    }
+
+    /// Keeps a node whose grant has expired from writing.
+    pub(super) fn fence(&mut self, node: NodeId) {
+        self.first_transactions.insert(node, None);
+        self.guards.remove(&node);
     }
 
     /// It starts again where it was, if it can.
@@ -322,22 +389,24 @@ impl Application {
             Step::Configure(options) => self.options = options.clone(),
             Step::Join(node, guard) => _ = self.guards.insert(*node, guard.clone()),
             Step::Leave(node) => _ = self.guards.remove(node),
-            Step::Grant(first) => self.grant_to(*first, index),
+            Step::Grant(first) => {
+                let is_pinned = self.end_move_on(first.node);
+                self.grant =
+                    Some(Grant { node: first.node, epoch: index, is_ready: false, is_pinned });
+                self.admit(*first);
+            }
             Step::Unfence(first) => _ = self.first_transactions.insert(first.node, Some(*first)),
             Step::Ready(is_ready) => {
                 self.grant = self.grant.map(|grant| Grant { is_ready: *is_ready, ..grant });
             }
             Step::Release { failure } => {
                 if let (Some(grant), Some(failure)) = (self.grant.take(), failure) {
-                    let count = self.failures_on(grant.node).saturating_add(1);
-                    self.failures.insert(grant.node, count);
-                    self.last_failure = Some((grant.node, failure.clone()));
+                    self.note_failure(grant.node, failure);
                 }
             }
             Step::Expire => {
                 if let Some(grant) = self.grant.take() {
-                    self.first_transactions.insert(grant.node, None);
-                    self.guards.remove(&grant.node);
+                    self.fence(grant.node);
                 }
             }
             Step::Move(planned) => {
@@ -355,6 +424,8 @@ impl Application {
             }
             Step::GiveUp => self.goal = Goal::GiveUp,
             Step::Forget => {}
+            Step::EveryMachine(is_so) => self.instances = is_so.then(Instances::default),
+            Step::Instance(node, step) => self.take_instance_step(*node, step, index),
         }
         self.index = index;
     }
@@ -407,11 +478,15 @@ impl Applications {
         self.history(name).is_some_and(|history| revision.unwrap_or(0) < history.revision)
     }
 
-    /// Rule 157: whether a guard of this revision has to keep clients from its instance, which has not passed.
-    pub fn withholds_clients(&self, name: &str, revision: Option<u64>) -> bool {
-        let is_open =
-            |it: &Operation| matches!(it.phase, OperationPhase::Preparing | OperationPhase::Paused);
-        self.is_outdated(name, revision) || !self.operation(name).is_none_or(is_open)
+    /// Rule 157: whether the guard on this node has to keep clients from its instance, which has not passed.
+    pub fn withholds_clients(&self, name: &str, node: NodeId, revision: Option<u64>) -> bool {
+        use OperationPhase::{Paused, Preparing, Rolling};
+        let is_replaced = match self.get(name).and_then(|it| it.instance_on(node)) {
+            Some(instance) => instance.goal == InstanceGoal::Reject,
+            None => self.is_outdated(name, revision),
+        };
+        let is_open = |it: &Operation| matches!(it.phase, Preparing | Paused | Rolling);
+        is_replaced || !self.operation(name).is_none_or(is_open)
     }
 
     /// The change that takes this step in the present state.
@@ -435,12 +510,12 @@ impl Applications {
         &self.drained
     }
 
-    /// The node that has the application's grant, if that is of this epoch.
+    /// The node that has the application's grant of this epoch.
     pub fn holder_in(&self, name: &str, epoch: u64) -> Option<NodeId> {
-        self.get(name)?.grant.filter(|grant| grant.epoch == epoch).map(|grant| grant.node)
+        self.get(name)?.all_grants().find(|grant| grant.epoch == epoch).map(|grant| grant.node)
     }
 
-    /// The application that has a grant of this epoch.
+    /// The application whose directory one node alone may write in this epoch.
     pub fn in_epoch(&self, epoch: u64) -> Option<&Application> {
         self.by_name.values().find(|one| one.grant.is_some_and(|grant| grant.epoch == epoch))
     }

@@ -2,6 +2,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+mod every_machine;
 mod operations;
 mod ties;
 
@@ -43,7 +44,9 @@ fn idle(node: u64) -> Report {
         disk_steady_ms: 0,
         fenced: None,
         with: [].into(),
+        every_machine: false,
         revision: None,
+        definition: None,
         holds_clients: false,
         left_behind: None,
     }

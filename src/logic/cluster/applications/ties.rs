@@ -29,7 +29,9 @@ impl Ties {
 
     pub fn partners<'a>(&self, all: &'a Applications, name: &str) -> Partners<'a> {
         let mut group = BTreeSet::from([name]);
-        let mut waiting = vec![name];
+        // An application that runs on every machine is wherever the others are.
+        let is_tied = all.get(name).is_none_or(|application| application.instances.is_none());
+        let mut waiting = Vec::from_iter(is_tied.then_some(name));
         while let Some(member) = waiting.pop() {
             let named = self.0.get(member).into_iter().flatten();
             let naming = self.0.iter().filter(|(_, with)| with.contains(member));
@@ -40,7 +42,10 @@ impl Ties {
             }
         }
         let is_partner = |(other, application): &(&String, &Application)| {
-            *other != name && group.contains(other.as_str()) && application.goal == Goal::Run
+            *other != name
+                && group.contains(other.as_str())
+                && application.goal == Goal::Run
+                && application.instances.is_none()
         };
         Partners(all.all().filter(is_partner).collect())
     }

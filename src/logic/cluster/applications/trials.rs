@@ -11,7 +11,7 @@ use litefs_py_base::releases::WORKER_LEASE_MS;
 const LAPSE_MARGIN: Duration = Duration::from_millis(500);
 
 /// A new release has failed if no machine has been able to start it for this long.
-const VACANCY_MAX: Duration = Duration::from_mins(1);
+pub(super) const VACANCY_MAX: Duration = Duration::from_mins(1);
 
 /// It has also failed if it has lost this many grants without a verdict.
 const GRANTS_MAX: u64 = 4;
@@ -38,8 +38,8 @@ impl Trials {
             all.operation(name).is_some_and(|operation| operation.worker == Some(*worker))
         });
         self.vacant_since.retain(|name, _| {
-            all.operation(name).is_some_and(Operation::is_on_trial)
-                && all.get(name).is_none_or(|application| application.grant.is_none())
+            all.operation(name).is_some_and(Operation::awaits_verdict)
+                && !all.get(name).is_some_and(Application::is_granted)
         });
     }
 
@@ -60,7 +60,7 @@ impl Trials {
                 return Some(OperationStep::Lapse);
             }
         }
-        if !operation.is_on_trial() || application.is_some_and(|it| it.grant.is_some()) {
+        if !operation.awaits_verdict() || application.is_some_and(Application::is_granted) {
             return None;
         }
         let vacant_since = *self.vacant_since.entry(name.to_owned()).or_insert(now);

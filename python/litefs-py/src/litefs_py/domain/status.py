@@ -109,11 +109,24 @@ class _CheckedMethods:
 
 
 @dataclass(frozen=True)
+class InstanceStatus:
+    """What one machine does for an application that runs on every machine."""
+
+    is_outdated: bool
+    """The instance still runs an earlier release than the present one."""
+    state: Literal["running", "waiting", "starting", "stopping", "stopped", "failed"]
+    epoch: int | None = None
+    """The epoch of the machine's grant, if it has one."""
+
+
+@dataclass(frozen=True)
 class GuardFindings:
     """What a guard has found out about the application on its machine."""
 
     can_close_ports: bool = False
     """The guard can close the application's ports to all but itself and the health check."""
+    definition: str | None = None
+    """The id of that definition."""
     has_closed_ports: bool = False
     """The instance gets no new connections, because it is on trial or is being drained."""
     is_fetching: bool = False
@@ -212,19 +225,23 @@ class Application:
     name: str
     options: ApplicationOptions
     standbys: list[str]
-    """The nodes that could take the application over."""
+    """The nodes whose machines could become the active one."""
     state: Literal["running", "waiting", "starting", "stopping", "stopped", "failed"]
     epoch: int | None = None
     """A number that grows each time a machine becomes the active one."""
     failure: str | None = None
     """The reason for the last failure. It is cleared when the application has run for a minute."""
+    instances: dict[str, InstanceStatus] | None = None
+    """The instance of each machine, by the name of its node. Only an application that runs on every machine has
+    this."""
     is_halted: bool = False
     """A release has failed, and the one before it has its data back. That is not started, because the failed
     program may still be at its path."""
     machines: dict[str, GuardFindings] = field(default_factory=dict)
     """What the guards say, by the names of their nodes. Only `/cluster` has this."""
     node: str | None = None
-    """The node of the active machine, which alone may write the application's directory."""
+    """The node of the active machine. Unless the application runs on every machine, only that node may write its
+    directory."""
     operation: Operation | None = None
     """The addition, update, rollback or restore that is under way."""
     port: int | None = None

@@ -11,7 +11,7 @@ const COMMAND: Worker = Worker { node: NodeId(1), number: 7 };
 const HELPER: Worker = Worker { node: NodeId(2), number: 8 };
 const BACKUP: Before = Before::Backup { at_ms: 5 };
 
-fn offer(definition: &str, changes_software: bool) -> Action {
+pub(super) fn offer(definition: &str, changes_software: bool) -> Action {
     Action::Offer(Offer {
         definition: definition.into(),
         software: definition.into(),
@@ -31,19 +31,19 @@ impl Leader {
         leader
     }
 
-    fn revision(&self) -> u64 {
+    pub(super) fn revision(&self) -> u64 {
         self.state.approvals().get("web").map_or(0, |approval| approval.revision)
     }
 
-    fn definition(&self) -> Option<&str> {
+    pub(super) fn definition(&self) -> Option<&str> {
         self.state.approvals().get("web")?.definition.as_deref()
     }
 
-    fn operation(&self) -> Option<&Operation> {
+    pub(super) fn operation(&self) -> Option<&Operation> {
         self.state.applications().operation("web")
     }
 
-    fn outcomes(&self) -> Vec<ReleaseOutcome> {
+    pub(super) fn outcomes(&self) -> Vec<ReleaseOutcome> {
         let history = self.state.applications().history("web").unwrap();
         history.all_releases().map(|release| release.outcome).collect()
     }
@@ -59,11 +59,11 @@ impl Leader {
         self.step(OperationStep::Request { worker, machine: "n1".into(), action })
     }
 
-    fn act(&mut self, actions: impl IntoIterator<Item = Action>) {
+    pub(super) fn act(&mut self, actions: impl IntoIterator<Item = Action>) {
         actions.into_iter().for_each(|action| self.ask(COMMAND, action).unwrap());
     }
 
-    fn begin(&mut self, kind: ReleaseKind) {
+    pub(super) fn begin(&mut self, kind: ReleaseKind) {
         self.act([Action::Begin {
             kind,
             revision: Some(self.revision()),
@@ -122,7 +122,7 @@ impl Leader {
     }
 
     fn withholds_clients(&self, revision: u64) -> bool {
-        self.state.applications().withholds_clients("web", Some(revision))
+        self.state.applications().withholds_clients("web", NodeId(1), Some(revision))
     }
 }
 
