@@ -10,6 +10,7 @@ use tokio::runtime::Handle as Runtime;
 use super::consensus::callers::Callers;
 use super::database::{LostLocks, Shared};
 use super::pending::AllPending;
+use super::pending::DraftSource;
 use super::record_source::RecordSource;
 use super::settings::Settings;
 use litefs_py_base::transfer::TransferError;
@@ -124,6 +125,18 @@ impl<'a> ClusterView<'a> {
     /// Rule 134: says where a COMMIT finds the records that it must not overtake. Only the first call counts.
     pub fn find_records_in(self, source: Weak<dyn RecordSource>) {
         let _ = self.shared.pending.node.record_source.set(source);
+    }
+
+    /// Says where the output gate finds the writes to open files. Only the first call counts.
+    pub fn find_drafts_in(self, source: Weak<dyn DraftSource>) {
+        let _ = self.shared.pending.node.draft_source.set(source);
+    }
+
+    /// Counts a write to the open file at this path, if its application has an output gate. Call it with the draft's lock.
+    pub fn add_draft_write(self, path: &[u8]) {
+        if let Some(changes) = self.own_epoch(path).and_then(|it| self.shared.pending.of(it)) {
+            changes.add_draft_write();
+        }
     }
 
     pub fn pending(self) -> &'a AllPending {

@@ -80,6 +80,7 @@ pub use ordinary_files::Except;
 pub use own_database::{OwnOutcome, WriteReservation};
 pub use own_epochs::{KERNEL_DELAY, SOLE_WRITER_CACHE_EXPIRY, SOLE_WRITER_CACHE_TIME};
 pub use own_proposals::Undecided;
+pub use pending::DraftSource;
 pub use pending::{AllPending, PendingChanges, Suspension, Unsettled};
 pub use record_source::{EarlierRecords, RecordSource};
 pub use service::{Fetching, Service};

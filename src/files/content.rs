@@ -209,6 +209,7 @@ impl FileContent {
         self.leases.held().note_guards(&mut draft, thread)?;
         draft.split_append = None;
         draft.writers.insert(thread);
+        self.tree.databases.cluster().add_draft_write(&draft.state.users.path);
         let done = edit(open, &mut draft);
         if draft.state.change == Change::None {
             draft.guarded = None;

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use futures::future::join_all;
+use futures::executor::block_on;
+use futures::future::{BoxFuture, join_all};
 
 use super::caching::KernelCache;
 use super::error::Result;
@@ -16,6 +17,7 @@ use super::records::Committer;
 use super::tables::{Entry, FileId, Tables};
 use super::tree::{Tree, VERDICT_TIMEOUT};
 use litefs_py_base::applications::is_within;
+use litefs_py_commit::DraftSource;
 
 fn lies_in(tables: &Tables<'_>, file: FileId, directory: &str) -> Result<bool> {
     let Some(entry) = tables.entries().named(file)? else { return Ok(false) };
@@ -41,6 +43,8 @@ pub struct Epochs {
     cache: Arc<KernelCache>,
     publisher: Arc<Publisher>,
     slow_pool: Pool,
+    /// A publication for the output gate goes on in these threads, because a draft must learn its outcome.
+    gate_pool: Pool,
 }
 
 impl Epochs {
@@ -52,8 +56,8 @@ impl Epochs {
         cache: &Arc<KernelCache>,
         publisher: &Arc<Publisher>,
         slow_pool: &Pool,
-    ) -> Self {
-        Self {
+    ) -> Arc<Self> {
+        let epochs = Arc::new(Self {
             tree: Arc::clone(tree),
             queue: Arc::clone(queue),
             committer: Arc::clone(committer),
@@ -61,7 +65,10 @@ impl Epochs {
             cache: Arc::clone(cache),
             publisher: Arc::clone(publisher),
             slow_pool: slow_pool.clone(),
-        }
+            gate_pool: Pool::new(tree.databases.cluster().runtime()),
+        });
+        tree.databases.cluster().find_drafts_in(Arc::downgrade(&epochs) as _);
+        epochs
     }
 
     /// The files in a directory that programs on this node are writing.
@@ -130,6 +137,23 @@ impl Epochs {
         let me = Arc::clone(self);
         self.slow_pool.try_run(move || me.fence_lost_versions()).await?;
         self.cache.until_cache_is_current().await
+    }
+}
+
+impl DraftSource for Epochs {
+    fn publish_drafts(self: Arc<Self>, directory: String) -> BoxFuture<'static, bool> {
+        let pool = self.gate_pool.clone();
+        let publish = move || {
+            let Ok(drafts) = self.drafts_in(&directory) else { return false };
+            // Writeback retries a draft that has failed, at a pace that suits its size.
+            let has_failed = |open: &Arc<OpenFile>| {
+                let state = &open.draft.lock().state;
+                state.is_unpublished() && state.stage.is_overdue()
+            };
+            let all = drafts.iter().map(|open| self.publisher.publish(open, Cause::Call(0)));
+            !drafts.iter().any(has_failed) && block_on(join_all(all)).iter().all(Result::is_ok)
+        };
+        Box::pin(async move { pool.run(publish).await.unwrap_or(false) })
     }
 }
 

@@ -196,15 +196,8 @@ impl Files {
         let creator = Creator::new(&tree, &queue, &recorder, &committer, &open_files, &content);
         let links = Links::new(&tree, &queue, &recorder, &open_files, &sender, &publisher);
         let attributes = Attributes::new(&tree, &queue, &recorder, &open_files);
-        let epochs = Arc::new(Epochs::new(
-            &tree,
-            &queue,
-            &committer,
-            &open_files,
-            &cache,
-            &publisher,
-            &slow_pool,
-        ));
+        let epochs =
+            Epochs::new(&tree, &queue, &committer, &open_files, &cache, &publisher, &slow_pool);
         Ok(Arc::new(Self {
             fetcher: Fetcher::new(&tree),
             xattrs: ExtendedAttributes::new(&tree, &recorder),

@@ -98,8 +98,8 @@ impl Side {
     /// Errors need no report here, because they mean that the connection has already ended.
     async fn close(self, resets: bool) {
         match self {
-            Self::Tcp(stream) | Self::Gated(Gated { stream, .. }) if resets => {
-                let _ = rustix::net::sockopt::set_socket_linger(&stream, Some(Duration::ZERO));
+            Self::Tcp(ref stream) | Self::Gated(Gated { ref stream, .. }) if resets => {
+                let _ = rustix::net::sockopt::set_socket_linger(stream, Some(Duration::ZERO));
                 sleep(RESET_DELAY).await;
             }
             Self::Tunnel(stream) => {

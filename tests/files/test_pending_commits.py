@@ -414,6 +414,23 @@ def test_the_gate_holds_an_answer_until_a_quorum_has_the_change(
         assert holder.by_socket("/cluster")[1]["leader"] not in (None, leader.name)
 
 
+@pytest.mark.parametrize("through", [0, 1], ids=["its guard", "another node"])
+def test_each_answered_write_to_an_open_file_survives_the_machine(
+    cluster, directory, serve_rows, through
+):
+    guards = serve_rows(*SHORT_LEASE, *ALL_BEHIND)
+    first, second = (guard.node for guard in guards)
+    with connect(guards[through]) as client:
+        for word in [b"append", b"row", b"append", b"file", b"append"] * 10:
+            client.sendall(word)
+            assert client.recv(9) == b"done\n"
+        cluster.pause(first)
+    wait_for_state(second, directory, "running", 2 * LONG, node=second.name)
+    content = run("cat", second.mount / directory / "log").stdout
+    cluster.resume(first)
+    assert content == "x" * 30
+
+
 def test_the_gate_closes_a_connection_whose_change_is_lost(cluster, directory, serve_rows):
     """Rules 205 and 208."""
     first, second = serve_rows(*SHORT_LEASE, *ALL_BEHIND, "--keep-running")

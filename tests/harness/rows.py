@@ -2,6 +2,7 @@
 
     row     inserts a row into rows.db
     file    writes the file `file`
+    append  appends to the file `log`, which stays open
     other   changes nothing
 
 It works in $LITEFS_PY_APP_DATA. The processes whose ids follow the word are stopped just before the change.
@@ -17,7 +18,7 @@ import sys
 from pathlib import Path
 
 
-def answer(database, line):
+def answer(database, log, line):
     word, *pids = line.split()
     for pid in pids:
         for thread in os.listdir(f"/proc/{int(pid)}/task"):
@@ -26,6 +27,8 @@ def answer(database, line):
         database.execute("INSERT INTO t(x) VALUES (?)", ["x" * 100])
     elif word == b"file":
         Path("file").write_text("x")
+    elif word == b"append":
+        os.write(log, b"x")
     return b"done\n"
 
 
@@ -35,6 +38,7 @@ def serve(port, synchronous="NORMAL"):
     database.executescript(f"""
         PRAGMA journal_mode = wal; PRAGMA synchronous = {synchronous};
         CREATE TABLE IF NOT EXISTS t(id INTEGER PRIMARY KEY, x TEXT)""")
+    log = os.open("log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     listener = socket.create_server(("127.0.0.1", int(port)))
     waiting = selectors.DefaultSelector()
     waiting.register(listener, selectors.EVENT_READ)
@@ -46,7 +50,7 @@ def serve(port, synchronous="NORMAL"):
             try:
                 line = key.fileobj.recv(100)
                 if line:
-                    key.fileobj.sendall(answer(database, line))
+                    key.fileobj.sendall(answer(database, log, line))
             except ConnectionError:
                 line = b""
             if not line:

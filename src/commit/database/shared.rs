@@ -104,6 +104,7 @@ impl Shared {
             applied: applied.subscribe(),
             applications: applications.subscribe(),
             record_source: OnceLock::new(),
+            draft_source: OnceLock::new(),
         };
         Arc::new(Self {
             proposer,

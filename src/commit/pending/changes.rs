@@ -8,6 +8,7 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::{sleep, sleep_until};
 
+use super::draft_writes::DraftWrites;
 use super::port::{Part, PendingDatabase};
 use super::surroundings::Surroundings;
 use crate::consensus::propose::{Event, OnEvent};
@@ -29,6 +30,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 pub enum Unsettled {
     #[error("no quorum has the application's last changes yet")]
     NotYet,
+    #[error("what the application has written to an open file cannot be stored yet")]
+    Unpublished,
     #[error("the application's last changes are lost, because its grant has ended")]
     Lost,
 }
@@ -47,6 +50,7 @@ type Parts = Vec<(Arc<dyn PendingDatabase>, Part)>;
 
 struct State {
     pending: Pending,
+    draft_writes: DraftWrites,
     /// The databases that have pending commits.
     databases: BTreeMap<DatabaseName, Weak<dyn PendingDatabase>>,
     counters: Option<CountersFile>,
@@ -79,12 +83,14 @@ impl PendingChanges {
         node: &Arc<Surroundings>,
         counters: Option<CountersFile>,
     ) -> Arc<Self> {
-        let pending = counters.as_ref().map_or_else(Pending::default, |file| {
-            Pending::resume(file.counters.made(), file.counters.settled())
-        });
+        let (made, settled) = counters
+            .as_ref()
+            .map_or((0, 0), |file| (file.counters.made(), file.counters.settled()));
+        let pending = Pending::resume(made, settled);
         let progress = watch::Sender::new(pending.progress());
         let state = State {
             pending,
+            draft_writes: DraftWrites::resume(made, settled),
             databases: BTreeMap::new(),
             counters,
             takes_commits: false,
@@ -162,6 +168,14 @@ impl PendingChanges {
         state.pending.add_record();
         state.share_counters();
         add(state.pending.has_commits())
+    }
+
+    /// Counts a write to an open file.
+    pub(crate) fn add_draft_write(&self) {
+        let state = &mut *self.state.lock();
+        state.pending.add_record();
+        state.draft_writes.add(state.pending.made());
+        state.share_counters();
     }
 
     /// Rule 206: takes over the commits of the previous daemon, and asks the log for the verdict on those that it has sent.
@@ -319,27 +333,59 @@ impl PendingChanges {
         }))
     }
 
-    /// Returns when a quorum has all commits and records up to `mark`, with the number up to which it has them.
+    /// Returns when a quorum has all changes up to `mark`, with the number up to which it has them.
     ///
     /// # Errors
-    /// The records cannot be committed now, or some of the changes are lost.
+    /// The changes cannot be committed now, or some of them are lost.
     pub async fn settle(self: &Arc<Self>, mark: u64) -> Result<u64, Unsettled> {
-        if self.settled() < mark
+        if self.state.lock().draft_writes.settled() < mark {
+            let made = self.made();
+            self.publish_drafts().await?;
+            // That has made records, which have later numbers than the writes.
+            self.settle_log(self.made()).await?;
+            self.change(|state| state.draft_writes.settle(made));
+        } else {
+            self.settle_log(mark).await?;
+        }
+        Ok(self.settled())
+    }
+
+    /// Like [`Self::settle`], for all changes so far, also those that were not counted.
+    ///
+    /// # Errors
+    /// As for [`Self::settle`].
+    pub async fn settle_all(self: &Arc<Self>) -> Result<(), Unsettled> {
+        self.publish_drafts().await?;
+        self.settle_whole_log().await
+    }
+
+    async fn publish_drafts(&self) -> Result<(), Unsettled> {
+        let is_published = match self.node.drafts().zip(self.node.directory_of(self.epoch)) {
+            Some((drafts, directory)) => drafts.publish_drafts(directory).await,
+            None => false,
+        };
+        // Only while the grant lasts does the absence of drafts mean that they are published.
+        if self.node.has_ended(self.epoch) {
+            Err(Unsettled::Lost)
+        } else if is_published {
+            Ok(())
+        } else {
+            Err(Unsettled::Unpublished)
+        }
+    }
+
+    /// Returns when a quorum has the commits and the records up to `mark`.
+    async fn settle_log(self: &Arc<Self>, mark: u64) -> Result<(), Unsettled> {
+        let is_logged = || self.progress.borrow().settled >= mark;
+        if !is_logged()
             && let Some(committed) = self.want(mark, Waiter::Answer)
         {
             committed.await;
         }
-        if self.settled() >= mark {
-            return Ok(self.settled());
-        }
-        self.settle_all().await
+        if is_logged() { Ok(()) } else { self.settle_whole_log().await }
     }
 
-    /// Like [`Self::settle`], for all changes so far.
-    ///
-    /// # Errors
-    /// As for [`Self::settle`].
-    pub async fn settle_all(self: &Arc<Self>) -> Result<u64, Unsettled> {
+    async fn settle_whole_log(self: &Arc<Self>) -> Result<(), Unsettled> {
         let made = self.made();
         if let Some(committed) = self.want(made, Waiter::Operation) {
             committed.await;
@@ -355,7 +401,7 @@ impl PendingChanges {
             return Err(Unsettled::NotYet);
         }
         self.change(|state| state.pending.settle(made));
-        Ok(made)
+        Ok(())
     }
 
     pub(super) fn remove_counters(&self) {
@@ -366,9 +412,14 @@ impl PendingChanges {
 type SentFrames = (Option<Weak<dyn PendingDatabase>>, Frames);
 
 impl State {
+    /// A quorum has all changes up to this number.
+    fn settled(&self) -> u64 {
+        self.pending.progress().settled.min(self.draft_writes.settled())
+    }
+
     fn share_counters(&self) {
         if let Some(counters) = &self.counters {
-            counters.set(self.pending.made(), self.pending.progress().settled);
+            counters.set(self.pending.made(), self.settled());
         }
     }
 
@@ -393,14 +444,14 @@ impl OutputGate for PendingChanges {
     }
 
     fn settled(&self) -> u64 {
-        self.progress.borrow().settled
+        self.state.lock().settled()
     }
 
     fn until_settled(self: Arc<Self>, mark: u64) -> BoxFuture<'static, bool> {
         Box::pin(async move {
             loop {
                 match self.settle(mark).await {
-                    Err(Unsettled::NotYet) => sleep(RETRY_DELAY).await,
+                    Err(Unsettled::NotYet | Unsettled::Unpublished) => sleep(RETRY_DELAY).await,
                     outcome => return outcome.is_ok(),
                 }
             }

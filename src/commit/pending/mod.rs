@@ -7,13 +7,17 @@
 //! 2. [`litefs_py_logic::pending`] decides when it is sent, in a bundle with the other commits and the records.
 //! 3. The verdict goes to each [`PendingDatabase`] of the bundle, and then to those who wait: a sync, the output gate, and
 //!    every other change that must not overtake it.
+//!
+//! The output gate also waits for writes to open files, which [`DraftSource`] publishes for it.
 
 mod all;
 mod changes;
+mod draft_writes;
 mod port;
 mod surroundings;
 
 pub use all::{AllPending, Suspension};
 pub use changes::{Inherited, PendingChanges, Unsettled};
+pub use draft_writes::DraftSource;
 pub use port::{Part, PendingDatabase};
 pub use surroundings::Surroundings;

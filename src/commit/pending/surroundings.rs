@@ -6,6 +6,7 @@ use tokio::runtime::Handle as Runtime;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::draft_writes::DraftSource;
 use crate::consensus::propose::Proposer;
 use crate::record_source::RecordSource;
 use crate::settings::LiveSettings;
@@ -21,11 +22,22 @@ pub struct Surroundings {
     pub applications: watch::Receiver<Arc<Applications>>,
     /// The records that this node has made, which a COMMIT must not overtake (Rule 134).
     pub record_source: OnceLock<Weak<dyn RecordSource>>,
+    /// The open files of this node, whose writes an answer must not overtake.
+    pub draft_source: OnceLock<Weak<dyn DraftSource>>,
 }
 
 impl Surroundings {
     pub fn records(&self) -> Option<Arc<dyn RecordSource>> {
         self.record_source.get().and_then(Weak::upgrade)
+    }
+
+    pub fn drafts(&self) -> Option<Arc<dyn DraftSource>> {
+        self.draft_source.get().and_then(Weak::upgrade)
+    }
+
+    /// The directory of the application that has the grant of this epoch.
+    pub fn directory_of(&self, epoch: u64) -> Option<String> {
+        self.applications.borrow().in_epoch(epoch).map(|it| it.options.directory.clone())
     }
 
     /// Whether the applied log has a grant of this epoch.

@@ -4,6 +4,8 @@ use std::collections::VecDeque;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes};
@@ -17,6 +19,11 @@ use super::OutputGate;
 /// one wait for each such part.
 const HELD_BYTES_MAX: usize = 1 << 20;
 
+/// While all connections of the process together hold this much, each holds only one read.
+const ALL_HELD_BYTES_MAX: usize = 16 << 20;
+
+static ALL_HELD_BYTES: AtomicUsize = AtomicUsize::new(0);
+
 /// What one read has brought. Empty bytes are the end of the stream.
 struct Held {
     read: io::Result<Bytes>,
@@ -29,18 +36,25 @@ pub struct Gated<S> {
     gate: Arc<dyn OutputGate>,
     held: VecDeque<Held>,
     held_bytes: usize,
+    /// The bytes that all connections hold.
+    all_held_bytes: &'static AtomicUsize,
     /// The wait for the first of `held`.
     wait: Option<BoxFuture<'static, bool>>,
 }
 
 impl<S: AsyncRead + Unpin> Gated<S> {
     pub fn new(stream: S, gate: Arc<dyn OutputGate>) -> Self {
-        Self { stream, gate, held: VecDeque::new(), held_bytes: 0, wait: None }
+        let all_held_bytes = &ALL_HELD_BYTES;
+        Self { stream, gate, held: VecDeque::new(), held_bytes: 0, all_held_bytes, wait: None }
     }
 
+    /// Whether to read more. Reading ahead helps only while the first held bytes wait for a quorum, and not for a slow client.
     fn has_room(&self) -> bool {
-        let goes_on = |last: &Held| last.read.as_ref().is_ok_and(|bytes| !bytes.is_empty());
-        self.held_bytes < HELD_BYTES_MAX && self.held.back().is_none_or(goes_on)
+        let Some((first, last)) = self.held.front().zip(self.held.back()) else { return true };
+        last.read.as_ref().is_ok_and(|bytes| !bytes.is_empty())
+            && self.held_bytes < HELD_BYTES_MAX
+            && self.all_held_bytes.load(Relaxed) < ALL_HELD_BYTES_MAX
+            && first.mark > self.gate.settled()
     }
 
     /// Hands out the first of the held reads, as far as it fits.
@@ -52,10 +66,17 @@ impl<S: AsyncRead + Unpin> Gated<S> {
         buffer.put_slice(&bytes[..len]);
         bytes.advance(len);
         self.held_bytes -= len;
+        self.all_held_bytes.fetch_sub(len, Relaxed);
         if !bytes.is_empty() {
             self.held.push_front(Held { read: Ok(bytes), mark });
         }
         Ok(())
+    }
+}
+
+impl<S> Drop for Gated<S> {
+    fn drop(&mut self) {
+        self.all_held_bytes.fetch_sub(self.held_bytes, Relaxed);
     }
 }
 
@@ -79,6 +100,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Gated<S> {
             let bytes = Bytes::copy_from_slice(&buffer.filled()[start..]);
             buffer.set_filled(start);
             this.held_bytes += bytes.len();
+            this.all_held_bytes.fetch_add(bytes.len(), Relaxed);
             this.held.push_back(Held { read: read.map(|()| bytes), mark });
         }
         let Some(&Held { mark, .. }) = this.held.front() else { return Poll::Pending };
@@ -118,6 +140,7 @@ mod tests {
 
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
     use tokio::sync::watch;
+    use tokio::task::coop::unconstrained;
 
     use super::*;
 
@@ -174,6 +197,30 @@ mod tests {
             gate.settled.send_replace(Some(number));
             assert_eq!(read_now(&mut gated).unwrap().unwrap(), answer);
         }
+    }
+
+    #[tokio::test]
+    async fn many_endless_answers_share_one_bound_and_all_of_them_go_on() {
+        static HELD: AtomicUsize = AtomicUsize::new(0);
+        let (_, _, gate) = connection();
+        gate.made.store(1, SeqCst);
+        let mut part = vec![0; 1 << 16];
+        let mut all = Vec::new();
+        for _ in 0..100 {
+            let mut gated = Gated::new(tokio::io::repeat(7), gate.clone());
+            gated.all_held_bytes = &HELD;
+            assert!(unconstrained(gated.read(&mut part)).now_or_never().is_none());
+            all.push(gated);
+        }
+        let held_bytes = HELD.load(SeqCst);
+        assert!((ALL_HELD_BYTES_MAX..ALL_HELD_BYTES_MAX + 100 * part.len()).contains(&held_bytes));
+        gate.settled.send_replace(Some(1));
+        for gated in &mut all {
+            assert_eq!(gated.read(&mut part).await.unwrap(), part.len());
+        }
+        assert_eq!(HELD.load(SeqCst), held_bytes - 100 * part.len(), "none has read ahead");
+        drop(all);
+        assert_eq!(HELD.load(SeqCst), 0);
     }
 
     #[tokio::test]

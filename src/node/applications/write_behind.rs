@@ -62,7 +62,8 @@ impl WriteBehind {
     pub async fn settle_epoch(&self, epoch: u64) -> Result<(), ApplicationError> {
         let Some(changes) = self.pending().of(epoch) else { return Ok(()) };
         match timeout(SETTLE_TIMEOUT, changes.settle(changes.made())).await {
-            Ok(Ok(_) | Err(Unsettled::Lost)) => Ok(()),
+            // A file that cannot be stored goes to `lost+found` later, and its answers never pass.
+            Ok(Ok(_) | Err(Unsettled::Lost | Unsettled::Unpublished)) => Ok(()),
             _ => Err(unavailable(&Unsettled::NotYet)),
         }
     }
@@ -81,12 +82,13 @@ impl WriteBehind {
                 return changes.settle(mark).await;
             }
             // The guard has the numbers of a file that was removed, and no change has been added to those since.
-            changes.settle_all().await.map(|_| mark)
+            changes.settle_all().await.map(|()| mark)
         };
         match timeout(SETTLE_TIMEOUT, settled).await {
             Ok(Ok(number)) => Ok(Settled { number }),
             Ok(Err(Unsettled::Lost)) => Err(lost()),
-            Ok(Err(Unsettled::NotYet)) | Err(_) => Err(unavailable(&Unsettled::NotYet)),
+            Ok(Err(reason)) => Err(unavailable(&reason)),
+            Err(_) => Err(unavailable(&Unsettled::NotYet)),
         }
     }
 }
