@@ -69,7 +69,9 @@ pub fn of_adoption(cluster: &Cluster<'_>, adoption: &Adoption, ties: &Ties) -> S
         adoption.dropped.iter().map(|it| format!("{} will no longer be used", it.display())),
     );
     notes.extend(adoption.capture.as_ref().map(|_| {
-        "the images are pinned, so an updater such as Watchtower skips them; use docker compose pull and up, or app update --pull".to_owned()
+        let by_hand =
+            if adoption.settings().every_machine { "" } else { "docker compose pull and up, or " };
+        format!("the images are pinned, so an updater such as Watchtower skips them; use {by_hand}app update --pull")
     }));
     if let Workload::Command(words) = &adoption.settings().workload {
         let own = if cluster.dev.is_some() { "you" } else { "root" };
