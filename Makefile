@@ -80,7 +80,7 @@ torture: ## a fresh sample of the grids and long runs, for two hours; PART=nemes
 	@python3 tests/scripts/torture.py $(PART)
 
 bench: static ## measures beside plain SQLite, into tests/bench/results; about an hour, 40 GB; PART='writes --quick'
-	@tests/scripts/setup.sh system rust litefs s3 real keepalived gluster
+	@tests/scripts/setup.sh system rust uv litefs s3 real keepalived gluster
 	python3 tests/bench/bench.py $(PART)
 
 demo: ## three nodes, real data and a web application, with machines killed; needs /dev/fuse and sqlite3

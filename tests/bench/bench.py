@@ -43,6 +43,7 @@ from pauses import failover, restarts, switchover
 from peers import peers
 from real import real
 from resources import amplification, resources
+from sites import sites
 from small import bulk, fifty, lag, native, parallel, reads, spread, writes
 from soak import soak
 from table import markdown
@@ -60,7 +61,7 @@ PARTS = {
     part.__name__: part
     for part in (
         resources, writes, reads, native, bulk, parallel, spread, fifty, lag, events, counts,
-        switchover, failover, restarts, real, guarded, commits, scattered, pgbench, adding, deploys, every_machine, wear, applications, half_faults,
+        switchover, failover, restarts, real, guarded, commits, sites, scattered, pgbench, adding, deploys, every_machine, wear, applications, half_faults,
         elections, peers, distance, amplification, backup, files, starts, five, witness, large, joining, twenty, litefs,
         growth, soak,
     )

@@ -8,6 +8,7 @@ import selectors
 import socket
 import sys
 import time
+from itertools import cycle, islice
 
 
 def writer(database: str, seconds: str, synchronous: str) -> float:
@@ -36,10 +37,10 @@ def writer(database: str, seconds: str, synchronous: str) -> float:
     return done / (time.perf_counter() - start)
 
 
-def clients(port: str, seconds: str, count: str, request: str, first: str, last: str) -> float:
-    """Each client repeats the request. A right answer begins with `first`, and ends with `last`."""
+def clients(ports: str, seconds: str, count: str, request: str, first: str, last: str) -> float:
+    """Each client repeats the request at one of the ports. A right answer begins with `first`, and ends with `last`."""
     waiting, sent = selectors.DefaultSelector(), request.encode()
-    for _ in range(int(count)):
+    for port in islice(cycle(ports.split(",")), int(count)):
         client = socket.create_connection(("127.0.0.1", int(port)))
         waiting.register(client, selectors.EVENT_READ, (client, bytearray()))
         client.sendall(sent)

@@ -4,14 +4,14 @@ import json
 import os
 import sys
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack
 from functools import partial
 from pathlib import Path
 
 from common import Bench, Skipped
 from distance import relayed
 from guarded_site import SLOW_SYNC_SECONDS, GuardedSite, in_site
-from peers import POSTGRES, postgres_on
+from peers import POSTGRES, Postgres, postgres_on
 from real import listens
 from real_programs import EMAIL, PASSWORD, Client, tool
 from table import Reach
@@ -53,14 +53,19 @@ def start_plain(running: ExitStack, site: GuardedSite, port: int, *command: obje
     wait_for(partial(listens, port), LONG, f"the port {port}")
 
 
-def measure(bench: Bench, site: GuardedSite) -> None:
-    disks = "with syncs of 5 ms" if site.disks else "on the fast disk"
+def postgres_beside(bench: Bench, site: GuardedSite) -> AbstractContextManager[Postgres]:
+    """PostgreSQL on the disks of the site's machines."""
     homes = [disk.directory for disk in site.disks[:3]] or [site.plain] * 3
     for directory in {parent for home in homes for parent in (home, *home.parents)}:
         if directory.is_relative_to(bench.directory.resolve()):
             directory.chmod(0o755)
-    with postgres_on([home / f"postgres-{at}" for at, home in enumerate(homes)]) as postgres:
-        of_postgres = partial(postgres, bench.options.seconds)
+    return postgres_on([home / f"postgres-{at}" for at, home in enumerate(homes)])
+
+
+def measure(bench: Bench, site: GuardedSite) -> None:
+    disks = "with syncs of 5 ms" if site.disks else "on the fast disk"
+    with postgres_beside(bench, site) as postgres:
+        of_postgres = partial(postgres.rate, bench.options.seconds)
         one_writer(bench, site, disks, of_postgres)
         behind_the_guard(bench, site, disks, of_postgres)
     if site.disks:

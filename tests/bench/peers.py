@@ -10,6 +10,7 @@ import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from typing import NamedTuple
 
 from common import Bench, work
 from floor import floor_rate
@@ -84,9 +85,16 @@ def etcd(directory: Path, seconds: float) -> float:
         return work("puts", wait_for(leader, 30, "a leader of etcd"), seconds)
 
 
+class Postgres(NamedTuple):
+    # The directory of the server's socket, whose port is 1.
+    sockets: Path
+    # Measures the INSERTs a second, for so many seconds and clients.
+    rate: Callable[[float, int], float]
+
+
 @contextmanager
-def postgres_on(directories: Sequence[Path]) -> Iterator[Callable[[float, int], float]]:
-    """A server and two standbys, of which each commit waits for one. Yields the INSERTs a second of so many clients."""
+def postgres_on(directories: Sequence[Path]) -> Iterator[Postgres]:
+    """A server and two standbys, of which each commit waits for one."""
     with ExitStack() as running:
         sockets = Path(running.enter_context(tempfile.TemporaryDirectory()))
         for directory in (sockets, *directories):
@@ -114,10 +122,10 @@ def postgres_on(directories: Sequence[Path]) -> Iterator[Callable[[float, int], 
             said = tool("pgbench", "-n", "-f", sockets / "insert", *options)
             return float(re.findall(r"tps = ([\d.]+)", said)[0])
 
-        yield rate
+        yield Postgres(sockets, rate)
 
 
 def postgres(directory: Path, seconds: float) -> float:
     directory.chmod(0o755)
-    with postgres_on([directory.resolve() / name for name in "123"]) as rate:
-        return rate(seconds, 1)
+    with postgres_on([directory.resolve() / name for name in "123"]) as server:
+        return server.rate(seconds, 1)
