@@ -112,7 +112,8 @@ impl<'a> Deployment<'a> {
 
     /// Replaces one instance after the other, in place of [`Self::save`] and [`Self::switch`].
     pub fn roll(self) -> Result<Deployed, Error> {
-        rolling::roll(&self.operation, self.kind, &self.settings.options.directory)?;
+        let directory = &self.settings.options.directory;
+        rolling::roll(&self.operation, self.kind, directory, self.is_code_replaced)?;
         Ok(Deployed::Rolled { release: self.operation.release })
     }
 

@@ -175,7 +175,7 @@ impl<'a> Rollback<'a> {
             None => return Ok(None),
             Some(Data::Present(strategy)) => format!(
                 "Its data stay as they are, so that release has to cope with what later ones have written.\n{}",
-                strategy.describe(self.cluster)
+                strategy.describe(self.cluster, false)
             ),
             Some(Data::Backup { rewind, is_by_time, .. }) => {
                 self.describe_loss(rewind, *is_by_time)?

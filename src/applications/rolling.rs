@@ -38,8 +38,13 @@ impl Strategy {
     }
 
     /// The lines of a plan that say why the release does not roll, or how it does.
-    pub fn describe(self, cluster: &Cluster<'_>) -> String {
+    pub fn describe(self, cluster: &Cluster<'_>, is_code_replaced: bool) -> String {
         let name = cluster.name;
+        let after_failure = if is_code_replaced {
+            "you have to bring the earlier code back, because it was replaced at the same path"
+        } else {
+            "the present one comes back on every machine"
+        };
         let data = if cluster.has_backup() {
             "A restore point keeps the data from before."
         } else {
@@ -52,7 +57,7 @@ impl Strategy {
             }
             Self::Roll => format!(
                 "{name} keeps serving while one instance after the other is replaced, so both releases have to work with the same data.\n\
-                 If the new one fails, the present one comes back on every machine, and the data stay as they are. {data}\n"
+                 If the new one fails, {after_failure}, and the data stay as they are. {data}\n"
             ),
         }
     }
@@ -63,6 +68,7 @@ pub(crate) fn roll(
     operation: &Operation<'_>,
     kind: ReleaseKind,
     directory: &str,
+    is_code_replaced: bool,
 ) -> Result<(), Error> {
     let cluster = operation.cluster;
     let Cluster { observer, name, .. } = cluster;
@@ -95,12 +101,18 @@ pub(crate) fn roll(
         }
         Ok(None)
     })?;
-    match start {
-        Start::Passed | Start::Untested => Ok(()),
-        Start::Failed { why } | Start::TakenBack { why } | Start::Halted { why, .. } => {
-            Err(Error::TakenBack(format!(
-                "the {word} of {name} was taken back, and its data were not: {why}; see litefs-py app logs {name}"
-            )))
-        }
-    }
+    let why = match start {
+        Start::Passed | Start::Untested => return Ok(()),
+        Start::Failed { why } | Start::TakenBack { why } | Start::Halted { why, .. } => why,
+    };
+    Err(if is_code_replaced {
+        Error::ReleaseFailed(format!(
+            "the {word} of {name} has failed: {why}; its code was replaced at the same path, so each instance that starts has the new code; \
+             put the earlier code back on all machines, and run litefs-py app restart {name}"
+        ))
+    } else {
+        Error::TakenBack(format!(
+            "the {word} of {name} was taken back, and its data were not: {why}; see litefs-py app logs {name}"
+        ))
+    })
 }

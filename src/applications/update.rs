@@ -292,11 +292,6 @@ impl<'a> Update<'a> {
         if settings.every_machine != present.options.every_machine {
             text += &plan::of_mode(settings);
         }
-        text += &self.strategy.describe(cluster);
-        if self.strategy == Strategy::Roll {
-            return Ok(text);
-        }
-        check_can_save(cluster, settings)?;
         let mut definition = (**definition).clone();
         note_unseen_code(
             &mut definition,
@@ -304,10 +299,13 @@ impl<'a> Update<'a> {
             self.may_mean_code(adoption),
             self.approval.revision,
         );
-        let after_failure = match (
-            adoption.obstacle_to_holding(),
-            present.why_code_is_replaced(&definition, &settings.data()),
-        ) {
+        let replacement = present.why_code_is_replaced(&definition, &settings.data());
+        text += &self.strategy.describe(cluster, replacement.is_some());
+        if self.strategy == Strategy::Roll {
+            return Ok(text);
+        }
+        check_can_save(cluster, settings)?;
+        let after_failure = match (adoption.obstacle_to_holding(), replacement) {
             _ if self.request.as_started => {
                 "It has run already, so it stays even if it does not pass.".to_owned()
             }

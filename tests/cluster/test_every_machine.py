@@ -5,6 +5,7 @@ vm-tests/applications/django_hosts.py does this with containers, a floating addr
 
 import os
 import random
+import shutil
 import socket
 import sqlite3
 import sys
@@ -15,7 +16,7 @@ import pytest
 
 from harness import wait_for
 from harness.deploys import outcomes, phase, running, safety, until_served
-from harness.exit_codes import CONFIG, UNAVAILABLE, USAGE
+from harness.exit_codes import CONFIG, RELEASE_FAILED, UNAVAILABLE, USAGE
 from harness.guards import LONG_LEASE, Guard, status_of
 from harness.processes import free_port
 from harness.shop import Customer, Site
@@ -82,6 +83,22 @@ def test_no_request_fails_in_good_and_bad_deploys_and_a_rollback(site, measured)
     assert (site.instances(), site.rows("migrations")) == (ALL_RUNNING, ["v1"])
     with closing(sqlite3.connect(in_point)) as database:
         assert site.rows("orders") == [id for (id,) in database.execute("select * from orders")]
+
+
+def test_a_failed_deploy_does_not_claim_to_bring_back_code_that_was_replaced(site, tmp_path):
+    program = tmp_path / "shop.py"
+    shutil.copy(shop_program, program)
+    version = [program if word == shop_program else word for word in site.version("v1")]
+    site.add([*LEASE, *version])
+    program.write_text("raise SystemExit(1)")
+    with Customer(site.port) as customer:
+        done = site.ask("update", "--yes", check=False)
+        assert done.returncode == RELEASE_FAILED and "put the earlier code back" in done.stderr
+        assert "you have to bring the earlier code back" in done.stdout + done.stderr
+        shutil.copy(shop_program, program)
+        site.ask("restart")
+        wait_for(lambda: site.instances() == ALL_RUNNING, 120, "all instances")
+    check_orders(site, customer)
 
 
 def test_the_commands_work_and_an_update_changes_the_mode(site, shop):

@@ -227,7 +227,7 @@ def parts(seed: int, scale: int = 1) -> dict[str, Part]:
         "added-deploys": machines(20, "deploy_faults").after(LITEFS_PY_SEED=str(seed)),
         "added-places": machines(15, "places"),
         "added-tools": machines(10, "app_tools"),
-        "added-services": machines(10, "service_shapes"),
+        "added-services": machines(15, "service_shapes", "every_machine_service"),
         "mail": machines(10, "mail"),
         "flake-embedded": machines(35, "--flake"),
         "flake-litefs": machines(30, "--flake", "--engine=litefs"),
