@@ -63,7 +63,7 @@ pub fn fit(
         {
             match (definition.options.every_machine, its.options.every_machine) {
                 (false, false) => {
-                    _ = ties.insert(other.clone(), format!("they share the network {network}"))
+                    ties.insert(other.clone(), format!("they share the network {network}"));
                 }
                 (true, true) => {}
                 _ => {

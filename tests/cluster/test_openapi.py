@@ -177,6 +177,7 @@ def applications(node, cluster):
         mark = {"epoch": node.answer["epoch"], "output_gate": 0, "mark": 0}
         assert node.ask("POST", path + "/syncs", mark, **web) == 200
         assert node.ask("POST", path + "/syncs", by_socket=False, **web) == 403
+        assert node.ask("POST", path + "/barrier", **web) == 200
         assert node.ask("POST", path + "/move?timeout=20s", {"to": "n2"}, **web) == 200
         assert node.ask("POST", path + "/move", {"to": "n3"}, **web) == 412
         for verb in ("stop", "start", "restart"):

@@ -25,6 +25,7 @@ pub type OptionTexts = BTreeMap<String, Vec<String>>;
 
 #[derive(Debug, Clone, Default, PartialEq, clap::Args, Serialize, Deserialize)]
 #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a switch of the command line")]
 pub struct Options {
     /// The application's directory on the mount. Without --every-machine, only the machine that runs the application can write
     /// there. By default, it has the application's name.

@@ -123,7 +123,9 @@ impl Application {
             InstanceStep::Stop => instances.change(node, |one| one.goal = InstanceGoal::Stop),
             InstanceStep::Release { failure } => {
                 instances.remove(node);
-                failure.iter().for_each(|why| self.note_failure(node, why));
+                if let Some(why) = failure {
+                    self.note_failure(node, why);
+                }
             }
             InstanceStep::Expire => {
                 instances.remove(node);

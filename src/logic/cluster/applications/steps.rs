@@ -317,11 +317,14 @@ impl Turn<'_> {
 
     /// Approves the offered definition while the instances keep running. The leader then replaces one after the other.
     fn roll(&mut self, operation: &mut Operation) -> Outcome {
-        let can_roll = |it: &&mut &mut Application| {
+        let can_roll = |it: &&mut Application| {
             it.instances.is_some() && it.goal == Goal::Run && operation.offer.is_some()
         };
-        let application =
-            self.application.as_mut().filter(can_roll).ok_or(OperationConflict::OutOfOrder)?;
+        let application = self
+            .application
+            .as_deref_mut()
+            .filter(can_roll)
+            .ok_or(OperationConflict::OutOfOrder)?;
         application.start();
         operation.earlier_grants = application.grants;
         operation.phase = OperationPhase::Rolling;
