@@ -223,7 +223,9 @@ def test_the_module_and_the_program_agree_on_the_directories_in_var_lib():
 
 def test_a_declared_application_has_each_option_of_an_added_service():
     not_for_services = {"compose", "env-file", "apart", "copy-images", "user"}
-    only_for_the_command = {"definition", "no-address", "yes"}
+    not_for_services |= {"once", "release-service"}
+    # A declared application has no releases: each machine is switched by itself.
+    only_for_the_command = {"definition", "no-address", "release-command", "yes"}
     renamed = {"data": "directory", "unit": "service", "with": "runsWith", "app-version": "version"}
     page = (ROOT / "docs/reference/commands.md").read_text()
     section = page.partition("### litefs-py app add\n")[2].partition("\n### ")[0]
