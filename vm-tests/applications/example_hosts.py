@@ -30,12 +30,6 @@ for engine in ("embedded", "litefs"):
         in_example(n2, "touch changed; docker compose up --build --wait n2 proxy")
         t.assertIn(f"{address(n2)}:4321", n2.succeed("docker port notes-n2-1"))
 
-    with subtest(f"{engine}: the link of the cluster's page works on the host"):
-        link = n1.succeed(inside("n1", "litefs-py login")).strip()
-        origin, token = link.split("/ui#token=")
-        n1.fail(f"curl -sf {origin}/cluster")
-        n1.succeed(f"curl -sf -H 'Authorization: Bearer {token}' {origin}/cluster")
-
     with subtest(f"{engine}: the primary's host loses its power"):
         make_primary(n1, "n1")
         for host in (n2, n3):

@@ -19,8 +19,6 @@ x-node: &node
     - "${ADDRESS:-127.0.0.1}:${ADDRESS:+4320}:4320"
     - "${ADDRESS:-127.0.0.1}:${ADDRESS:+4321}:4321"
     - "${ADDRESS:-127.0.0.1}:${ADDRESS:+8000}:8000"
-    # The cluster's web page is only for this host.
-    - "127.0.0.1:${ADDRESS:+8008}:8008"
   # Only the node, which runs as root, can use these, to mount and to protect the mount point. Docker's default AppArmor
   # profile forbids mounting.
   devices: [/dev/fuse]

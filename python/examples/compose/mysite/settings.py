@@ -6,7 +6,6 @@ LITEFS = {
     "PEERS": PEERS,
     "CLUSTER_SECRET_FILE": "/secrets/cluster",
     "ENGINE": os.environ["ENGINE"] or None,
-    "NODE_SETTINGS": "node.yml",
     "USER": "www-data",
     "HEALTH_URL": "http://127.0.0.1:8000/health/readiness",
     "FORWARD": {name: f"http://{host}:8000" for name, host in PEERS.items()},
