@@ -96,6 +96,8 @@ def test_a_failed_deploy_does_not_claim_to_bring_back_code_that_was_replaced(sit
         assert done.returncode == RELEASE_FAILED and "put the earlier code back" in done.stderr
         assert "you have to bring the earlier code back" in done.stdout + done.stderr
         shutil.copy(shop_program, program)
+        # An instance that has just started with the broken code would fail during the restart.
+        wait_for(lambda: site.instances() == ALL_RUNNING, 120, "the failed instance")
         site.ask("restart")
         wait_for(lambda: site.instances() == ALL_RUNNING, 120, "all instances")
     check_orders(site, customer)
