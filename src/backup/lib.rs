@@ -31,4 +31,4 @@ pub use litefs_py_logic::cluster::{Claim, Claims};
 pub use restore::{JointPlan, Plan, TOLERANCE_MS, Wanted, download};
 pub use scratch::check_room;
 pub use storage::{Proxy, SharedDirectory, Target};
-pub use upload::{Progress, Uploader, check_target};
+pub use upload::{HANDOVER_TIMEOUT, Progress, Uploader, check_target};

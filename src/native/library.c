@@ -1,5 +1,6 @@
 /* The native library stands between SQLite and the kernel, and spares it requests to the daemon: read_locks.c those for
- * read locks, frames.c most of those that write the WAL. Whatever is in doubt goes to the kernel.
+ * read locks, frames.c most of those that write the WAL. write_queue.c passes the write lock from one connection to the next.
+ * Whatever is in doubt goes to the kernel.
  *
  * It is linked with no C library, so the same file loads with glibc and with musl. It takes no mutex and calls no
  * malloc, because programs make these calls in signal handlers and after vfork.
@@ -108,19 +109,11 @@ EXPORT(own_pread, pread64);
 EXPORT(own_pwrite, pwrite);
 EXPORT(own_pwrite, pwrite64);
 
-/* The beginning of sqlite3_vfs, which SQLite only ever extends (sqlite3.h). */
-struct vfs {
-    int version, file_bytes, path_bytes;
-    void *before[16];
-    int (*set_system_call)(struct vfs *, const char *, void *);
-    void *(*get_system_call)(struct vfs *, const char *);
-};
-typedef struct vfs *vfs_find_call(const char *);
-
 /* Makes one copy of SQLite use the library, for all its connections. Returns whether it does. */
 int litefs_native_install(vfs_find_call *find) {
     struct vfs *vfs = is_on ? find("unix") : NULL;
     if (!vfs || vfs->version < 3) return false;
+    install_write_queue(vfs, find);
     /* Another copy may have gathered frames, which this one would never send. */
     int (*present)(int, int, ...) = vfs->get_system_call(vfs, "fcntl");
     if (present(-1, IS_LIBRARY, NULL) == 0) return true;

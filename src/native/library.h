@@ -26,6 +26,21 @@ enum { WRITE = 120, READ0 = 123, READERS = 5, DMS = 128 };
 
 enum { DESCRIPTORS_MAX = 65536, PATH_BYTES = 600 };
 
+struct sqlite_file;
+
+/* The beginning of sqlite3_vfs, which SQLite only ever extends (sqlite3.h). */
+struct vfs {
+    int version, file_bytes, path_bytes;
+    void *before_open[3];
+    int (*open)(struct vfs *, const char *, struct sqlite_file *, int, int *);
+    void *before_sleep[8];
+    int (*sleep)(struct vfs *, int);
+    void *before_system_calls[3];
+    int (*set_system_call)(struct vfs *, const char *, void *);
+    void *(*get_system_call)(struct vfs *, const char *);
+};
+typedef struct vfs *vfs_find_call(const char *);
+
 /* library.c */
 int next_fcntl(int fd, int command, void *argument);
 ssize_t next_pwrite(int fd, const void *bytes, size_t len, off_t offset);
@@ -55,5 +70,8 @@ bool send_before_sync(int fd);
 /* Whether a quorum has just synced the transaction in this WAL, so that syncing the file would add nothing. */
 bool is_committed_wal(int fd);
 ssize_t write_or_gather(int fd, const unsigned char *bytes, size_t len, off_t offset);
+
+/* write_queue.c */
+void install_write_queue(struct vfs *vfs, vfs_find_call *find);
 
 #pragma GCC visibility pop

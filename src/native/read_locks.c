@@ -11,6 +11,9 @@
 /* A connection that reads less often gains nothing. */
 enum { LOCKS_BEFORE_ASKING = 16 };
 
+/* Room for the name of a lock cache. */
+enum { NAME_BYTES = 40 };
+
 enum { ABSENT = 0, HELD = 1, IDLE = 2 };
 
 struct lock_cache {
@@ -21,6 +24,8 @@ struct lock_cache {
     _Atomic uint32_t writes_again;
     /* A commit may return before a quorum has it. */
     _Atomic uint32_t needs_syncs;
+    /* The last committed transaction, and the last one that a new reader sees. They are 0 if they are unknown. */
+    _Atomic uint32_t committed_txid, visible_txid;
 };
 
 enum { COUNTING, CHANGING, CACHING, WITHOUT };
@@ -30,6 +35,8 @@ struct descriptor {
     _Atomic int locks_taken;
     /* When the daemon last granted a lock. */
     _Atomic long granted_second;
+    /* The hash of the file's path, from the request for a cache on, even if that has failed. */
+    _Atomic uint64_t path_hash;
     /* The address stays mapped for ever, so no thread can fault on it. */
     struct lock_cache *cache;
 };
@@ -49,21 +56,19 @@ static bool move_on(struct descriptor *descriptor, int from, int to) {
 }
 
 /* Opens the file that the daemon offers beside the wal-index. */
-static int open_cache(int fd) {
+static int open_cache(int fd, char path[PATH_BYTES + NAME_BYTES]) {
     struct flock offer = {.l_type = F_RDLCK, .l_whence = SEEK_SET, .l_start = ASK_BYTE, .l_len = 1};
     /* No real lock gives this answer: a read lock is not in the way of another. */
     if (next_fcntl(fd, F_GETLK, &offer) != 0 || offer.l_type != F_RDLCK) return -1;
 
-    enum { NAME_BYTES = 40 };
-    char path[PATH_BYTES + NAME_BYTES];
-    char *slash = path_of(fd, path) ? strrchr(path, '/') : NULL;
+    char *slash = strrchr(path, '/');
     if (!slash) return -1;
     snprintf(slash, NAME_BYTES, "/.litefs-locks-%llx", (unsigned long long)offer.l_start);
     return open(path, O_RDWR | O_CLOEXEC | O_NOFOLLOW);
 }
 
-static bool map_cache(struct descriptor *descriptor, int fd) {
-    int file = open_cache(fd);
+static bool map_cache(struct descriptor *descriptor, int fd, char path[PATH_BYTES + NAME_BYTES]) {
+    int file = open_cache(fd, path);
     if (file < 0) return false;
     int flags = MAP_SHARED | (descriptor->cache ? MAP_FIXED : 0);
     void *cache = mmap(descriptor->cache, sizeof *descriptor->cache, PROT_READ | PROT_WRITE, flags, file, 0);
@@ -71,20 +76,58 @@ static bool map_cache(struct descriptor *descriptor, int fd) {
     descriptor->cache = cache == MAP_FAILED ? NULL : cache;
     if (!descriptor->cache) return false;
     madvise(cache, sizeof *descriptor->cache, MADV_DONTFORK);
-    int end = descriptors->end;
-    while (end <= fd && !atomic_compare_exchange_weak(&descriptors->end, &end, fd + 1)) {}
     return true;
+}
+
+static long present_second(void) {
+    struct timespec now;
+    clock_gettime(CLOCK_MONOTONIC_COARSE, &now);
+    return now.tv_sec;
+}
+
+/* FNV-1a. */
+static uint64_t hash_of(const char *path) {
+    uint64_t hash = 0xcbf29ce484222325;
+    while (*path) hash = (hash ^ (unsigned char)*path++) * 0x100000001b3;
+    return hash;
 }
 
 bool ask_for_cache(int fd) {
     struct descriptor *descriptor = &descriptors->of[fd];
-    if (move_on(descriptor, COUNTING, CHANGING)) descriptor->stage = map_cache(descriptor, fd) ? CACHING : WITHOUT;
+    if (move_on(descriptor, COUNTING, CHANGING)) {
+        char path[PATH_BYTES + NAME_BYTES];
+        path_of(fd, path);
+        descriptor->path_hash = hash_of(path);
+        int end = descriptors->end;
+        while (end <= fd && !atomic_compare_exchange_weak(&descriptors->end, &end, fd + 1)) {}
+        descriptor->stage = map_cache(descriptor, fd, path) ? CACHING : WITHOUT;
+    }
     return descriptor->stage == CACHING;
+}
+
+/* Returns a TXID of the database whose wal-index has this path, or 0 if the caller has to ask the daemon. It has to if the
+ * process has two such files open, because one of them belongs to a deleted database or to an earlier mount. */
+uint32_t litefs_native_txid(const char *index_path, bool must_be_visible) {
+    uint64_t hash = hash_of(index_path);
+    struct descriptor *found = NULL;
+    for (int fd = 0; descriptors && fd < descriptors->end; fd++) {
+        struct descriptor *descriptor = &descriptors->of[fd];
+        if (descriptor->path_hash != hash) continue;
+        if (descriptor->stage != CACHING) return 0;
+        if (descriptor->cache->has_ended) continue;
+        if (found) return 0;
+        found = descriptor;
+    }
+    if (!found) return 0;
+    if (!must_be_visible) return found->cache->committed_txid;
+    /* If this daemon has died, the next one may show less for a while. */
+    return found->granted_second == present_second() ? found->cache->visible_txid : 0;
 }
 
 /* Puts plain memory in the place of the cache, which would keep the mount busy. */
 static void forget(struct descriptor *descriptor) {
     descriptor->locks_taken = 0;
+    descriptor->path_hash = 0;
     move_on(descriptor, WITHOUT, COUNTING);
     if (!move_on(descriptor, CACHING, CHANGING)) return;
     int flags = MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED;
@@ -107,14 +150,13 @@ static bool turn(struct descriptor *descriptor, off_t byte, uint32_t from, uint3
 
 static int take_read_lock(int fd, int command, struct flock *lock) {
     struct descriptor *descriptor = &descriptors->of[fd];
-    struct timespec now;
-    clock_gettime(CLOCK_MONOTONIC_COARSE, &now);
+    long second = present_second();
     /* Rule 41: one request a second, or nobody would notice that the daemon has died. */
-    if (descriptor->granted_second == now.tv_sec && turn(descriptor, lock->l_start, IDLE, HELD)) return 0;
+    if (descriptor->granted_second == second && turn(descriptor, lock->l_start, IDLE, HELD)) return 0;
 
     if (descriptor->stage == COUNTING && ++descriptor->locks_taken >= LOCKS_BEFORE_ASKING) ask_for_cache(fd);
     int result = next_fcntl(fd, command, lock);
-    if (result == 0) descriptor->granted_second = now.tv_sec;
+    if (result == 0) descriptor->granted_second = second;
     return result;
 }
 

@@ -27,6 +27,7 @@ use super::lock_cache::LockCacheFiles;
 use super::pending_frames::PendingFrames;
 use super::ports::Ports;
 use super::progress::AppliedState;
+use super::read::committed_pages::CommittedPages;
 use super::read::reader::Readers;
 use super::read::scrub::Scrubber;
 use super::record::Record;
@@ -241,6 +242,14 @@ impl Database {
     /// Its pending commits.
     pub fn tail(&self) -> PendingFrames<'_> {
         PendingFrames::new(&self.handles, &self.history)
+    }
+
+    /// The pages on which the local writer's transaction is based, in WAL mode.
+    ///
+    /// # Errors
+    /// The files cannot be opened, or the wal-index is damaged.
+    pub fn committed_pages(&self) -> Result<CommittedPages<'_>, StoreError> {
+        CommittedPages::new(&self.handles, &self.history)
     }
 
     /// Reads the whole database while it is in use.

@@ -10,6 +10,7 @@ use super::error::{StoreError, io_at};
 use super::files::bytes::remove_if_there;
 use super::files::shm::{LOCK_CACHE, Shm, View};
 use super::location::Location;
+use litefs_py_base::Txid;
 use litefs_py_logic::sqlite::IndexMemory;
 use litefs_py_logic::sqlite::locks::READERS;
 
@@ -18,6 +19,17 @@ const HAS_ENDED: usize = READERS;
 const WRITE_LOCK: usize = READERS + 1;
 const WRITES_AGAIN: usize = READERS + 2;
 const NEEDS_SYNCS: usize = READERS + 3;
+const COMMITTED_TXID: usize = READERS + 4;
+const VISIBLE_TXID: usize = READERS + 5;
+
+/// How far a database has come, as its lock caches say. A TXID of 0 makes the program ask the daemon.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct SharedTxids {
+    /// The last committed transaction.
+    pub committed: Txid,
+    /// The last transaction that a new reader sees.
+    pub visible: Txid,
+}
 
 /// The library's `struct lock_cache`.
 #[derive(Clone)]
@@ -49,6 +61,13 @@ impl LockCache {
     /// From now on the library passes the program's syncs on, because its commits may be pending.
     pub fn demand_syncs(&self) {
         self.view.store(0, NEEDS_SYNCS, 1);
+    }
+
+    /// Tells the program these TXIDs. One that does not fit into a word counts as unknown.
+    pub fn set_txids(&self, txids: SharedTxids) {
+        for (word, txid) in [(COMMITTED_TXID, txids.committed), (VISIBLE_TXID, txids.visible)] {
+            self.view.store(0, word, u32::try_from(txid.0).unwrap_or(0));
+        }
     }
 }
 

@@ -4,6 +4,7 @@
 //! .catalog/<number>                                which lines count
 //! .catalog/moments/<hour>/<time>-<index>           where all databases were at one entry of the log
 //! .catalog/head                                    the newest moment
+//! .catalog/handover                                the lines that the next leader may continue
 //! .catalog/kept/<id>.ltx, .sums, .blocks           a copy of a database for the states that outlive the lines
 //! <database>/<line>/<level>/<first>-<last>.ltx     as Litestream names them
 //! <database>/<line>/sums                           the checksum of each page of the whole copy
@@ -14,6 +15,7 @@
 
 mod blocks;
 mod catalog;
+mod handover;
 mod head;
 mod history;
 mod kept;
@@ -28,6 +30,7 @@ pub use blocks::{
     remove_blocks, stored_blocks,
 };
 pub use catalog::{Catalog, Drill, DrillCursor};
+pub use handover::Handover;
 pub use head::{HEAD_PERIOD_MS, Head};
 pub use history::{History, LineRecord};
 pub use kept::{

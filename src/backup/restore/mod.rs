@@ -10,5 +10,5 @@ mod shortfall;
 pub use download::{ScratchCopy, download};
 pub use joint_plan::JointPlan;
 pub use pages::Pages;
-pub use plan::{Plan, Wanted};
+pub use plan::{Plan, Wanted, chain};
 pub use shortfall::{Offer, TOLERANCE_MS, Verdict};

@@ -142,6 +142,7 @@ impl Plan {
             Err(BackupError::Gap { .. }) => chain(target, &directory, line, wanted),
             files => files,
         }?;
+        let files: Vec<_> = files.iter().map(|file| file.path(target, &directory)).collect();
         let last = files.last().map_or("", String::as_str);
         let header = header_of(target, last)?;
         if u64::from(header.commit) * u64::from(header.page_size) > UNCHECKED_BYTES_MAX {
@@ -173,18 +174,19 @@ fn check_size(target: &Target, path: &str) -> Result<(), BackupError> {
     if has_size { Ok(()) } else { pages.finish() }
 }
 
-fn chain(
+/// The files of a line that lead to the wanted state, in the order in which they are applied.
+pub fn chain(
     target: &Target,
     directory: &str,
     line: &LineRecord,
     wanted: Wanted,
-) -> Result<Vec<String>, BackupError> {
+) -> Result<Vec<FileName>, BackupError> {
     let is_wanted = |file: &FileName| match wanted {
         Wanted::Newest => Ok(true),
         Wanted::Position(txid, _) => Ok(file.last <= txid),
         Wanted::At(ms) => Ok(header_of(target, &file.path(target, directory))?.timestamp_ms <= ms),
     };
-    let mut chain = vec![FileName::whole(line.whole).path(target, directory)];
+    let mut chain = vec![FileName::whole(line.whole)];
     let mut reached = line.whole;
     let mut end = line.position.txid;
     let mut goes_on = false;
@@ -196,7 +198,7 @@ fn chain(
         let mut begin = reached;
         for file in early.chunk_by(|a, b| a.first == b.first).filter_map(<[_]>::last) {
             if file.follows(reached) {
-                chain.push(file.path(target, directory));
+                chain.push(*file);
                 begin = reached;
                 reached = file.last;
             }

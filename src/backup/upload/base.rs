@@ -15,7 +15,7 @@ use litefs_py_store::PageSet;
 pub struct Base {
     directory: String,
     pub header: Header,
-    sums: Vec<u64>,
+    pub sums: Vec<u64>,
 }
 
 pub fn sums_path(directory: &str) -> String {

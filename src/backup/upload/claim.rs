@@ -35,8 +35,15 @@ pub struct ClaimContext {
     pub unused: Option<Claim>,
 }
 
+/// A catalog that this leader has claimed.
+pub struct Claimed {
+    pub catalog: Catalog,
+    /// The claim of the last leader, if that belongs to this cluster's history and may hand lines over.
+    pub predecessor: Option<Claim>,
+}
+
 /// Changes nothing in the target unless the claim is allowed.
-pub fn claim(route: &Route, context: &mut ClaimContext) -> Result<Catalog, BackupError> {
+pub fn claim(route: &Route, context: &mut ClaimContext) -> Result<Claimed, BackupError> {
     let Route { cluster, target, .. } = route;
     let (mut catalog, is_new) = match Catalog::read(target) {
         Err(BackupError::NoCatalog { .. }) => (Catalog::default(), true),
@@ -50,6 +57,9 @@ pub fn claim(route: &Route, context: &mut ClaimContext) -> Result<Catalog, Backu
     if !by_force && !is_own {
         return Err(BackupError::OtherCluster { place: target.place(""), name: found.cluster });
     }
+    let may_continue = !by_force
+        && claims.restored_ms(found.claim).is_none()
+        && catalog.live().any(|(_, line)| line.is_open);
     close_lines(target, &mut catalog)?;
     let committed = cluster.committed();
     match claims.restored_ms(found.claim) {
@@ -86,7 +96,7 @@ pub fn claim(route: &Route, context: &mut ClaimContext) -> Result<Catalog, Backu
             "a clone of this cluster had claimed the backup, and is refused from now on; give it a target of its own"
         );
     }
-    Ok(catalog)
+    Ok(Claimed { catalog, predecessor: may_continue.then_some(found.claim) })
 }
 
 /// Fails unless a leader could use this target: it is read, and a small file is created, read and removed. Whose backup

@@ -38,6 +38,8 @@ pub struct Upload {
     pub line: Option<Line>,
     /// For a new line: see [`Line::begin`].
     pub before: Option<LineRecord>,
+    /// The last leader has handed `before` over, so the job may continue that line.
+    pub is_handed_over: bool,
     pub floor_ms: i64,
     pub damaged_blocks: BTreeSet<BlockId>,
     /// The job also tries the blocks that were lost, which answers the request with this number.
@@ -77,6 +79,11 @@ impl Upload {
     fn run(&mut self, route: &Route) -> Result<(), BackupError> {
         // A new line asks the target before it reads, and writers must not wait for that.
         let pause = self.pause.take().filter(|_| self.line.is_some());
+        if let Some(before) = &self.before
+            && self.is_handed_over
+        {
+            self.line = Line::resume(route, &self.database, before, self.floor_ms)?;
+        }
         if let Some(line) = &mut self.line
             && line.extend(route, pause)?
         {

@@ -11,10 +11,15 @@ use super::blocks::{self, Skipped};
 use super::file::{LocalFile, Route};
 use crate::cluster::{Pause, Version, Watch};
 use crate::error::BackupError;
-use crate::layout::{FileName, LEVELS, LineRecord, new_line_name, put_sums};
+use crate::layout::{
+    FileName, LEVELS, LineRecord, differing_pages, new_line_name, position_after, put_sums,
+};
+use crate::restore::{Pages, Wanted, chain};
+use crate::storage::Target;
 use litefs_py_base::clock::since_boot;
-use litefs_py_base::{DatabaseName, Txid};
+use litefs_py_base::{Checksum, DatabaseName, Txid};
 use litefs_py_blocks::BlockId;
+use litefs_py_logic::ltx::page_checksum;
 use litefs_py_store::PageSet;
 
 /// The interval between the files of each level. Those of level 0 are created whenever there is something new.
@@ -25,6 +30,9 @@ const PERIODS_MS: [i64; LEVELS as usize] = [1, 30_000, 5 * 60_000, 3_600_000];
 const SPARED_FILE_BYTES: u64 = 64 << 10;
 const SPARED_SHARE: u64 = 16;
 const SPARED_FILES_MAX: [u64; LEVELS as usize] = [0, 900, u64::MAX, 0];
+
+/// To continue a line, a leader downloads as much as the database has, and this many bytes even for a small one.
+const RESUMING_BYTES_MIN: u64 = 16 << 20;
 
 /// What goes into the next file of a level.
 #[derive(Clone)]
@@ -60,6 +68,68 @@ impl Level {
     }
 }
 
+/// The state at which a line ends, as its files say.
+struct LineEnd {
+    version: Version,
+    /// The checksum of each page.
+    sums: Vec<u64>,
+    levels: Vec<Level>,
+}
+
+impl LineEnd {
+    /// Reads the changes since the line's whole copy. Returns `None` if they are larger than that copy, or do not lead to the
+    /// position of the record.
+    fn read(
+        target: &Target,
+        database: &DatabaseName,
+        record: &LineRecord,
+    ) -> Result<Option<Self>, BackupError> {
+        let Some(Base { mut header, mut sums, .. }) = Base::read(target, database, record)? else {
+            return Ok(None);
+        };
+        let directory = record.directory(database);
+        let mut levels = vec![Level::new(record.whole, header.timestamp_ms); PERIODS_MS.len()];
+        let mut bytes_left = (u64::from(header.commit) * u64::from(header.page_size))
+            .max(RESUMING_BYTES_MIN);
+        let mut page = Vec::new();
+        for file in &chain(target, &directory, record, Wanted::Newest)?[1..] {
+            let mut pages = Pages::open(target, &file.path(target, &directory))?;
+            header = pages.header;
+            let mut changed = PageSet::default();
+            let mut file_sums = Vec::new();
+            while let Some(pgno) = pages.next(&mut page)? {
+                let Some(left) = bytes_left.checked_sub(page.len() as u64) else { return Ok(None) };
+                bytes_left = left;
+                changed.insert(pgno);
+                file_sums.push((pgno, page_checksum(pgno, &page).0));
+            }
+            // The size counts only now that the file's checksum has been verified.
+            sums.resize(header.commit as usize, 0);
+            for (pgno, sum) in file_sums {
+                sums[pgno as usize - 1] = sum;
+            }
+            let (covered, above) = levels.split_at_mut(usize::from(file.level) + 1);
+            covered.fill(Level::new(file.last, header.timestamp_ms));
+            for level in above {
+                level.changed.add(&changed);
+                level.spared_files += 1;
+            }
+        }
+        let total = sums.iter().fold(Checksum(0), |total, sum| total.toggle(Checksum(*sum)));
+        if position_after(&header) != record.position || total != record.position.checksum {
+            return Ok(None);
+        }
+        let version = Version {
+            incarnation: record.incarnation,
+            position: record.position,
+            page_size: header.page_size,
+            pages: header.commit,
+        };
+        Ok(Some(Self { version, sums, levels }))
+    }
+}
+
+/// The line that this leader extends for one database.
 pub struct Line {
     database: DatabaseName,
     directory: String,
@@ -69,6 +139,8 @@ pub struct Line {
     skipped: Skipped,
     /// The last attempt to send blocks has failed, perhaps after many of them.
     has_failed: bool,
+    /// The upload of a file has failed. That file may still arrive at any time, so no other leader may continue the line.
+    pub has_doubtful_file: bool,
     watch: Box<dyn Watch>,
     levels: Vec<Level>,
     /// What the target has.
@@ -163,6 +235,7 @@ impl Line {
                 blocks_sent,
                 skipped,
                 has_failed: false,
+                has_doubtful_file: false,
                 watch,
                 levels,
                 stored,
@@ -170,6 +243,61 @@ impl Line {
             },
             record,
         ))
+    }
+
+    /// Continues a line that the last leader has handed over. It adds no file to it. Returns `None` if the database needs a
+    /// new line.
+    pub fn resume(
+        route: &Route,
+        database: &DatabaseName,
+        record: &LineRecord,
+        floor_ms: i64,
+    ) -> Result<Option<Self>, BackupError> {
+        let end = match LineEnd::read(&route.target, database, record) {
+            Err(error) if error.is_damage() => None,
+            end => end?,
+        };
+        let Some(LineEnd { version: stored, sums: stored_sums, mut levels }) = end else {
+            return Ok(None);
+        };
+        let watch = route.cluster.watch(database)?;
+        let mut sums = Vec::new();
+        let read_at = since_boot();
+        let now = watch.read(&mut PageSet::default(), Some(&mut sums))?.map(|it| it.version());
+        let now = now.ok_or_else(|| BackupError::Busy(database.clone()))?;
+        if now.incarnation == stored.incarnation && !now.covers(&stored) {
+            // The files of a new leader may still lack what the last leader has sent.
+            return Err(BackupError::Busy(database.clone()));
+        }
+        let list =
+            if database.is_tree() { route.cluster.list_blocks(None, read_at)? } else { None };
+        let is_continuation = now.incarnation == stored.incarnation
+            && now.page_size == stored.page_size
+            && (now.position.txid > stored.position.txid || now.position == stored.position)
+            && list.is_some() == record.has_blocks;
+        if !is_continuation {
+            return Ok(None);
+        }
+        let changed = differing_pages(&stored_sums, &sums);
+        for level in &mut levels {
+            level.changed.add(&changed);
+        }
+        let skipped = match &list {
+            Some(list) => blocks::send_missing(route, list, &BTreeSet::new())?,
+            None => Skipped::new(),
+        };
+        Ok(Some(Self {
+            database: database.clone(),
+            directory: record.directory(database),
+            blocks_sent: list.map(|list| list.last_number),
+            skipped,
+            has_failed: false,
+            has_doubtful_file: false,
+            watch,
+            levels,
+            stored,
+            time_ms: floor_ms,
+        }))
     }
 
     pub fn lacks_blocks(&self) -> bool {
@@ -254,7 +382,7 @@ impl Line {
             self.has_failed = false;
         }
         for (file, level) in files.into_iter().zip(&mut self.levels) {
-            file.send(&route.target)?;
+            file.send(&route.target).inspect_err(|_| self.has_doubtful_file = true)?;
             *level = Level::new(txid, self.time_ms);
             self.stored = now;
         }

@@ -17,4 +17,4 @@ pub mod tenure;
 mod uploader;
 
 pub use claim::check_target;
-pub use uploader::{Progress, Uploader};
+pub use uploader::{HANDOVER_TIMEOUT, Progress, Uploader};

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::mem::{Discriminant, discriminant};
 use std::time::{Duration, Instant};
 
-use super::claim::{ClaimContext, check_clock, claim};
+use super::claim::{ClaimContext, Claimed, check_clock, claim};
 use super::file::Route;
 use super::job::{Job, Upload};
 use super::keeper::Keeper;
@@ -17,11 +17,12 @@ use super::open_moments::OpenMoments;
 use crate::cluster::{Committed, Pause, Version};
 use crate::drill::Findings;
 use crate::error::BackupError;
-use crate::layout::{Catalog, Drill, HOUR_MS, History, Moment, mark_damaged};
+use crate::layout::{Catalog, Drill, HOUR_MS, Handover, History, Moment, mark_damaged};
 use litefs_py_base::DatabaseName;
 use litefs_py_base::engine::Naming;
 use litefs_py_blocks::BlockId;
 use litefs_py_config::BackupSettings;
+use litefs_py_logic::cluster::Claim;
 use litefs_py_supervision as supervision;
 
 /// A database that changes gets a new whole copy, and so a new line, when its last one is this old.
@@ -74,6 +75,10 @@ pub struct Tenure {
     pub route: Route,
     pub catalog: Catalog,
     lines: BTreeMap<DatabaseName, Line>,
+    /// The claim of the last leader, until its handover has been found.
+    predecessor: Option<Claim>,
+    /// The databases whose lines that leader has handed over, and to which this one has added nothing yet.
+    handed_over: BTreeSet<DatabaseName>,
     /// What the last plan found, and when.
     wanted: Committed,
     planned: Instant,
@@ -106,9 +111,11 @@ pub struct Tenure {
 impl Tenure {
     pub fn begin(route: Route, context: &mut ClaimContext) -> Result<Self, BackupError> {
         let moments = OpenMoments::new(&route.target)?;
-        let catalog = claim(&route, context)?;
+        let Claimed { catalog, predecessor } = claim(&route, context)?;
         Ok(Self {
             lines: BTreeMap::new(),
+            predecessor,
+            handed_over: BTreeSet::new(),
             removal_statuses: HashMap::new(),
             wanted: Committed::default(),
             planned: Instant::now(),
@@ -130,6 +137,44 @@ impl Tenure {
             route,
             catalog,
         })
+    }
+
+    /// Looks for the last leader's handover, and reopens the lines that it names. Returns false if one may still arrive.
+    /// Call it only before the first round.
+    pub fn accept_handover(&mut self) -> Result<bool, BackupError> {
+        let Some(claim) = self.predecessor else { return Ok(true) };
+        let Some(handover) = Handover::read(&self.route.target, claim)? else { return Ok(false) };
+        self.predecessor = None;
+        let sound = self.catalog.live().filter(|(_, line)| !line.is_stale && !line.is_damaged);
+        let ends: BTreeMap<_, _> = sound
+            .filter_map(|(name, line)| {
+                Some((name.clone(), *handover.lines.get(&line.directory(name))?))
+            })
+            .collect();
+        for (name, position) in &ends {
+            self.catalog.change_line(name, |line| (line.is_open, line.position) = (true, *position));
+        }
+        self.catalog.summary.time_ms = self.catalog.summary.time_ms.max(handover.time_ms);
+        // The next leader looks for further files only in open lines, so this comes before the first of them.
+        self.catalog.write(&self.route.target)?;
+        self.handed_over = ends.into_keys().collect();
+        Ok(true)
+    }
+
+    /// Ends the tenure, and tells the next leader which lines it may continue. A line that a job still has is not among them.
+    pub fn hand_over(self) -> Result<(), BackupError> {
+        let is_complete = |name: &DatabaseName| match self.lines.get(name) {
+            Some(line) => !line.has_doubtful_file,
+            None => {
+                self.handed_over.contains(name)
+                    && self.pending.get(name).is_none_or(|pending| pending.running.is_none())
+            }
+        };
+        let open = self.catalog.live().filter(|(name, line)| line.is_open && is_complete(name));
+        let lines: BTreeMap<_, _> =
+            open.map(|(name, line)| (line.directory(name), line.position)).collect();
+        let summary = &self.catalog.summary;
+        Handover { claim: summary.claim, lines, time_ms: summary.time_ms }.put(&self.route.target)
     }
 
     /// Whether a round would find nothing to do, apart from what comes with time.
@@ -267,6 +312,7 @@ impl Tenure {
         let ended_ms = self.route.cluster.now_ms().max(self.catalog.summary.time_ms + 1);
         for (name, is_gone) in closing {
             self.lines.remove(&name);
+            self.handed_over.remove(&name);
             self.catalog.change_line(&name, |line| {
                 line.is_open = false;
                 line.ended_ms = is_gone.then_some(ended_ms);
@@ -322,6 +368,7 @@ impl Tenure {
             if database.is_tree() { self.damaged_blocks.clone() } else { BTreeSet::new() };
         Some(Job::Upload(Box::new(Upload {
             damaged_blocks,
+            is_handed_over: self.handed_over.contains(&database),
             block_retry: self.must_retry_blocks(&database).then_some(self.block_retries.requested),
             database,
             wanted,
@@ -389,6 +436,7 @@ impl Tenure {
             self.must_write = true;
         }
         if let Some(line) = line {
+            self.handed_over.remove(&database);
             self.catalog.change_line(&database, |record| {
                 self.must_write |= record.lacks_blocks != line.lacks_blocks();
                 (record.position, record.lacks_blocks) =

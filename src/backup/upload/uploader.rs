@@ -1,6 +1,6 @@
 //! The thread that sends what is new to one target, while this node leads.
 //!
-//! It begins a round every `backup.interval`, and gives each job a thread. Nobody waits for these threads at a stop: a
+//! It begins a round every `backup.interval`, and gives each job a thread. A stop waits only briefly for these threads: a
 //! target may hang, and the catalog keeps what they still do from doing harm.
 
 use std::path::PathBuf;
@@ -40,6 +40,10 @@ const IDLE_PERIOD: Duration = Duration::from_mins(1);
 
 /// The interval between rounds while somebody waits for the backup.
 const HURRY_PERIOD: Duration = Duration::from_millis(100);
+
+/// How long the old leader waits for its jobs before it hands its lines over, and the new leader for that handover.
+const LAST_JOBS_TIMEOUT: Duration = Duration::from_millis(500);
+pub const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often a failure that lasts is logged.
 const WARNING_PERIOD: Duration = Duration::from_mins(10);
@@ -145,6 +149,12 @@ impl Uploader {
         self.send(Event::Drilled(node, index, findings));
     }
 
+    /// Ends the thread, which first hands its lines over. The result's channel closes when it has ended.
+    pub fn stop(&self) -> watch::Receiver<Progress> {
+        self.send(Event::Stop);
+        self.progress()
+    }
+
     fn send(&self, event: Event) {
         // If the thread did not start, the progress says so.
         let _ = self.events.send(event);
@@ -194,7 +204,7 @@ impl Worker {
             let had_jobs = self.jobs > 0;
             for event in first.into_iter().chain(inbox.try_iter()) {
                 if !self.handle(event) {
-                    return;
+                    return self.hand_over(inbox);
                 }
             }
             let is_delayed = !self.is_asked
@@ -216,6 +226,19 @@ impl Worker {
             if self.is_round_awaited() {
                 self.due = self.due.min(Instant::now() + HURRY_PERIOD);
             }
+        }
+    }
+
+    fn hand_over(mut self, inbox: &Receiver<Event>) {
+        let deadline = Instant::now() + LAST_JOBS_TIMEOUT;
+        while self.jobs > 0
+            && let Ok(event) = inbox.recv_timeout(deadline.saturating_duration_since(Instant::now()))
+        {
+            self.handle(event);
+        }
+        if let Some(Err(error)) = self.tenure.map(Tenure::hand_over) {
+            let url = self.target.url;
+            tracing::debug!(url, %error, "cannot hand the backup over, so the next leader begins new lines");
         }
     }
 
@@ -290,10 +313,14 @@ impl Worker {
     fn claim(&mut self) -> Result<Tenure, BackupError> {
         let cluster = Arc::clone(&self.cluster);
         let scratch = self.scratch.clone();
-        Tenure::begin(
-            Route { cluster, scratch, target: Target::open(&self.target)? },
-            &mut self.context,
-        )
+        let route = Route { cluster, scratch, target: Target::open(&self.target)? };
+        let mut tenure = Tenure::begin(route, &mut self.context)?;
+        // A leader that has died writes no handover.
+        let deadline = Instant::now() + HANDOVER_TIMEOUT;
+        while !tenure.accept_handover()? && Instant::now() < deadline {
+            std::thread::sleep(HURRY_PERIOD);
+        }
+        Ok(tenure)
     }
 
     /// The round ends when no job is left.

@@ -10,10 +10,10 @@ use std::fs::File;
 use super::storage::Storage;
 use crate::file_api::{LockRequest, Owner};
 use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
-use litefs_py_logic::gate::{FileLocks, Gate, LockOwner};
+use litefs_py_logic::gate::{FileLocks, Gate, Life, LockOwner};
 use litefs_py_logic::locks::{CachedLock, common};
 use litefs_py_logic::sqlite::locks::{READ0, READERS};
-use litefs_py_store::{self as store, JournalMode, LockCache, StoreError};
+use litefs_py_store::{self as store, JournalMode, LockCache, SharedTxids, StoreError};
 
 pub const READ_LOCKS: ByteRange = ByteRange { start: READ0, end: READ0 + READERS as u64 - 1 };
 
@@ -45,6 +45,8 @@ pub fn affected_by(request: LockRequest) -> impl Fn(Owner) -> Option<ByteRange> 
 #[derive(Default)]
 pub struct LockCaches {
     all: Vec<LockCache>,
+    /// What all of them say, if that is known.
+    txids: Option<SharedTxids>,
     /// A timer is going to recall the write lock, which is the only time in which that can be cached.
     pub is_recall_scheduled: bool,
 }
@@ -52,7 +54,7 @@ pub struct LockCaches {
 impl LockCaches {
     /// Opens the caches that the previous daemon left.
     pub fn inherit(store: &store::Database) -> Result<Self, StoreError> {
-        store.lock_cache_files().inherited().map(|all| Self { all, is_recall_scheduled: false })
+        store.lock_cache_files().inherited().map(|all| Self { all, ..Self::default() })
     }
 
     /// Returns the file that the program maps, or `None` if the program gets no cache.
@@ -69,7 +71,25 @@ impl LockCaches {
         let failed = |error: &_| tracing::debug!(database = %storage.name(), %error, "a program reads without a lock cache");
         let (cache, file) = created.inspect_err(failed).ok()?;
         self.all.push(cache);
+        self.txids = None;
         Some(file)
+    }
+
+    /// Tells the programs how far the database has come, so that they need not read its position from the mount. Call it before
+    /// a COMMIT is answered.
+    pub fn share_txids(&mut self, store: &store::Database, life: Life) {
+        if self.all.is_empty() {
+            return;
+        }
+        let txids = match life {
+            Life::Serving => {
+                SharedTxids { committed: store.head().txid, visible: store.position().txid }
+            }
+            _ => SharedTxids::default(),
+        };
+        if self.txids.replace(txids) != Some(txids) {
+            self.all.iter().for_each(|cache| cache.set_txids(txids));
+        }
     }
 
     /// The cache of the application that holds the write lock of the WAL.

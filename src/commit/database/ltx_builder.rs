@@ -18,6 +18,10 @@ use litefs_py_logic::sqlite::wal::{FRAME_HEADER_SIZE, frame_offset};
 use litefs_py_logic::sqlite::{DatabaseHeader, WalTip};
 use litefs_py_store::{self as store, Preview, StoreError};
 
+/// A transaction of the WAL with this many pages leaves out those that it has not changed. A restore writes all pages of a
+/// database, and the log and the backup would otherwise store them again.
+const COMPARED_PAGES_MIN: usize = 16;
+
 /// A transaction that is ready to be proposed.
 pub struct Built {
     pub base: Position,
@@ -110,6 +114,13 @@ impl LtxBuilder<'_> {
         let mut changes = storage.store().changes(page_size, pages);
         let mut changed = Vec::with_capacity(numbers.len());
         let mut page = Vec::new();
+        let mut committed = match self.source {
+            // Without the committed pages, the transaction merely stays larger than it need be.
+            Source::Write { .. } if numbers.len() >= COMPARED_PAGES_MIN => {
+                storage.store().committed_pages().ok()
+            }
+            _ => None,
+        };
         for (number, frame) in numbers {
             if number == 0 || number > pages || number == lock_page {
                 continue;
@@ -118,8 +129,14 @@ impl LtxBuilder<'_> {
             if number == 1 {
                 check_first_page(&page)?;
             }
-            // With a rollback journal, pages that a ROLLBACK has restored are not part of the transaction.
-            if frame.is_some() || resized || !source.is_committed(number, &page)? {
+            let is_unchanged = match frame {
+                // With a rollback journal, pages that a ROLLBACK has restored are not part of the transaction.
+                None => !resized && source.is_committed(number, &page)?,
+                // The first page stays, because each commit frame has to become a transaction of the log.
+                Some(_) if changed.is_empty() => false,
+                Some(_) => committed.as_mut().is_some_and(|pages| pages.has(number, &page)),
+            };
+            if !is_unchanged {
                 changes.page(number, &page)?;
                 changed.push((number, frame));
             }

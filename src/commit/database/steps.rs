@@ -56,6 +56,7 @@ impl Database {
                 self.unshown.remove(self.slot);
             }
         }
+        state.lock_caches.share_txids(&self.store, state.gate.life);
         state.record_for_restart(&self.storage);
         self.settle_unless_awaited(state, deferred);
         self.state.notify_stepped();

@@ -14,7 +14,7 @@ use super::request::Owner;
 /// A program that has been refused for so long is due.
 const DUE_AFTER: Duration = Duration::from_millis(500);
 /// A program that does not ask again within this has given up. Longer than the longest pause of SQLite's.
-const GIVEN_UP_AFTER: Duration = Duration::from_millis(150);
+pub(super) const GIVEN_UP_AFTER: Duration = Duration::from_millis(150);
 /// The longest pause of SQLite's.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// A program may come back so much earlier than the last time.

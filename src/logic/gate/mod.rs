@@ -24,6 +24,7 @@
 
 mod applying;
 pub mod cluster_lock;
+mod deferred_transactions;
 mod event;
 mod exclusive_use;
 mod fairness;

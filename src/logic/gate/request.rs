@@ -94,6 +94,14 @@ impl LockRequest {
             && covers(self.range, locks::SHARED_FIRST)
     }
 
+    /// Whether it asks for one of the read locks of the WAL, with which a transaction begins.
+    pub(super) fn is_for_read_mark(&self) -> bool {
+        let marks = locks::READ0..locks::READ0 + locks::READERS as u64;
+        self.kind == LockKind::Shared
+            && self.file == LockFile::Shm
+            && marks.contains(&self.range.start)
+    }
+
     /// Whether it asks for an exclusive lock of the SHARED range of the database file.
     pub fn is_for_whole_database(&self) -> bool {
         self.kind == LockKind::Exclusive

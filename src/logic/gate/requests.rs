@@ -33,13 +33,15 @@ impl Gate {
             step.answer(id, Answer::Busy);
         } else if begins_to_read_new(request, step.at.mode) {
             self.ask_to_read_new(id, request, step);
+        } else if request.is_for_read_mark() {
+            self.ask_to_read(id, request, step);
         } else {
             self.try_or_wait(id, request, step);
         }
     }
 
     /// A lock with no side effects.
-    fn try_or_wait(&mut self, id: RequestId, request: LockRequest, step: &mut Step<'_>) {
+    pub(super) fn try_or_wait(&mut self, id: RequestId, request: LockRequest, step: &mut Step<'_>) {
         if self.locks.restarts_beneath_a_checkpoint(request) {
             return step.answer(id, Answer::Busy);
         }
@@ -113,10 +115,14 @@ impl Gate {
             let answer = self.locks.try_lock(request).map_or(Answer::Busy, |()| Answer::Granted);
             return step.answer(id, answer);
         }
+        self.deferred_transactions.note_write_request(request.owner, step.at.now);
         // The reader of a new database has had its turn before it was let in.
         let may_go = step.at.mode.is_new() || self.fairness.may_go(request.owner, step.at.now);
         if self.is_written() || !may_go {
             self.fairness.refuse(request.owner, step.at.now);
+            if request.file == LockFile::Shm {
+                self.deferred_transactions.note_refusal(request.owner, step.at.now);
+            }
             return step.answer(id, Answer::Taken);
         }
         if step.at.closed || self.tail.is_refused() {
@@ -230,6 +236,7 @@ impl Gate {
 
     pub(super) fn time_is_up(&mut self, id: RequestId, step: &mut Step<'_>) {
         let now = step.at.now;
+        self.admit_waiting_readers(step);
         // A request that began to wait anew has a later deadline.
         let is_over = |waiting: &mut Waiting| waiting.id == id && waiting.deadline <= now;
         if self.waiting.extract_if(.., is_over).count() > 0 {
@@ -297,6 +304,9 @@ impl Gate {
         // Rule 2: what the writer committed becomes visible before the byte is free.
         let inherited = file.filter(|_| self.end_hold(step));
         self.locks.unlock(request);
+        if request.file == LockFile::Database && !self.locks.reads_database(request.owner) {
+            self.deferred_transactions.note_close(request.owner, step.at.now);
+        }
         if let Some(file) = inherited {
             self.locks.inherit(file);
         }
@@ -333,6 +343,7 @@ impl Gate {
         self.undo_if_free(step);
         // This comes before the waiting requests, which are served only one at a time while the database has a journal.
         self.convert_if_unused(step);
+        self.admit_waiting_readers(step);
         self.serve_waiting(step);
         if self.hold.is_none() && !self.converting {
             self.give_back_if_recalled(step);

@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::cluster_lock::ClusterLock;
+use super::deferred_transactions::DeferredTransactions;
 use super::fairness::Fairness;
 use super::file_locks::FileLocks;
 use super::hold::Hold;
@@ -141,6 +142,7 @@ pub struct Gate {
     pub(super) retry_queue: RetryQueue,
     pub(super) turn: Turn,
     pub(super) new_readers: NewReaders,
+    pub(super) deferred_transactions: DeferredTransactions,
     /// When an application last asked for the write lock, since the node's start.
     pub(super) wanted: Option<Duration>,
     /// A recall that overtook the grant it is about.
@@ -172,6 +174,7 @@ impl Gate {
             retry_queue: RetryQueue::default(),
             turn: Turn::default(),
             new_readers: NewReaders::default(),
+            deferred_transactions: DeferredTransactions::default(),
             wanted: None,
             recalled_early: None,
             applying: None,

@@ -18,7 +18,7 @@ use super::repair::read_from_any;
 use crate::bookmarks::Bookmarks;
 use crate::health::HealthView;
 use crate::parts::Parts;
-use litefs_py_backup::{BackupError, Progress, Uploader, check_target};
+use litefs_py_backup::{BackupError, HANDOVER_TIMEOUT, Progress, Uploader, check_target};
 use litefs_py_base::NodeId;
 use litefs_py_base::engine::{BackupRefusal, BackupRequest, BackupStatus, Naming};
 use litefs_py_commit::AllDatabases;
@@ -51,6 +51,8 @@ pub struct Backups {
     drills: Arc<Drills>,
     /// The uploaders, which run only while this node leads.
     uploaders: watch::Sender<Vec<(BackupTarget, Arc<Uploader>)>>,
+    /// The progress of the uploaders that were stopped last, and may still be handing their lines over.
+    stopped: Mutex<Vec<watch::Receiver<Progress>>>,
     /// On a follower: the leader's last report on each of this node's targets, and since when reports have been
     /// missing.
     heard: Mutex<Vec<(BackupStatus, Option<Instant>)>>,
@@ -79,6 +81,7 @@ impl Backups {
             settings,
             drills,
             uploaders: watch::Sender::default(),
+            stopped: Mutex::default(),
             heard: Mutex::default(),
         })
     }
@@ -117,12 +120,31 @@ impl Backups {
         }
     }
 
+    fn stop_uploaders(&self) {
+        let mut stopped = self.stopped.lock();
+        let uploaders = self.uploaders.send_replace(Vec::new());
+        if !uploaders.is_empty() {
+            *stopped = uploaders.iter().map(|(_, uploader)| uploader.stop()).collect();
+        }
+    }
+
+    /// Stops the uploaders before the daemon ends, and waits briefly until they have handed their lines over.
+    pub async fn hand_over(&self) {
+        self.stop_uploaders();
+        let stopped = std::mem::take(&mut *self.stopped.lock());
+        let ends = stopped
+            .into_iter()
+            .map(|mut progress| async move { while progress.changed().await.is_ok() {} });
+        // Without the handover, the next leader begins new lines.
+        let _ = tokio::time::timeout(HANDOVER_TIMEOUT, join_all(ends)).await;
+    }
+
     async fn lead(&self, targets: &[BackupTarget], term: u64) {
         /// Ends the uploaders however this task ends.
         struct Leading<'a>(&'a Backups);
         impl Drop for Leading<'_> {
             fn drop(&mut self) {
-                self.0.uploaders.send_replace(Vec::new());
+                self.0.stop_uploaders();
             }
         }
 

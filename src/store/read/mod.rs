@@ -3,6 +3,7 @@
 
 mod changes;
 mod image;
+pub mod committed_pages;
 pub mod point;
 pub mod reader;
 pub mod scrub;

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from asgiref.sync import iscoroutinefunction, markcoroutinefunction, sync_to_async
+from asgiref.sync import iscoroutinefunction, markcoroutinefunction
 from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import got_request_exception
 from django.http import HttpRequest, HttpResponse
@@ -80,7 +80,7 @@ class LitefsMiddleware:
 
     async def _async(self, request: HttpRequest) -> HttpResponseBase:
         if forwarding.is_of_concern(request):
-            primary = await sync_to_async(conf.mount().primary, thread_sensitive=False)()
+            primary = await conf.mount().primary_async()
             step = forwarding.before(request, primary)
             if step is not None:
                 return await forwarding.do_async(request, step)
@@ -211,10 +211,8 @@ def _answer(
     names = attempt_of(request).written
     if not names or not settings.read_your_writes or not settings.enabled:
         return response
-    try:
-        now = conf.mount().token(*names)
-    except LitefsError:
-        # The write was committed, but its position is unknown.
+    now = cookie.after_writes(conf.mount(), names)
+    if not now:
         return response
     value = cookie.sign((token or Token()).joined(now), conf.keys()[0], time.time())
     if value:

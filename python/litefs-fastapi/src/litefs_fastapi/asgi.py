@@ -7,7 +7,6 @@ both directions. Reading requests begin their transactions DEFERRED until their 
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, MutableMapping
@@ -53,7 +52,7 @@ class LitefsMiddleware:
             return
         mount: Mount = self.litefs.mount
         if self.rules.concern(scope["method"], self._path(scope)):
-            primary = await asyncio.to_thread(mount.primary)
+            primary = await mount.primary_async()
             step = self.rules.before(scope["headers"], primary)
             if step is not None:
                 await self._forward_or_answer(step, scope, receive, send)
@@ -92,7 +91,6 @@ class LitefsMiddleware:
             if message["type"] == "http.response.start":
                 failure = failures.behind_error_page(message["status"], names)
                 begun = failure is None
-                # Use a thread only if there are positions to read.
                 if begun and names and self.cookies.on:
                     position = await self._position(mount, names, token, scope)
                     message = {**message, "headers": [*message.get("headers", []), *position]}
@@ -126,7 +124,7 @@ class LitefsMiddleware:
         """Serves or refuses a WebSocket, which cannot be forwarded."""
         path = self._path(scope)
         if self.rules.concern("GET", path):
-            primary = await asyncio.to_thread(self.litefs.mount.primary)
+            primary = await self.litefs.mount.primary_async()
             answer = self.rules.of_socket(path, primary)
             if answer is not None:
                 await _refuse(scope, receive, send, answer)
@@ -137,7 +135,7 @@ class LitefsMiddleware:
         self, mount: Mount, names: set[str], token: Token, scope: Message
     ) -> forwarding.Headers:
         secure = scope.get("scheme") == "https"
-        headers = await asyncio.to_thread(self.cookies.write, mount, set(names), token, secure)
+        headers = self.cookies.write(await cookie.after_writes_async(mount, set(names)), token, secure)
         return [(name.lower().encode(), value.encode()) for name, value in headers]
 
     def _path(self, scope: Message) -> str:

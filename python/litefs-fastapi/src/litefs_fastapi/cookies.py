@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 import time
 
-from litefs_py import LitefsError, Mount, SettingsError, Token
+from litefs_py import SettingsError, Token
 from litefs_py.framework import AppSettings, cookie
 
 # A longer `Cookie` header is ignored.
@@ -39,18 +39,9 @@ class Cookies:
                 values.append(value.strip('"'))
         return cookie.read_all(values, self._keys, time.time())
 
-    def write(
-        self, mount: Mount, names: set[str], before: Token, secure: bool
-    ) -> list[tuple[str, str]]:
-        """Returns the response headers for the written databases."""
-        if not self.on or not names:
-            return []
-        try:
-            now = mount.token(*names)
-        except LitefsError:
-            # The write was committed, but its position is unknown.
-            return []
-        value = cookie.sign(before.joined(now), self._keys[0], time.time())
+    def write(self, written: Token, before: Token, secure: bool) -> list[tuple[str, str]]:
+        """Returns the response headers for the positions of the written databases."""
+        value = written and cookie.sign(before.joined(written), self._keys[0], time.time())
         if not value:
             return []
         end = "; Secure" if secure else ""

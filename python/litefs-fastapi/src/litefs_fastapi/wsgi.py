@@ -75,7 +75,8 @@ class LitefsWsgiMiddleware:
                     return lambda _: None
             begun = True
             secure = environ.get("wsgi.url_scheme") == "https"
-            position = self.cookies.write(mount, names, token, secure)
+            written = cookie.after_writes(mount, names if self.cookies.on else ())
+            position = self.cookies.write(written, token, secure)
             return start_response(status, [*headers, *position], *rest)
 
         with (

@@ -131,6 +131,7 @@ pub async fn run(
     if matches!(outcome, Ended::Restart) {
         services.exchange.announce_restart().await;
         parts.hand_over().await;
+        services.backups.hand_over().await;
         api.stop(API_TIMEOUT).await;
         wiring::pause_for_restart(databases, move || mount.leave()).await?;
         return Ok(outcome);
@@ -144,6 +145,7 @@ pub async fn run(
         let _ = services.backups.now_as_leader(BackupRequest::default(), BACKUP_TIMEOUT).await;
     }
     parts.hand_over().await;
+    services.backups.hand_over().await;
     api.stop(API_TIMEOUT).await;
     let used = Arc::clone(databases);
     let unmount = move || {

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from litefs_py.adapters.binary import unsupported_system
 from litefs_py.adapters.http.client import DEFAULT_ENDPOINT, Client
-from litefs_py.adapters.native import use_native_library
+from litefs_py.adapters.native import known_txid, use_native_library
 from litefs_py.adapters.permissions import missing_permission
 from litefs_py.domain.errors import (
     LITEFS_HOLDS_ONLY,
@@ -68,6 +68,8 @@ class Mount:
         self._last_liveness_check = 0.0
         # The device number of the mount that was last examined, and whether its engine is LiteFS.
         self._engine_cache: tuple[int, bool] = (0, False)
+        # The path without symbolic links, as of the last connection that uses the native library.
+        self._real_path: str | None = None
         self.api = [api] if isinstance(api, str) else list(api)
         self.client = Client(
             self.api, timeout=_DIAGNOSIS_TIMEOUT, token=token, token_file=token_file
@@ -163,6 +165,7 @@ class Mount:
         device = self.require()
         if self.enabled and not self.has_one_writer():
             use_native_library()
+            self._real_path = os.path.realpath(self.path)
         return device
 
     # Roles
@@ -193,6 +196,11 @@ class Mount:
             return _read(self.path / ".primary").strip() or None
         except (OSError, ValueError):
             return None
+
+    async def primary_async(self) -> str | None:
+        """Like `primary`, for asyncio. It reads the mount in a thread, unless the engine is known not to be LiteFS."""
+        device, is_litefs = self._engine_cache
+        return None if device and not is_litefs else await asyncio.to_thread(self.primary)
 
     def require_database(self, name: str) -> None:
         """Raises `NotPrimaryError` on a replica that does not have the database.
@@ -234,6 +242,21 @@ class Mount:
             return Token()
         found = {name: self.position(name) for name in names}
         return Token({name: p.txid for name, p in found.items() if p is not None})
+
+    def known_token(self, names: Iterable[str], *, must_be_visible: bool) -> Token | None:
+        """Returns what this process's open connections know of these databases, or None if the mount has to be read.
+
+        The token covers all that they have committed. With `must_be_visible`, a new reader has reached it instead.
+        """
+        if self._real_path is None:
+            return None
+        token = Token()
+        for name in names:
+            txid = known_txid(f"{self._real_path}/{name}", must_be_visible=must_be_visible)
+            if txid is None:
+                return None
+            token[name] = txid
+        return token
 
     def wait(self, token: Mapping[str, int] | str, timeout: float = 10.0) -> None:
         """Waits until a new reader on this node has reached the token, or raises `WaitTimeout`."""

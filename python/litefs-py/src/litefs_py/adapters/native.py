@@ -1,4 +1,8 @@
-"""Makes this process's SQLite use the native library, so that its read locks need no request to the daemon."""
+"""Makes this process's SQLite use the native library.
+
+Its read locks then need no request to the daemon, its writers queue for the write lock, and it knows how far each open
+database has come.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ import os
 import sqlite3
 import subprocess
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from litefs_py.adapters.binary import find_program
 from litefs_py.domain.errors import BinaryNotFound
@@ -22,6 +26,8 @@ _PROGRAM_SECONDS = 5.0
 _MFD_CLOEXEC = 1
 # The first thread acquires this lock and never releases it. Other threads continue, and get the library a moment later.
 _FIRST = threading.Lock()
+# The library's `litefs_native_txid`, once it is loaded.
+_read_txid: Callable[[bytes, bool], int] | None = None
 
 
 def use_native_library() -> None:
@@ -42,6 +48,17 @@ def use_native_library() -> None:
         subprocess.SubprocessError,
     ) as error:
         logging.getLogger("litefs_py").info("reading without the native library: %s", error)
+
+
+def known_txid(database: str, *, must_be_visible: bool) -> int | None:
+    """Returns the last transaction of a database that this process has open, or None if the daemon has to be asked.
+
+    `database` is a path without symbolic links. The transaction is committed, and with `must_be_visible` a new reader sees
+    it. This never blocks.
+    """
+    if _read_txid is None:
+        return None
+    return _read_txid(os.fsencode(f"{database}-shm"), must_be_visible) or None
 
 
 @contextlib.contextmanager
@@ -87,8 +104,18 @@ def _install(library: str) -> None:
         with contextlib.closing(sqlite3.connect(":memory:")) as connection:
             connection.enable_load_extension(True)
             connection.load_extension(library)
-        return
+    else:
+        import ctypes
+
+        find = ctypes.CDLL(getattr(_sqlite3, "__file__", None)).sqlite3_vfs_find
+        ctypes.CDLL(library).litefs_native_install(find)
+    _bind_txid(library)
+
+
+def _bind_txid(library: str) -> None:
+    global _read_txid
     import ctypes
 
-    find = ctypes.CDLL(getattr(_sqlite3, "__file__", None)).sqlite3_vfs_find
-    ctypes.CDLL(library).litefs_native_install(find)
+    # This kind of function keeps the interpreter's lock, which would take longer to get back than the call does.
+    prototype = ctypes.PYFUNCTYPE(ctypes.c_uint32, ctypes.c_char_p, ctypes.c_bool)
+    _read_txid = prototype(("litefs_native_txid", ctypes.CDLL(library)))
