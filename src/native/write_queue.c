@@ -46,6 +46,9 @@ enum {
     FIRST_SLEEP_US = 1000,
 };
 
+/* Where the wal-index counts its transactions, in words from the queue word (iChange of WalIndexHdr, wal.c). */
+enum { CHANGE_WORD = (8 - WRITE) / 4 };
+
 /* The flags of the queue word. Its other bits are the deadline in milliseconds, or 0 if the lock is free. */
 enum { HAS_WAITERS = 1, IS_RESERVED = 2, FLAG_BITS = 2 };
 
@@ -67,7 +70,9 @@ static _Thread_local struct {
     /* The word's value for as long as there is a reason to wait, or 0 if there is none. */
     uint32_t seen;
     enum cause cause;
-    bool goes_first, was_woken;
+    /* It has slept since its last unlock, so it has a busy handler. */
+    bool is_retrying;
+    bool goes_first, has_reservation, keeps_turn;
     /* The time that SQLite has counted towards the busy timeout, less the time that has really passed. */
     int64_t unslept_us;
 } waiter;
@@ -98,12 +103,16 @@ static bool wake(_Atomic uint32_t *word, int count, enum cause causes) {
 }
 
 /* Returns 0 if this thread may ask for the real lock. Otherwise it returns the word's value, which announces a waiter. */
-static uint32_t take_turn(_Atomic uint32_t *word, bool was_woken) {
+static uint32_t take_turn(_Atomic uint32_t *word, bool has_reservation) {
     for (uint32_t seen = *word;;) {
-        bool must_wait = is_taken(seen) && !(was_woken && seen & IS_RESERVED);
+        bool must_wait = is_taken(seen) && !(has_reservation && seen & IS_RESERVED);
         uint32_t next = must_wait ? seen | HAS_WAITERS : deadline_in(HOLD_MS) | (seen & HAS_WAITERS);
         if (atomic_compare_exchange_weak(word, &seen, next)) return must_wait ? next : 0;
     }
+}
+
+static uint32_t reserve(_Atomic uint32_t *word) {
+    return *word = deadline_in(RESERVATION_MS) | IS_RESERVED | HAS_WAITERS;
 }
 
 /* Reserves the lock for the first waiter with one of these causes, and returns the word's value. Without one, it frees the lock
@@ -111,8 +120,7 @@ static uint32_t take_turn(_Atomic uint32_t *word, bool was_woken) {
 static uint32_t pass_turn(_Atomic uint32_t *word, enum cause causes) {
     uint32_t seen = *word;
     if (!(seen & HAS_WAITERS) && atomic_compare_exchange_strong(word, &seen, 0)) return 0;
-    uint32_t reserved = deadline_in(RESERVATION_MS) | IS_RESERVED | HAS_WAITERS;
-    *word = reserved;
+    uint32_t reserved = reserve(word);
     if (wake(word, 1, OUTDATED) || wake(word, 1, causes)) return reserved;
     *word = 0;
     /* Somebody may have begun to wait just before that. */
@@ -132,22 +140,28 @@ static int own_shm_lock(struct sqlite_file *file, int index, int count, int flag
     _Atomic uint32_t *word = is_write_lock ? queue_word_of(file) : NULL;
     if (!word) return next_methods->shm_lock(file, index, count, flags);
 
-    bool was_woken = waiter.was_woken && waiter.word == word;
-    waiter.was_woken = false;
+    bool has_reservation = waiter.has_reservation && waiter.word == word;
+    waiter.has_reservation = false;
     waiter.word = word;
     if (!(flags & SHM_LOCK)) {
         int result = next_methods->shm_lock(file, index, count, flags);
-        waiter.seen = pass_turn(word, QUEUED | REFUSED);
+        waiter.has_reservation = waiter.keeps_turn;
+        if (waiter.keeps_turn) reserve(word);
+        waiter.seen = waiter.keeps_turn ? 0 : pass_turn(word, QUEUED | REFUSED);
         /* SQLite sleeps right after an unlock only if it could not use the lock (sqlite3WalBeginWriteTransaction, wal.c). */
         waiter.cause = OUTDATED;
-        waiter.goes_first = false;
+        waiter.goes_first = waiter.is_retrying = waiter.keeps_turn = false;
         return result;
     }
-    if ((waiter.seen = take_turn(word, was_woken))) {
+    if ((waiter.seen = take_turn(word, has_reservation))) {
         waiter.cause = waiter.goes_first ? OUTDATED : QUEUED;
         return SQLITE_BUSY;
     }
+    uint32_t change = word[CHANGE_WORD];
     int result = next_methods->shm_lock(file, index, count, flags);
+    /* After a wait for another node, SQLite releases the lock and asks again with a new snapshot. If the next waiter got the
+     * lock in between, this one would wait for another node again, and so on until its timeout. */
+    waiter.keeps_turn = result == SQLITE_OK && waiter.is_retrying && word[CHANGE_WORD] != change;
     if (result != SQLITE_OK) {
         pass_turn(word, QUEUED);
         waiter.seen = atomic_fetch_or(word, HAS_WAITERS) | HAS_WAITERS;
@@ -161,15 +175,18 @@ static int own_sleep(struct vfs *vfs, int microseconds) {
     waiter.cause = NO_CAUSE;
     if (cause == NO_CAUSE) return next_sleep(vfs, microseconds);
 
+    waiter.is_retrying = true;
     waiter.goes_first = cause == OUTDATED;
     if (microseconds == FIRST_SLEEP_US) waiter.unslept_us = 0;
     int64_t start = now_us();
     int64_t extra_us = waiter.unslept_us + (cause == REFUSED ? 0 : HOLD_MS * 1000);
     int64_t end = start + microseconds + (extra_us > 0 ? extra_us : 0);
     struct timespec until = {.tv_sec = end / 1000000, .tv_nsec = end % 1000000 * 1000};
-    waiter.was_woken = waiter.seen && syscall(SYS_futex, waiter.word, FUTEX_WAIT_BITSET, waiter.seen, &until, NULL, cause) == 0;
+    if (waiter.seen) {
+        waiter.has_reservation = syscall(SYS_futex, waiter.word, FUTEX_WAIT_BITSET, waiter.seen, &until, NULL, cause) == 0;
+    }
     /* Another attempt has changed the word, which does not mean that the real lock is free. */
-    if (cause == REFUSED && !waiter.was_woken && errno == EAGAIN) clock_nanosleep(CLOCK_MONOTONIC, TIMER_ABSTIME, &until, NULL);
+    if (cause == REFUSED && !waiter.has_reservation && errno == EAGAIN) clock_nanosleep(CLOCK_MONOTONIC, TIMER_ABSTIME, &until, NULL);
     waiter.unslept_us += microseconds - (now_us() - start);
     return microseconds;
 }

@@ -1,8 +1,8 @@
 """What the adapters ask of the native library."""
 
+import functools
 import os
 import sqlite3
-import threading
 
 import pytest
 from litefs_py.adapters import native
@@ -22,7 +22,7 @@ from litefs_py.adapters import native
 def test_an_untested_sqlite_gets_the_library_only_for_reads(monkeypatch, version, given, asked):
     seen = []
     monkeypatch.setattr(sqlite3, "sqlite_version_info", version)
-    monkeypatch.setattr(native, "_FIRST", threading.Lock())
+    monkeypatch.setattr(native, "_load", functools.cache(native._load.__wrapped__))
     monkeypatch.setattr(native, "_library", lambda: "native.so")
     monkeypatch.setattr(native, "_install", lambda _: seen.append(os.getenv("LITEFS_PY_NATIVE")))
     monkeypatch.delenv("LITEFS_PY_NATIVE", raising=False)

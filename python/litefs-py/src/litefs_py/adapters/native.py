@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import _sqlite3
 import contextlib
+import functools
 import logging
 import os
 import sqlite3
@@ -24,16 +25,22 @@ _NEWEST_TESTED_SQLITE = (3, 55, 0)
 _PROGRAM_SECONDS = 5.0
 # From <linux/memfd.h>.
 _MFD_CLOEXEC = 1
-# The first thread acquires this lock and never releases it. Other threads continue, and get the library a moment later.
-_FIRST = threading.Lock()
+# Other threads wait while the first one loads the library, because a connection from before that never joins the writers'
+# queue. Each process has a lock of its own, since a child of fork would never see its parent release one.
+_LOADING: dict[int, threading.Lock] = {}
 # The library's `litefs_native_txid`, once it is loaded.
 _read_txid: Callable[[bytes, bool], int] | None = None
 
 
 def use_native_library() -> None:
-    """Loads the library once. If that fails, everything still works, but reads are slower."""
-    if os.environ.get(_SWITCH) == "0" or not _FIRST.acquire(blocking=False):
-        return
+    """Loads the library once. If that fails, everything still works, but more slowly."""
+    with _LOADING.setdefault(os.getpid(), threading.Lock()):
+        if os.environ.get(_SWITCH) != "0":
+            _load()
+
+
+@functools.cache
+def _load() -> None:
     try:
         library = _library()
         is_tested = sqlite3.sqlite_version_info <= _NEWEST_TESTED_SQLITE
