@@ -99,6 +99,7 @@ impl AllDatabases {
             if let Some(left) = database.store().restart_state().take_inherited() {
                 resume(&database, &left)?;
             }
+            database.resume_group();
             if let Some((epoch, tail)) = database.inherited_tail()? {
                 tails.entry(epoch).or_default().push(tail);
             }

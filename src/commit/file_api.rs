@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use litefs_py_logic::group::FrameRequest;
 use litefs_py_base::ports::{ByteRange, KernelCache};
 use litefs_py_base::{DatabaseName, Position};
 pub use litefs_py_logic::gate::{Conflict, Handle, LockRequest, Owner};
@@ -86,6 +87,34 @@ pub trait Databases: Send + Sync {
     fn lag_ms(&self) -> i64;
 }
 
+/// A read of the WAL. The native library puts its requests into the bits of the offset that no WAL reaches
+/// (`src/native/connections.c`).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WalRead {
+    /// The ordinary read of any program.
+    Bytes { offset: u64, len: u32 },
+    /// A read that does not wait, by a writer that will ask for the verdict before its program sees a row.
+    Provisional { offset: u64, len: u32 },
+    /// A request for the verdict on a frame. The answer is one byte, or an error.
+    Verdict { request: FrameRequest, frame: u32 },
+}
+
+impl WalRead {
+    const KIND_SHIFT: u32 = 52;
+
+    pub fn decode(offset: u64, len: u32) -> Self {
+        let rest = offset & ((1 << Self::KIND_SHIFT) - 1);
+        let verdict = |request| Self::Verdict { request, frame: rest as u32 };
+        match offset >> Self::KIND_SHIFT {
+            1 => Self::Provisional { offset: rest, len },
+            2 => verdict(FrameRequest::Commit),
+            3 => verdict(FrameRequest::Query),
+            4 => verdict(FrameRequest::Rollback),
+            _ => Self::Bytes { offset, len },
+        }
+    }
+}
+
 /// One database, as the mount sees it.
 pub trait DatabaseFiles: Send + Sync {
     fn name(&self) -> DatabaseName;
@@ -131,6 +160,10 @@ pub trait DatabaseFiles: Send + Sync {
     /// that [`Self::read_repaired`] may succeed.
     fn read(&self, kind: FileKind, handle: Handle, offset: u64, len: u32)
     -> Result<Vec<u8>, Errno>;
+
+    /// Answers a program's read of the WAL. Unlike [`Self::read`], it waits if the frame belongs to a group of commits that has
+    /// no verdict yet.
+    fn read_wal(&self, read: WalRead, reply: Reply<Vec<u8>>);
 
     /// Reads from the database file once its corrupt pages are repaired, or fails with `EIO`.
     fn read_repaired(&self, offset: u64, len: u32, reply: Reply<Vec<u8>>);

@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 use super::consensus::contact::SILENCE_POLL_INTERVAL;
+use super::consensus::wait_limit::WaitLimit;
 use super::consensus::propose::Event;
 use super::database::Shared;
 use super::unavailable::unavailable;
@@ -73,7 +74,7 @@ impl<'a> OwnProposals<'a> {
         let on_silence = tell.clone();
         // Nobody listens for a verdict that comes late.
         let on_event = Box::new(move |_, event| _ = tell.send(event));
-        self.shared.proposer.submit_from_outside(make, timeout, on_event);
+        self.shared.proposer.submit_from_outside(make, WaitLimit::after(timeout), on_event);
         let shared = Arc::clone(self.shared);
         let watch = self.shared.runtime.spawn(async move {
             while shared.hears_majority() {
@@ -107,7 +108,7 @@ impl<'a> OwnProposals<'a> {
             };
             let _ = tell.send(event);
         };
-        self.shared.proposer.submit_from_outside(make, timeout, Box::new(on_event));
+        self.shared.proposer.submit_from_outside(make, WaitLimit::after(timeout), Box::new(on_event));
         loop {
             match told.recv_timeout(SILENCE_POLL_INTERVAL) {
                 Ok(Event::Verdict { verdict, .. }) => return Ok(verdict),

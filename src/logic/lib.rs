@@ -8,6 +8,7 @@
 pub mod capture;
 pub mod cluster;
 pub mod gate;
+pub mod group;
 pub mod life_cycle;
 pub mod locks;
 pub mod ltx;

@@ -10,7 +10,7 @@ use super::process;
 use super::shared::Shared;
 use crate::nodes::caching::{DIRECTORY_TTL, NO_CACHING};
 use crate::nodes::inodes::Inode;
-use litefs_py_commit::file_api::{self, FileKind, Handle, Owner, Writer};
+use litefs_py_commit::file_api::{self, FileKind, Handle, Owner, WalRead, Writer};
 use litefs_py_fuse::{Attributes, Errno, FileAttr, FileHandle, INodeNo, LockOwner, Reply};
 
 /// The lock owner and the thread that the kernel reports for a write.
@@ -18,6 +18,13 @@ use litefs_py_fuse::{Attributes, Errno, FileAttr, FileHandle, INodeNo, LockOwner
 pub(super) struct WriteOrigin {
     pub(super) owner: Option<LockOwner>,
     pub(super) thread: u32,
+}
+
+fn data_or_error(reply: Reply) -> file_api::Reply<Vec<u8>> {
+    Box::new(move |read| match read {
+        Ok(bytes) => reply.data(&bytes),
+        Err(error) => reply.error(Errno::from_i32(error.0)),
+    })
 }
 
 impl Shared {
@@ -29,6 +36,9 @@ impl Shared {
         len: u32,
         reply: Reply,
     ) {
+        if let Some((known, FileKind::Wal)) = self.file(inode) {
+            return known.files.read_wal(WalRead::decode(offset, len), data_or_error(reply));
+        }
         match self.read_bytes(inode, handle, offset, len) {
             Ok(bytes) => reply.data(&bytes),
             Err(error) if error.code() == libc::EUCLEAN => {
@@ -41,11 +51,7 @@ impl Shared {
     /// The page on the disk is corrupt. Another thread waits for its repair, and then answers.
     fn read_repaired(&self, inode: Option<Inode>, offset: u64, len: u32, reply: Reply) {
         let Some((known, _)) = self.file(inode) else { return reply.error(Errno::EIO) };
-        let answer = move |read: Result<Vec<u8>, file_api::Errno>| match read {
-            Ok(bytes) => reply.data(&bytes),
-            Err(error) => reply.error(Errno::from_i32(error.0)),
-        };
-        known.files.read_repaired(offset, len, Box::new(answer));
+        known.files.read_repaired(offset, len, data_or_error(reply));
     }
 
     fn read_bytes(

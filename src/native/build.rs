@@ -45,7 +45,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     // A step of its own, because Zig finds no headers with -nostdlib.
     let mut link = Command::new(&compiler);
-    for name in ["library", "read_locks", "frames", "write_queue"] {
+    for name in ["library", "read_locks", "frames", "write_queue", "connections"] {
         let object = out.join(format!("{name}.o"));
         run(Command::new(&compiler)
             .args(&flags)

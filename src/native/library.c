@@ -1,9 +1,9 @@
 /* The native library stands between SQLite and the kernel, and spares it requests to the daemon: read_locks.c those for
- * read locks, frames.c most of those that write the WAL. write_queue.c passes the write lock from one connection to the next.
- * Whatever is in doubt goes to the kernel.
+ * read locks, frames.c most of those that write the WAL. Whatever is in doubt goes to the kernel. If it is loaded as an
+ * extension, connections.c also lets writers queue, and lets their commits share a sync.
  *
- * It is linked with no C library, so the same file loads with glibc and with musl. It takes no mutex and calls no
- * malloc, because programs make these calls in signal handlers and after vfork.
+ * It is linked with no C library, so the same file loads with glibc and with musl. Its system calls take no mutex and
+ * call no malloc, because programs make them in signal handlers and after vfork.
  */
 
 #include "library.h"
@@ -15,7 +15,7 @@ static int (*found_fcntl)(int, int, ...);
 static ssize_t (*found_pread)(int, void *, size_t, off_t);
 static ssize_t (*found_pwrite)(int, const void *, size_t, off_t);
 static int (*found_fsync)(int), (*found_fdatasync)(int);
-static bool is_on;
+static bool is_on, is_on_for_writes;
 
 __attribute__((constructor)) static void begin(void) {
     if (dlsym) {
@@ -27,7 +27,8 @@ __attribute__((constructor)) static void begin(void) {
     }
     const char *wanted = getenv("LITEFS_PY_NATIVE") ?: "";
     is_on = strcmp(wanted, "0") != 0 && begin_read_locks();
-    if (is_on && strcmp(wanted, "reads") != 0) begin_frames();
+    is_on_for_writes = is_on && strcmp(wanted, "reads") != 0;
+    if (is_on_for_writes) begin_frames();
 }
 
 int next_fcntl(int fd, int command, void *argument) {
@@ -65,6 +66,7 @@ static int own_fcntl(int fd, int command, ...) {
     if (!is_on || !is_lock || fd < 0 || fd >= DESCRIPTORS_MAX) return next_fcntl(fd, command, lock);
 
     int before = errno;
+    if (lock->l_type != F_UNLCK) forget_refusal();
     bool is_write_lock = lock->l_start == WRITE && lock->l_len == 1;
     bool has_committed = is_write_lock && end_hold(fd);
     if (is_write_lock && lock->l_type == F_UNLCK && keep_write_lock(fd, has_committed)) return 0;
@@ -113,7 +115,6 @@ EXPORT(own_pwrite, pwrite64);
 int litefs_native_install(vfs_find_call *find) {
     struct vfs *vfs = is_on ? find("unix") : NULL;
     if (!vfs || vfs->version < 3) return false;
-    install_write_queue(vfs, find);
     /* Another copy may have gathered frames, which this one would never send. */
     int (*present)(int, int, ...) = vfs->get_system_call(vfs, "fcntl");
     if (present(-1, IS_LIBRARY, NULL) == 0) return true;
@@ -123,11 +124,20 @@ int litefs_native_install(vfs_find_call *find) {
            vfs->set_system_call(vfs, "fcntl", own_fcntl) == 0;
 }
 
-/* The place of vfs_find in sqlite3_api_routines (sqlite3ext.h). */
-enum { VFS_FIND = 141, SQLITE_OK_LOAD_PERMANENTLY = 256 };
+/* Makes the connections that this copy of SQLite opens from now on queue for the write lock. The second argument is its
+ * sqlite3_database_file_object, or NULL if it is older than 3.32. */
+void litefs_native_wrap(vfs_find_call *find, struct sqlite_file *(*database_file_object)(const char *)) {
+    struct vfs *vfs = is_on_for_writes ? find("unix") : NULL;
+    if (vfs && vfs->version >= 3) wrap_connections(vfs, find, database_file_object);
+}
 
-int sqlite3_extension_init(void *connection, char **error, vfs_find_call *const *routines) {
+/* Places in sqlite3_api_routines (sqlite3ext.h). */
+enum { LIBVERSION_NUMBER = 67, VFS_FIND = 141, DATABASE_FILE_OBJECT = 251, SQLITE_OK_LOAD_PERMANENTLY = 256 };
+
+int sqlite3_extension_init(void *connection, char **error, void *const *routines) {
     (void)connection, (void)error;
+    int (*version_number)(void) = routines[LIBVERSION_NUMBER];
     litefs_native_install(routines[VFS_FIND]);
+    litefs_native_wrap(routines[VFS_FIND], version_number() >= 3032000 ? routines[DATABASE_FILE_OBJECT] : NULL);
     return SQLITE_OK_LOAD_PERMANENTLY;
 }

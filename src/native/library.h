@@ -10,6 +10,7 @@
 #include <stdarg.h>
 #include <stdatomic.h>
 #include <stdbool.h>
+#include <stddef.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -23,6 +24,15 @@
 
 /* Bytes of the wal-index (os_unix.c, wal.c). */
 enum { WRITE = 120, READ0 = 123, READERS = 5, DMS = 128 };
+
+/* Words of the wal-index: iChange and mxFrame of WalIndexHdr (wal.c), and the bytes that SQLite locks but never reads or writes
+ * (WalCkptInfo). The daemon knows the last two as well (src/store/live_wal.rs). */
+enum { CHANGE_WORD = 2, LAST_FRAME_WORD = 4, QUEUE_WORD = 30, GROUP_WORD = 31 };
+
+/* The bits of the group word. The holder of the write lock sets the first, and the daemon the second. */
+enum { WRITER_AWAITS_VERDICT = 1, HAS_GROUP = 2 };
+
+enum { SQLITE_OK = 0, SQLITE_BUSY = 5 };
 
 enum { DESCRIPTORS_MAX = 65536, PATH_BYTES = 600 };
 
@@ -72,6 +82,19 @@ bool is_committed_wal(int fd);
 ssize_t write_or_gather(int fd, const unsigned char *bytes, size_t len, off_t offset);
 
 /* write_queue.c */
-void install_write_queue(struct vfs *vfs, vfs_find_call *find);
+void install_write_queue(struct vfs *vfs);
+/* Returns whether this thread may ask for the real write lock. Otherwise its next sleep lasts until its turn. */
+bool take_turn(_Atomic uint32_t *index);
+/* The real lock was refused. */
+void give_up_turn(_Atomic uint32_t *index);
+/* The real lock is released. `was_outdated` says that SQLite could not use it, because its snapshot was too old. */
+void end_turn(_Atomic uint32_t *index, bool was_outdated);
+/* Whether this thread was woken for the write lock, and is about to ask for it. */
+bool is_next_writer(_Atomic uint32_t *index);
+/* This thread asks for another lock, so its next sleep is not about the write lock. */
+void forget_refusal(void);
+
+/* connections.c. Without `database_file_object`, commits form no groups. */
+void wrap_connections(struct vfs *vfs, vfs_find_call *find, struct sqlite_file *(*database_file_object)(const char *));
 
 #pragma GCC visibility pop

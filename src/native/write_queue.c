@@ -4,8 +4,8 @@
  * (btreeBeginTrans, btree.c). So the lock is often free while its waiters sleep, and newcomers overtake them. This file replaces
  * that sleep with a wait on a futex. Whoever releases the lock wakes the first waiter, and reserves the lock for it.
  *
- * The futex is the *queue word*, at byte 120 of the wal-index, where SQLite only locks and never reads or writes (WalCkptInfo,
- * wal.c). It decides only who asks for the real lock next. It has a deadline, so a process that dies delays the others briefly.
+ * The futex is the *queue word* of the wal-index. It decides only who asks for the real lock next. It has a deadline, so a process
+ * that dies delays the others briefly.
  *
  * This needs SQLite's VFS, because the threads of one process refuse each other without a system call (unixShmLock, os_unix.c).
  * It is therefore not active under LD_PRELOAD alone.
@@ -14,27 +14,9 @@
 #include "library.h"
 
 #include <limits.h>
-#include <sys/vfs.h>
 
-/* From sqlite3.h. */
-enum { SQLITE_OK = 0, SQLITE_BUSY = 5, SQLITE_OPEN_MAIN_DB = 0x100, SHM_LOCK = 2, SHM_EXCLUSIVE = 8, SHM_REGION_BYTES = 32768 };
-
-/* From linux/futex.h and linux/magic.h, which musl's headers lack. */
-enum { FUTEX_WAIT_BITSET = 9, FUTEX_WAKE_BITSET = 10, FUSE_SUPER_MAGIC = 0x65735546 };
-
-/* Version 3 of sqlite3_io_methods. */
-struct file_methods {
-    int version;
-    void *before_shm[12];
-    int (*shm_map)(struct sqlite_file *, int, int, int, void **);
-    int (*shm_lock)(struct sqlite_file *, int, int, int);
-    void *after_shm[4];
-};
-
-/* The beginning of sqlite3_file. */
-struct sqlite_file {
-    const struct file_methods *methods;
-};
+/* From linux/futex.h, which musl's headers lack. */
+enum { FUTEX_WAIT_BITSET = 9, FUTEX_WAKE_BITSET = 10 };
 
 enum {
     /* For how long the word says that the lock is taken. A waiter may also exceed its busy timeout by this, so that it keeps its
@@ -45,9 +27,6 @@ enum {
     /* The first sleep of each wait (sqliteDefaultBusyCallback, main.c). */
     FIRST_SLEEP_US = 1000,
 };
-
-/* Where the wal-index counts its transactions, in words from the queue word (iChange of WalIndexHdr, wal.c). */
-enum { CHANGE_WORD = (8 - WRITE) / 4 };
 
 /* The flags of the queue word. Its other bits are the deadline in milliseconds, or 0 if the lock is free. */
 enum { HAS_WAITERS = 1, IS_RESERVED = 2, FLAG_BITS = 2 };
@@ -72,16 +51,12 @@ static _Thread_local struct {
     enum cause cause;
     /* It has slept since its last unlock, so it has a busy handler. */
     bool is_retrying;
-    bool goes_first, has_reservation, keeps_turn;
+    bool goes_first, has_reservation;
     /* The time that SQLite has counted towards the busy timeout, less the time that has really passed. */
     int64_t unslept_us;
 } waiter;
 
-static int (*next_open)(struct vfs *, const char *, struct sqlite_file *, int, int *);
 static int (*next_sleep)(struct vfs *, int);
-static const struct file_methods *_Atomic next_methods;
-static struct file_methods own_methods;
-static atomic_flag is_copying_methods = ATOMIC_FLAG_INIT;
 
 static int64_t now_us(void) {
     struct timespec now;
@@ -102,15 +77,6 @@ static bool wake(_Atomic uint32_t *word, int count, enum cause causes) {
     return syscall(SYS_futex, word, FUTEX_WAKE_BITSET, count, NULL, NULL, causes) > 0;
 }
 
-/* Returns 0 if this thread may ask for the real lock. Otherwise it returns the word's value, which announces a waiter. */
-static uint32_t take_turn(_Atomic uint32_t *word, bool has_reservation) {
-    for (uint32_t seen = *word;;) {
-        bool must_wait = is_taken(seen) && !(has_reservation && seen & IS_RESERVED);
-        uint32_t next = must_wait ? seen | HAS_WAITERS : deadline_in(HOLD_MS) | (seen & HAS_WAITERS);
-        if (atomic_compare_exchange_weak(word, &seen, next)) return must_wait ? next : 0;
-    }
-}
-
 static uint32_t reserve(_Atomic uint32_t *word) {
     return *word = deadline_in(RESERVATION_MS) | IS_RESERVED | HAS_WAITERS;
 }
@@ -128,46 +94,42 @@ static uint32_t pass_turn(_Atomic uint32_t *word, enum cause causes) {
     return 0;
 }
 
-static _Atomic uint32_t *queue_word_of(struct sqlite_file *file) {
-    void *region = NULL;
-    bool is_mapped = next_methods->shm_map(file, 0, SHM_REGION_BYTES, false, &region) == SQLITE_OK && region;
-    return is_mapped ? (_Atomic uint32_t *)((char *)region + WRITE) : NULL;
+bool is_next_writer(_Atomic uint32_t *index) {
+    return waiter.has_reservation && waiter.word == &index[QUEUE_WORD];
 }
 
-static int own_shm_lock(struct sqlite_file *file, int index, int count, int flags) {
-    if (flags & SHM_LOCK) waiter.cause = NO_CAUSE;
-    bool is_write_lock = index == 0 && count == 1 && flags & SHM_EXCLUSIVE;
-    _Atomic uint32_t *word = is_write_lock ? queue_word_of(file) : NULL;
-    if (!word) return next_methods->shm_lock(file, index, count, flags);
-
-    bool has_reservation = waiter.has_reservation && waiter.word == word;
+bool take_turn(_Atomic uint32_t *index) {
+    bool has_reservation = is_next_writer(index);
     waiter.has_reservation = false;
-    waiter.word = word;
-    if (!(flags & SHM_LOCK)) {
-        int result = next_methods->shm_lock(file, index, count, flags);
-        waiter.has_reservation = waiter.keeps_turn;
-        if (waiter.keeps_turn) reserve(word);
-        waiter.seen = waiter.keeps_turn ? 0 : pass_turn(word, QUEUED | REFUSED);
-        /* SQLite sleeps right after an unlock only if it could not use the lock (sqlite3WalBeginWriteTransaction, wal.c). */
-        waiter.cause = OUTDATED;
-        waiter.goes_first = waiter.is_retrying = waiter.keeps_turn = false;
-        return result;
+    waiter.word = &index[QUEUE_WORD];
+    for (uint32_t seen = *waiter.word;;) {
+        bool must_wait = is_taken(seen) && !(has_reservation && seen & IS_RESERVED);
+        waiter.seen = must_wait ? seen | HAS_WAITERS : deadline_in(HOLD_MS) | (seen & HAS_WAITERS);
+        if (!atomic_compare_exchange_weak(waiter.word, &seen, waiter.seen)) continue;
+        if (must_wait) waiter.cause = waiter.goes_first ? OUTDATED : QUEUED;
+        return !must_wait;
     }
-    if ((waiter.seen = take_turn(word, has_reservation))) {
-        waiter.cause = waiter.goes_first ? OUTDATED : QUEUED;
-        return SQLITE_BUSY;
-    }
-    uint32_t change = word[CHANGE_WORD];
-    int result = next_methods->shm_lock(file, index, count, flags);
-    /* After a wait for another node, SQLite releases the lock and asks again with a new snapshot. If the next waiter got the
-     * lock in between, this one would wait for another node again, and so on until its timeout. */
-    waiter.keeps_turn = result == SQLITE_OK && waiter.is_retrying && word[CHANGE_WORD] != change;
-    if (result != SQLITE_OK) {
-        pass_turn(word, QUEUED);
-        waiter.seen = atomic_fetch_or(word, HAS_WAITERS) | HAS_WAITERS;
-        waiter.cause = REFUSED;
-    }
-    return result;
+}
+
+void give_up_turn(_Atomic uint32_t *index) {
+    pass_turn(&index[QUEUE_WORD], QUEUED);
+    waiter.seen = atomic_fetch_or(&index[QUEUE_WORD], HAS_WAITERS) | HAS_WAITERS;
+    waiter.cause = REFUSED;
+}
+
+void end_turn(_Atomic uint32_t *index, bool was_outdated) {
+    waiter.word = &index[QUEUE_WORD];
+    /* SQLite asks again with a new snapshot if it has a busy handler. If the next waiter got the lock in between, this one might
+     * wait for another node again, and so on until its timeout. */
+    waiter.has_reservation = was_outdated && waiter.is_retrying;
+    if (waiter.has_reservation) reserve(waiter.word);
+    waiter.seen = waiter.has_reservation ? 0 : pass_turn(waiter.word, QUEUED | REFUSED);
+    waiter.cause = was_outdated ? OUTDATED : NO_CAUSE;
+    waiter.goes_first = waiter.is_retrying = false;
+}
+
+void forget_refusal(void) {
+    waiter.cause = NO_CAUSE;
 }
 
 static int own_sleep(struct vfs *vfs, int microseconds) {
@@ -191,30 +153,8 @@ static int own_sleep(struct vfs *vfs, int microseconds) {
     return microseconds;
 }
 
-static bool is_on_fuse(const char *path) {
-    struct statfs file_system;
-    return path && statfs(path, &file_system) == 0 && file_system.f_type == FUSE_SUPER_MAGIC;
-}
-
-static int own_open(struct vfs *vfs, const char *path, struct sqlite_file *file, int flags, int *opened_flags) {
-    int result = next_open(vfs, path, file, flags, opened_flags);
-    if (result != SQLITE_OK || !(flags & SQLITE_OPEN_MAIN_DB) || file->methods->version != 3 || !file->methods->shm_map) return result;
-    if (!atomic_flag_test_and_set(&is_copying_methods)) {
-        own_methods = *file->methods;
-        own_methods.shm_lock = own_shm_lock;
-        next_methods = file->methods;
-    }
-    if (file->methods == next_methods && is_on_fuse(path)) file->methods = &own_methods;
-    return result;
-}
-
-void install_write_queue(struct vfs *vfs, vfs_find_call *find) {
-    /* The queue serves one copy of SQLite, and only if no other copy of this library does. */
-    struct vfs *unchanged = find("unix-none");
-    if (next_open || !unchanged || unchanged->open != vfs->open) return;
-    next_open = vfs->open;
+void install_write_queue(struct vfs *vfs) {
     next_sleep = vfs->sleep;
     atomic_thread_fence(memory_order_release);
     vfs->sleep = own_sleep;
-    vfs->open = own_open;
 }

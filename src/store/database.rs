@@ -147,6 +147,7 @@ impl Database {
             head,
             visible: head,
             tail: None,
+            withdrawn_group: None,
             recovering: incarnation.is_some(),
             watches: PageWatches::default(),
             record,

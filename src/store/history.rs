@@ -20,6 +20,7 @@ use super::record::Record;
 use super::state::{HistoryPoint, State, TailStage, WalTail};
 use super::waiting::DiskMutex;
 use litefs_py_base::{Checksum, EntryId, Incarnation, Position, Txid};
+use litefs_py_logic::group::{WithdrawnGroup, WithdrawnProposal};
 use litefs_py_logic::ltx::{Header, page_checksum};
 use litefs_py_logic::sqlite::{IndexHeader, WalTip, wal_index};
 
@@ -245,9 +246,57 @@ impl History {
         self.state.lock().tail
     }
 
-    /// Rule 206: records a pending commit before it is answered, so that the next daemon finds it.
+    /// The last group that was withdrawn, even if the WAL has been restarted since.
+    pub fn withdrawn_group(&self) -> Option<WithdrawnGroup> {
+        self.state.lock().withdrawn_group
+    }
+
+    /// The frame before those of a pending or withdrawn group, and the last of them.
+    pub fn group_frames(&self) -> Option<(u32, u32)> {
+        let state = self.state.lock();
+        match state.tail.filter(WalTail::is_group) {
+            Some(tail) => Some((tail.base_frame, tail.tip.frame)),
+            None => state.withdrawn_group.map(|group| (group.base_frame, group.last_frame)),
+        }
+    }
+
+    /// Marks the tail of a group as refused, and remembers its frames.
+    pub fn withdraw_group(&self) {
+        let mut state = self.state.lock();
+        let Some(tail) = state.tail else { return };
+        let proposal = match tail.stage {
+            TailStage::Sent { id, tip } => WithdrawnProposal::Undecided { id, last_frame: tip.frame },
+            TailStage::Unsent | TailStage::Refused => WithdrawnProposal::Refused,
+        };
+        let (salts, base_frame, last_frame) = (tail.tip.salts, tail.base_frame, tail.tip.frame);
+        state.withdrawn_group = Some(WithdrawnGroup { salts, base_frame, last_frame, proposal });
+        state.tail = Some(WalTail { stage: TailStage::Refused, ..tail });
+        self.write_progress(&state, MainFile::Unchanged);
+    }
+
+    pub fn set_withdrawn_proposal(&self, proposal: WithdrawnProposal) {
+        let mut state = self.state.lock();
+        if let Some(group) = &mut state.withdrawn_group {
+            group.proposal = proposal;
+        }
+        self.write_progress(&state, MainFile::Unchanged);
+    }
+
+    /// Drops the frames after `last_frame` from the withdrawn group, because no reader has seen them and they are about to be
+    /// overwritten.
+    pub(crate) fn shorten_withdrawn_group(&self, last_frame: u32) {
+        let mut state = self.state.lock();
+        if let Some(group) = &mut state.withdrawn_group {
+            group.last_frame = group.last_frame.min(last_frame);
+        }
+        self.write_progress(&state, MainFile::Unchanged);
+    }
+
+    /// Rule 206: records a pending commit before it is answered, so that the next daemon finds it. The WAL must have been
+    /// restarted since a group was last withdrawn.
     pub fn add_pending(&self, epoch: u64, first_frame: u32, tip: WalTip) {
         let mut state = self.state.lock();
+        state.withdrawn_group = None;
         let (base_frame, stage) = match state.tail {
             Some(tail) => (tail.base_frame, tail.stage),
             None => (first_frame - 1, TailStage::Unsent),
@@ -521,7 +570,7 @@ impl History {
     }
 
     fn write_progress(&self, state: &State, file: MainFile) {
-        let progress = (AppliedState::of(state), file == MainFile::Changing, state.tail);
+        let progress = (AppliedState::of(state), file == MainFile::Changing, state.tail, state.withdrawn_group);
         match postcard::serialize_with_flavor(&progress, Vec::with_capacity(PROGRESS_BYTES)) {
             Ok(progress) => self.handles.save_for_restart(RestartValue::Progress, &progress),
             Err(error) => {

@@ -114,7 +114,7 @@ pub use files::periodic_sync::PeriodicSync;
 pub use files::restart_file::Inherited;
 pub use history::History;
 pub use journal_choice::JournalChoice;
-pub use live_wal::LiveWal;
+pub use live_wal::{LiveWal, WalWriterState};
 pub use lock_cache::{LockCache, LockCacheFiles, SharedTxids};
 pub use own::{OwnConnection, OwnPages, OwnTransaction};
 pub use pending_frames::PendingFrames;

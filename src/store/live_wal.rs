@@ -1,6 +1,7 @@
 //! Reads and changes the wal-index that applications share with the daemon, and restarts the WAL.
 
 use std::os::unix::fs::FileExt;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
 use super::error::{StoreError, io_at};
@@ -19,6 +20,23 @@ use litefs_py_logic::sqlite::{
 
 /// How long to wait for a writer that is between the two copies of the wal-index header.
 const HEADER_TIMEOUT: Duration = Duration::from_millis(20);
+
+/// The words at bytes 120 and 124 of the wal-index, which SQLite only locks, and their bits. The native library uses them
+/// (`src/native/library.h`).
+const QUEUE_WORD: usize = 30;
+const HAS_WAITERS: u32 = 1;
+const GROUP_WORD: usize = 31;
+const WRITER_AWAITS_VERDICT: u32 = 1;
+const HAS_GROUP: u32 = 2;
+
+/// What the native library says of the connection that holds the write lock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct WalWriterState {
+    /// It waits for the verdict on its commit after it has released the lock.
+    pub awaits_verdict: bool,
+    /// Other writers are queuing.
+    pub is_awaited: bool,
+}
 
 /// Access to the WAL and the wal-index of one database. Applications change both without telling the daemon, so nothing
 /// of them is remembered.
@@ -73,6 +91,40 @@ impl<'a> LiveWal<'a> {
                 return Err(self.location.busy(reason));
             }
             std::thread::yield_now();
+        }
+    }
+
+    /// Returns `None` if the wal-index cannot be read.
+    pub fn writer(&self) -> Option<WalWriterState> {
+        let view = self.header_view().ok()?;
+        Some(WalWriterState {
+            awaits_verdict: view.load(0, GROUP_WORD) & WRITER_AWAITS_VERDICT != 0,
+            is_awaited: view.load(0, QUEUE_WORD) & HAS_WAITERS != 0,
+        })
+    }
+
+    /// Forgets what the last writer has promised, which may have died, and tells the next one whether there is a group.
+    ///
+    /// # Errors
+    /// The wal-index cannot be mapped.
+    pub fn begin_writer(&self, has_group: bool) -> Result<(), StoreError> {
+        let view = self.header_view()?;
+        let word = if has_group { HAS_GROUP } else { 0 };
+        // Without passthrough, a store would make the kernel write the page back.
+        if view.load(0, GROUP_WORD) != word {
+            view.store(0, GROUP_WORD, word);
+        }
+        Ok(())
+    }
+
+    /// Tells the holder of the write lock whether the WAL ends with a group. The wal-index is mapped while it does.
+    pub fn announce_group(&self, has_group: bool) {
+        let Ok(view) = self.header_view() else { return };
+        let Some(word) = view.word(0, GROUP_WORD) else { return };
+        if has_group {
+            word.fetch_or(HAS_GROUP, SeqCst);
+        } else {
+            word.fetch_and(!HAS_GROUP, SeqCst);
         }
     }
 

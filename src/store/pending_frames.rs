@@ -14,6 +14,7 @@ use super::history::History;
 use super::live_wal::LiveWal;
 use super::read::point::PageLocations;
 use litefs_py_base::durable;
+use litefs_py_logic::group::WithdrawnGroup;
 use litefs_py_logic::ltx::lock_page;
 use litefs_py_logic::pending::Frames;
 use litefs_py_logic::sqlite::{IndexHeader, WalTip, wal_index};
@@ -79,10 +80,30 @@ impl<'a> PendingFrames<'a> {
     /// Rule 205: appends a transaction that gives each page of the tail its committed content. Open readers keep their
     /// snapshot, as they do beside any transaction. The caller holds byte 120.
     pub fn undo(&self) -> Result<(), StoreError> {
-        let tip =
-            self.shown_tail()?.map(|(live, base_frame)| self.append_committed(&live, base_frame));
+        let shown = self.shown_tail()?;
+        self.history.shorten_withdrawn_group(shown.map_or(0, |(live, _)| live.max_frame));
+        let tip = shown.map(|(live, base_frame)| self.append_committed(&live, base_frame));
         self.history.adopt_undone(tip.transpose()?);
         Ok(())
+    }
+
+    /// The group that was withdrawn since the WAL's last restart.
+    pub fn withdrawn_group(&self) -> Result<Option<WithdrawnGroup>, StoreError> {
+        let Some(group) = self.history.withdrawn_group() else { return Ok(None) };
+        let live = self.wal.settled_header(&self.wal.header_view()?)?;
+        Ok((live.salts == group.salts).then_some(group))
+    }
+
+    /// The page of `frame`, as it was at `base_frame`. The read mark of whoever asks keeps checkpoints from passing that frame.
+    pub fn page_before(&self, base_frame: u32, frame: u32) -> Result<Vec<u8>, StoreError> {
+        let view = self.wal.view()?;
+        let location = self.handles.location();
+        let number = wal_index::frame_page(&view, frame).map_err(|e| location.index_error(e))?;
+        let frames = (base_frame > 0).then_some((view, 1, base_frame));
+        let mut page = Vec::new();
+        PageLocations::new(location, self.handles.files()?, self.history.page_size(), frames)
+            .read_page(number, &mut page)?;
+        Ok(page)
     }
 
     fn append_committed(&self, live: &IndexHeader, base_frame: u32) -> Result<WalTip, StoreError> {

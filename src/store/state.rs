@@ -9,6 +9,7 @@ use super::checksum_file::ChecksumFile;
 use super::checksums::{ChecksumTable, Preview};
 use super::record::Record;
 use litefs_py_base::{EntryId, Incarnation, Position, TransactionId};
+use litefs_py_logic::group::WithdrawnGroup;
 use litefs_py_logic::sqlite::WalTip;
 
 /// A point in a database's history: the state after one transaction.
@@ -26,7 +27,7 @@ pub struct HistoryPoint {
 /// The pending commits, whose frames follow the committed ones in the WAL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WalTail {
-    /// The epoch of the application that has made them.
+    /// The epoch of the application that has made them with write-behind, or [`Self::GROUP_EPOCH`].
     pub epoch: u64,
     /// The last frame before them, or 0 if they begin the WAL.
     pub base_frame: u32,
@@ -36,6 +37,15 @@ pub struct WalTail {
     /// Whether the writer of the newest commit is done, so that the wal-index has it.
     pub is_published: bool,
     pub stage: TailStage,
+}
+
+impl WalTail {
+    /// Marks the commits of a group, whose programs still wait for them. An epoch is the index of an entry, so none is 0.
+    pub const GROUP_EPOCH: u64 = 0;
+
+    pub fn is_group(&self) -> bool {
+        self.epoch == Self::GROUP_EPOCH
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,6 +74,8 @@ pub struct State {
     /// stale (Rule 18).
     pub visible: HistoryPoint,
     pub tail: Option<WalTail>,
+    /// The last group that was withdrawn. The WAL may have been restarted since.
+    pub withdrawn_group: Option<WithdrawnGroup>,
     /// The record on disk.
     pub record: Record,
     /// The log is being replayed, and nobody else uses the files.

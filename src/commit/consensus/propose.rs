@@ -174,15 +174,15 @@ impl Proposer {
         });
     }
 
-    /// Like [`Self::submit`], for an imported database whose file is already staged. When it is accepted, this node
-    /// applies it like another node's transaction.
+    /// Like [`Self::submit`], for an imported database whose file is already staged, or for a group of commits. When it is
+    /// accepted, this node applies it like another node's transaction, unless `on_event` has put it into the files.
     pub(crate) fn submit_from_outside(
         self: &Arc<Self>,
         make: impl FnOnce(TransactionId) -> Command,
-        timeout: Duration,
+        limit: WaitLimit,
         on_event: OnEvent,
     ) {
-        self.propose(make, WaitLimit::after(timeout), on_event, Origin::Outside);
+        self.propose(make, limit, on_event, Origin::Outside);
     }
 
     /// Asks the log what became of a transaction that this node proposed before it was restarted. If it is not in the

@@ -94,7 +94,8 @@ impl Database {
 
     /// The position on which a transaction builds is known only when the pending commits before it are committed.
     fn propose_after_tail(self: &Arc<Self>, pid: u32) {
-        let decided = self.shared.pending.commit_before(self.name.as_str().as_bytes());
+        // This makes write-behind send them now.
+        drop(self.shared.pending.commit_before(self.name.as_str().as_bytes()));
         let limit = self.wait_limit(pid, self.shared.settings.now().commit_timeout);
         let me = Arc::clone(self);
         let go_on = move || {
@@ -108,10 +109,11 @@ impl Database {
                 me.end_failed(state, gate::Event::Refused, deferred);
             });
         };
+        let me = Arc::clone(self);
         self.shared.runtime.spawn(async move {
             tokio::select! {
                 biased;
-                _ = OptionFuture::from(decided) => {}
+                () = me.state.until_tail_is_decided() => {}
                 () = limit.until_reached() => {}
             }
             tokio::task::spawn_blocking(panics::watch(go_on));

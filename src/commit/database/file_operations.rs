@@ -11,7 +11,7 @@ use super::monitor::StateMonitor;
 use super::{file_writes, lock_caches, locking, syncs};
 use crate::file_api::{
     Access, Conflict, DatabaseFiles, Errno, FileKind, Handle, LockRequest, Owner, Reply,
-    ShmBacking, Writer,
+    ShmBacking, WalRead, Writer,
 };
 use litefs_py_base::ports::{KernelCache, LockFile, LockKind};
 use litefs_py_base::{DatabaseName, Position};
@@ -80,12 +80,14 @@ fn await_proof(database: &Database, pid: u32, deadline: Instant, reply: Reply<()
     }
 }
 
-fn count_wal_read(database: &Database) {
+/// Reads the WAL as it is now.
+pub(super) fn read_wal_bytes(database: &Database, offset: u64, len: u32) -> Result<Vec<u8>, Errno> {
     if database.checkpointer.count_wal_read()
         && let Some(me) = database.me.upgrade()
     {
         database.shared.runtime.spawn_blocking(move || me.checkpoint_now());
     }
+    Ok(fill_empty_wal(database.storage.read_bytes(FileKind::Wal, offset, len)?, offset, len))
 }
 
 /// Runs `work` while the daemon does not write to the wal-index: it applies no transaction and runs no checkpoint.
@@ -236,10 +238,14 @@ impl DatabaseFiles for Database {
             // A process that the mount can see is refused the size instead. A failed read of a mapping would kill it.
             refuse_unproven(self, unproven_process(self, handle).filter(|pid| *pid == 0))?;
         } else if kind == FileKind::Wal {
-            count_wal_read(self);
+            return read_wal_bytes(self, offset, len);
         }
-        let bytes = self.storage.read_bytes(kind, offset, len)?;
-        Ok(if kind == FileKind::Wal { fill_empty_wal(bytes, offset, len) } else { bytes })
+        self.storage.read_bytes(kind, offset, len)
+    }
+
+    fn read_wal(&self, read: WalRead, reply: Reply<Vec<u8>>) {
+        let Some(me) = self.me.upgrade() else { return reply(Err(Errno(libc::EIO))) };
+        me.read_wal_in_turn(read, reply);
     }
 
     fn read_repaired(&self, offset: u64, len: u32, reply: Reply<Vec<u8>>) {

@@ -1,8 +1,6 @@
 //! Keeps the files of a database small, durable and closed.
 
-use std::time::Duration;
-
-use futures::executor::block_on;
+use std::time::{Duration, Instant};
 
 use super::checkpoint::{CheckpointLock, Checkpointer};
 use super::monitor::StateMonitor;
@@ -10,7 +8,7 @@ use super::storage::Storage;
 use crate::counters::count;
 use crate::pending::Suspension;
 use litefs_py_base::EntryId;
-use litefs_py_logic::gate::Tail;
+use litefs_py_logic::gate::{Gate, Tail};
 use litefs_py_store::{CheckpointMode, JournalMode, OpenFiles, StoreError};
 
 /// If a long reader keeps frames out of the database file, up to this many bytes of them are made durable beside the
@@ -19,6 +17,10 @@ const PINNED_BYTES_MAX: u64 = 1 << 30;
 
 /// How long a checkpoint waits for the verdict on the pending commits.
 const TAIL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long writers are refused while a checkpoint waits for the present writer and for readers.
+const WRITERS_PAUSE_MAX: Duration = Duration::from_millis(100);
+const READERS_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// An idle tree keeps a WAL of up to this size, and reuses it.
 const IDLE_TREE_WAL_BYTES_MAX: u64 = 1 << 20;
@@ -48,15 +50,50 @@ impl<'a> FileUpkeep<'a> {
         let name = self.storage.name();
         let suspension = shared.pending.suspend(Some(name));
         if self.state.lock().gate.tail != Tail::Empty {
+            // This makes write-behind send its commits now.
+            drop(shared.pending.commit_before(name.as_str().as_bytes()));
             // If the tail stays, the caller finds the database busy.
-            let _ = block_on(shared.commit_pending(name.as_str().as_bytes(), TAIL_TIMEOUT));
+            self.wait_until(Instant::now() + TAIL_TIMEOUT, |gate| {
+                !matches!(gate.tail, Tail::Pending { .. }) || !shared.hears_majority()
+            });
         }
         suspension
     }
 
+    fn wait_until(self, deadline: Instant, is_so: impl Fn(&Gate) -> bool) {
+        let mut state = self.state.lock();
+        while !is_so(&state.gate) && self.state.wait_for_step(&mut state, deadline) {}
+    }
+
     pub fn run_checkpoint(self, lock: &CheckpointLock<'_>) -> Result<(), StoreError> {
         let _no_tail = self.without_tail();
-        lock.run(self.storage, || self.state.lock().gate.locks().reader_pids())
+        lock.run(self.storage, || self.state.lock().gate.locks().reader_pids())?;
+        self.restart_busy_wal()
+    }
+
+    /// A writer restarts the WAL only if a checkpoint has copied all of it (`walRestartLog`, wal.c). Writers that queue leave no
+    /// time for that, so they are refused for a moment when the WAL has grown long, unless a reader holds it back anyway.
+    fn restart_busy_wal(self) -> Result<(), StoreError> {
+        let store = self.storage.store();
+        let due_frames = self.storage.shared().settings.now().checkpoint_frames;
+        let (frames, backfilled) = store.wal().backfill()?;
+        let has_queue = || store.wal().writer().is_some_and(|writer| writer.is_awaited);
+        if frames / 2 < due_frames || frames - backfilled >= due_frames || !has_queue() {
+            return Ok(());
+        }
+        let deadline = Instant::now() + WRITERS_PAUSE_MAX;
+        self.state.lock().are_writers_paused = true;
+        self.wait_until(deadline, |gate| !gate.is_written());
+        let restarted = loop {
+            match store.checkpoints().run(CheckpointMode::Restart) {
+                Ok(done) if done.busy && Instant::now() < deadline => {
+                    std::thread::sleep(READERS_POLL_INTERVAL);
+                }
+                done => break done.map(drop),
+            }
+        };
+        self.state.lock().are_writers_paused = false;
+        restarted
     }
 
     /// Copies everything up to the entry `up_to` into the database file, syncs it, and records that. So the log

@@ -3,7 +3,7 @@
 //! invisible-until-committed: the operation that would make a transaction visible is withheld until its verdict is in
 //! this node's applied log. In WAL mode, that is the write of the commit frame. With a rollback journal, it is the
 //! unlink, the truncation or the zeroing of the journal. A journal that ends without a changed page, as after a
-//! ROLLBACK, is not a transaction (Rule 8). Only `--write-behind=all` makes an exception ([`super::tail`]).
+//! ROLLBACK, is not a transaction (Rule 8). The exceptions are the pending commits ([`super::tail`]).
 
 use std::sync::Arc;
 
@@ -51,6 +51,11 @@ pub fn wal_write(
                 if let Some(changes) = database.admitting(state, &transaction, (offset, &data)) {
                     let written =
                         database.pend(state, &changes, &transaction, (offset, &data), deferred);
+                    return deferred.answer(reply, written);
+                }
+                if database.joins_group(state, &transaction, (offset, &data)) {
+                    let written =
+                        database.add_to_group(state, &transaction, (offset, &data), deferred);
                     return deferred.answer(reply, written);
                 }
                 let withheld = Withheld::WalWrite { offset, data, transaction, reply };

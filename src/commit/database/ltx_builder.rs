@@ -12,6 +12,7 @@ use litefs_py_base::Position;
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_logic::capture::{JournalCommit, ReadAt, WalTransaction};
 use litefs_py_logic::cluster::Payload;
+use litefs_py_logic::group;
 use litefs_py_logic::ltx::{self, Encoder, Header};
 use litefs_py_logic::pending::Frames;
 use litefs_py_logic::sqlite::wal::{FRAME_HEADER_SIZE, frame_offset};
@@ -64,11 +65,25 @@ impl<'a> Source<'a> {
 
     /// Whether the first page is still that of a SQLite database after a write.
     pub fn leaves_a_database(self, store: &store::Database) -> bool {
+        self.is_first_page(store, |page| check_first_page(page).is_ok())
+    }
+
+    /// Whether a write leaves the first page as it is, apart from [its counters](group::changes_only_counters).
+    pub fn changes_only_counters(self, store: &store::Database) -> bool {
+        self.is_first_page(store, |page| {
+            store.committed_pages().is_ok_and(|mut pages| {
+                pages.read(1).is_ok_and(|before| group::changes_only_counters(before, page))
+            })
+        })
+    }
+
+    /// Tests the first page, if a write's transaction has it. Returns true otherwise.
+    fn is_first_page(self, store: &store::Database, test: impl FnOnce(&[u8]) -> bool) -> bool {
         let Self::Write { transaction, .. } = self else { return true };
         let Some(&(1, frame)) = transaction.latest.first() else { return true };
         let mut page = Vec::new();
         let pages = Pages { store, source: self, page_size: transaction.page_size };
-        pages.read(1, Some(frame), &mut page).is_ok() && check_first_page(&page).is_ok()
+        pages.read(1, Some(frame), &mut page).is_ok() && test(&page)
     }
 }
 

@@ -38,6 +38,7 @@ mod exclusive_use;
 mod file_operations;
 mod file_upkeep;
 mod file_writes;
+mod group_commits;
 mod handles;
 mod idle;
 pub mod installation;

@@ -8,7 +8,7 @@ use tokio::sync::futures::Notified;
 
 use super::state::State;
 use litefs_py_base::{EntryId, Incarnation};
-use litefs_py_logic::gate::{ClusterLock, Gate, Hold, Life};
+use litefs_py_logic::gate::{ClusterLock, Gate, Hold, Life, Tail};
 use litefs_py_store::DiskMutex;
 
 /// How often a database is checked while its log is replayed.
@@ -169,11 +169,20 @@ impl StateMonitor {
     }
 
     pub async fn until_shown(&self, index: u64) {
+        self.until(|gate| gate.shows(index)).await;
+    }
+
+    /// Waits until no commit is pending.
+    pub(super) async fn until_tail_is_decided(&self) {
+        self.until(|gate| !matches!(gate.tail, Tail::Pending { .. })).await;
+    }
+
+    async fn until(&self, is_so: impl Fn(&Gate) -> bool) {
         loop {
             let changed = self.applied.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
-            if self.shows(index) {
+            if is_so(&self.state.lock().gate) {
                 return;
             }
             changed.await;

@@ -91,9 +91,11 @@ pub fn resume(database: &Arc<Database>, left: &Inherited) -> Result<(), StoreErr
     state.handles =
         Handles::inherit(users.open.into_owned(), users.fenced.into_owned(), users.backing_id);
     state.lock_caches = LockCaches::inherit(&database.store)?;
-    state.gate.resume(users.locks.into_owned(), hold, users.cluster, database.storage.gate_mode());
-    if let Some(tail) = tail {
-        state.gate.keep_tail(tail.tip.frame);
+    let (tail_frame, mode) = (tail.map(|tail| tail.tip.frame), database.storage.gate_mode());
+    state.gate.resume(users.locks.into_owned(), hold, tail_frame, users.cluster, mode);
+    if tail.is_some_and(|tail| tail.is_group()) {
+        // The previous daemon may have ended before it told the writer.
+        database.store.wal().announce_group(true);
     }
     if state.lock_caches.of_writer(&state.gate).is_some() {
         database.recall_write_lock_soon(&mut state);

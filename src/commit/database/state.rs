@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use super::commit_stage::CommitStage;
+use super::group_commits::Group;
 use super::handles::Handles;
 use super::idle::IdleTimer;
 use super::journal_choice::JournalChoice;
@@ -22,6 +23,9 @@ pub(crate) struct State {
     pub gate: Gate,
     /// The transaction of the holder of the write lock.
     pub transaction: Option<OpenTransaction>,
+    pub group: Group,
+    /// No writer may begin, because a checkpoint is about to restart the WAL.
+    pub are_writers_paused: bool,
     pub requests: Requests,
     pub handles: Handles,
     pub lock_caches: LockCaches,
@@ -46,6 +50,8 @@ impl State {
         Self {
             gate,
             transaction: None,
+            group: Group::default(),
+            are_writers_paused: false,
             requests: Requests::default(),
             handles: Handles::default(),
             lock_caches: LockCaches::default(),

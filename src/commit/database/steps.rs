@@ -58,6 +58,10 @@ impl Database {
         }
         state.lock_caches.share_txids(&self.store, state.gate.life);
         state.record_for_restart(&self.storage);
+        // Requests for pending frames wait for a verdict, which is no step of the gate alone.
+        if !matches!(state.gate.tail, Tail::Pending { .. }) {
+            self.answer_group_requests(state, deferred);
+        }
         self.settle_unless_awaited(state, deferred);
         self.state.notify_stepped();
     }
@@ -169,7 +173,15 @@ impl Database {
         self.is_writer_fenced.store(state.handles.is_fenced(request), Ordering::SeqCst);
         let file = state.gate.hold.as_ref().map_or(request.file, |hold| hold.file);
         let has_own_index = state.gate.locks().has_own_index(request.owner);
-        match OpenTransaction::begin(&self.storage, file, has_own_index) {
+        let has_group = self.store.history().tail().is_some_and(|tail| tail.is_group());
+        let begun = OpenTransaction::begin(&self.storage, file, has_own_index).and_then(|begun| {
+            if file == LockFile::Shm {
+                let told = self.store.wal().begin_writer(has_group);
+                told.map_err(|error| self.storage.log().errno(&error))?;
+            }
+            Ok(begun)
+        });
+        match begun {
             Ok(transaction) => {
                 state.transaction = Some(transaction);
                 count(&self.shared.counters.locks_granted);
@@ -352,7 +364,7 @@ fn conditions(storage: &Storage, state: &State) -> Conditions {
         mode: storage.gate_mode(),
         term: shared.leadership().term,
         in_touch: shared.group.in_touch(),
-        closed: shared.admission.is_closed() || !shared.is_granted(storage.name()),
+        closed: state.are_writers_paused || shared.admission.is_closed() || !shared.is_granted(storage.name()),
         applied: shared.applied.borrow().index,
         has_leftovers: state.has_leftovers(storage),
         ticket,

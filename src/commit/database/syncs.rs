@@ -21,6 +21,9 @@ pub fn wal_sync(database: &Arc<Database>, handle: Handle, reply: Reply<()>) {
         if let Err(errno) = check_recognised(&database.storage, state, handle) {
             return deferred.answer(reply, Err(errno));
         }
+        if has_group(database) {
+            return deferred.answer(reply, Ok(()));
+        }
         let is_writer = |it: &OpenTransaction| it.wal_handle.is_none_or(|own| own == handle);
         let writer = state.gate.hold.filter(|hold| {
             hold.has_pending_commit() && state.transaction.as_ref().is_some_and(is_writer)
@@ -32,6 +35,11 @@ pub fn wal_sync(database: &Arc<Database>, handle: Handle, reply: Reply<()>) {
     });
 }
 
+/// No COMMIT of a group has returned, so a sync has nothing to wait for.
+fn has_group(database: &Database) -> bool {
+    database.store.history().tail().is_some_and(|tail| tail.is_group())
+}
+
 /// Answers when the pending commits are committed. `pid` is 0 if the daemon cannot see whether the caller is killed.
 fn wait_for_tail(
     database: &Arc<Database>,
@@ -39,7 +47,7 @@ fn wait_for_tail(
     (pid, reply): (u32, Reply<()>),
     deferred: &mut Deferred,
 ) {
-    if state.gate.tail == Tail::Empty {
+    if state.gate.tail == Tail::Empty || has_group(database) {
         return deferred.answer(reply, Ok(()));
     }
     let shared = &database.shared;

@@ -1,4 +1,5 @@
-//! The pending commits of one database, from their early answer to their verdict.
+//! The pending commits of one database, from their early answer to their verdict. They come from write-behind, or belong to a
+//! [group](super::group_commits).
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -18,7 +19,7 @@ use litefs_py_logic::capture::WalTransaction;
 use litefs_py_logic::gate::{Event, Tail};
 use litefs_py_logic::pending::Frames;
 use litefs_py_logic::sqlite::WalTip;
-use litefs_py_store::{StoreError, TailStage, WalTail};
+use litefs_py_store::{Preview, StoreError, TailStage, WalTail};
 
 impl Database {
     /// Where the transaction that a write completes goes, if it may be pending. Otherwise its COMMIT waits for the verdict,
@@ -33,20 +34,48 @@ impl Database {
         let bytes = transaction.latest.len() as u64 * u64::from(transaction.page_size);
         let changes = self.shared.pending.admitting(epoch, &self.name, bytes)?;
         let source = Source::Write { transaction, offset, data };
-        let may_pend = bytes > 0
-            && state.gate.may_pend()
+        let may_pend = self.may_pend(state, transaction)
             && self.store.history().tail().is_none_or(|tail| tail.epoch == epoch)
-            && !self.is_writer_fenced.load(Ordering::SeqCst)
-            && !state.gate.hold.is_some_and(|hold| locking::has_lost_lock(&self.storage, hold.pid))
             && source.leaves_a_database(&self.store);
         may_pend.then_some(changes)
     }
 
-    /// Performs the write that completes a transaction, which is pending from then on.
+    /// Whether the writer's transaction may be added to the WAL's tail.
+    pub(super) fn may_pend(&self, state: &State, transaction: &WalTransaction) -> bool {
+        // The store remembers one withdrawn group, which readers may need until the WAL is restarted.
+        let withdrawn = self.store.history().withdrawn_group();
+        !transaction.latest.is_empty()
+            && state.gate.may_pend()
+            && withdrawn.is_none_or(|group| group.salts != transaction.tip.salts)
+            && !self.is_writer_fenced.load(Ordering::SeqCst)
+            && !state.gate.hold.is_some_and(|hold| locking::has_lost_lock(&self.storage, hold.pid))
+    }
+
+    /// Performs the write that completes a transaction of an application with write-behind.
     pub(super) fn pend(
         self: &Arc<Self>,
         state: &mut State,
         changes: &Arc<PendingChanges>,
+        transaction: &WalTransaction,
+        write: (u64, &[u8]),
+        deferred: &mut Deferred,
+    ) -> Result<u32, Errno> {
+        if let Some(cache) = state.lock_caches.of_writer(&state.gate) {
+            cache.demand_syncs();
+        }
+        let written = self.add_to_tail(state, changes.epoch(), transaction, write, deferred)?;
+        if !changes.add_commit(&self.name, Weak::clone(&self.me) as _, Frames::of(transaction)) {
+            self.refuse_in(state, deferred);
+            return Err(Errno(libc::EIO));
+        }
+        Ok(written)
+    }
+
+    /// Performs the write that completes a transaction, which is pending from then on.
+    pub(super) fn add_to_tail(
+        self: &Arc<Self>,
+        state: &mut State,
+        epoch: u64,
         transaction: &WalTransaction,
         (offset, data): (u64, &[u8]),
         deferred: &mut Deferred,
@@ -61,17 +90,30 @@ impl Database {
             self.step_in(state, Event::Refused, deferred);
             return Err(errno);
         }
-        if let Some(cache) = state.lock_caches.of_writer(&state.gate) {
-            cache.demand_syncs();
-        }
-        self.store.history().add_pending(changes.epoch(), first_frame, tip);
+        self.store.history().add_pending(epoch, first_frame, tip);
         self.step_in(state, Event::Pending { last_frame }, deferred);
-        if !changes.add_commit(&self.name, Weak::clone(&self.me) as _, Frames::of(transaction)) {
-            self.refuse_in(state, deferred);
-            return Err(Errno(libc::EIO));
-        }
         self.offer_next_read_mark(state, tip);
         Ok(data.len() as u32)
+    }
+
+    /// Records that this entry has committed the pending commits up to `tip`.
+    pub(super) fn accept_tail(
+        self: &Arc<Self>,
+        state: &mut State,
+        change: &Preview,
+        entry: EntryId,
+        tip: WalTip,
+        deferred: &mut Deferred,
+    ) {
+        if let Err(error) = self.store.history().adopt_pending(change, entry, tip) {
+            self.storage.log().stop_after_quorum("recording pending commits", &error);
+        }
+        count(&self.shared.counters.committed);
+        if let Some(transaction) = &mut state.transaction {
+            transaction.base = change.position;
+        }
+        let event = Event::TailCommitted { last_frame: tip.frame, index: entry.index };
+        self.step_in(state, event, deferred);
     }
 
     /// Until the result is dropped, no further commit becomes pending.
@@ -96,8 +138,26 @@ impl Database {
         self.step_in(state, Event::TailRefused, deferred);
     }
 
-    /// Rule 205: sets the refused commits aside, and goes back to the log's state. The gate has locked out all writers.
+    /// Rule 205: goes back to the log's state. The gate has locked out all writers.
     pub(super) fn undo_tail(self: &Arc<Self>) {
+        // No COMMIT of a group has returned, so nothing of it needs to be kept.
+        if !self.store.history().tail().is_some_and(|tail| tail.is_group()) {
+            self.set_tail_aside();
+        }
+        if let Err(error) = self.store.tail().undo() {
+            if self.state.is_deleted() {
+                return;
+            }
+            self.storage.log().stop_after_quorum("undoing refused commits", &error);
+        }
+        self.forget_kept_tail();
+        self.with_state(|state, deferred| {
+            self.end_group(state);
+            self.step_in(state, Event::TailUndone, deferred);
+        });
+    }
+
+    fn set_tail_aside(&self) {
         match self.store.tail().set_aside(SystemTime::now()) {
             Ok(None) => {}
             Ok(Some(kept)) => {
@@ -112,14 +172,6 @@ impl Database {
                 "the application has moved before its last commits were replicated; they are dropped without a copy"
             ),
         }
-        if let Err(error) = self.store.tail().undo() {
-            if self.state.is_deleted() {
-                return;
-            }
-            self.storage.log().stop_after_quorum("undoing refused commits", &error);
-        }
-        self.forget_kept_tail();
-        self.step(Event::TailUndone);
     }
 
     fn forget_kept_tail(&self) {
@@ -128,12 +180,10 @@ impl Database {
         }
     }
 
-    /// The pending commits of the previous daemon, with their epoch. Refused ones are undone.
+    /// The commits of write-behind that the previous daemon has left pending, with their epoch. Refused ones are undone.
     pub(crate) fn inherited_tail(self: &Arc<Self>) -> Result<Option<(u64, Inherited)>, StoreError> {
-        let Some(WalTail { epoch, base_frame, tip, stage, .. }) = self.store.history().tail()
-        else {
-            return Ok(None);
-        };
+        let tail = self.store.history().tail().filter(|tail| !tail.is_group());
+        let Some(WalTail { epoch, base_frame, tip, stage, .. }) = tail else { return Ok(None) };
         self.is_tail_kept.store(true, Ordering::SeqCst);
         let frames_to = |tip| self.store.tail().between(base_frame, tip);
         let sent = match stage {
@@ -180,17 +230,9 @@ impl PendingDatabase for Database {
 
     fn accept(self: Arc<Self>, part: &Part, entry: EntryId) {
         self.with_state(|state, deferred| {
-            if let Err(error) = self.store.history().adopt_pending(&part.change, entry, part.tip) {
-                self.storage.log().stop_after_quorum("recording pending commits", &error);
-            }
-            count(&self.shared.counters.committed);
             let bytes = payload_bytes(&part.payload);
             self.shared.counters.committed_bytes.fetch_add(bytes, Ordering::Relaxed);
-            if let Some(transaction) = &mut state.transaction {
-                transaction.base = part.change.position;
-            }
-            let event = Event::TailCommitted { last_frame: part.tip.frame, index: entry.index };
-            self.step_in(state, event, deferred);
+            self.accept_tail(state, &part.change, entry, part.tip, deferred);
             if state.gate.tail == Tail::Empty {
                 self.forget_kept_tail();
             }

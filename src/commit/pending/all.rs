@@ -121,8 +121,12 @@ impl AllPending {
         bytes: u64,
     ) -> Option<Arc<PendingChanges>> {
         let changes = self.of(epoch).filter(|changes| changes.admits(bytes))?;
-        let suspends = |one: &Option<DatabaseName>| one.as_ref().is_none_or(|it| it == database);
-        (!self.suspensions.lock().iter().any(suspends)).then_some(changes)
+        (!self.is_suspended(database)).then_some(changes)
+    }
+
+    /// Whether no commit of this database may become pending now.
+    pub(crate) fn is_suspended(&self, database: &DatabaseName) -> bool {
+        self.suspensions.lock().iter().any(|one| one.as_ref().is_none_or(|it| it == database))
     }
 
     /// `None` stands for all databases.

@@ -19,6 +19,7 @@ use super::errors::disk;
 use crate::catalog::Catalog;
 use crate::consensus::propose::Event;
 use crate::consensus::stage::StagedPayload;
+use crate::consensus::wait_limit::WaitLimit;
 use crate::database::Shared;
 use crate::database::commit_time::NO_WRITER;
 use crate::database::staging::{Target, payload_bytes};
@@ -226,7 +227,7 @@ impl<'a> Import<'a> {
                 let _ = tell.send(event);
             }
         });
-        self.catalog.shared().proposer.submit_from_outside(make, limit, on_event);
+        self.catalog.shared().proposer.submit_from_outside(make, WaitLimit::after(limit), on_event);
         match told.await {
             Ok(Event::Verdict { verdict: Verdict::Accepted { incarnation, index }, .. }) => {
                 Ok((incarnation, index))

@@ -55,21 +55,27 @@ impl Gate {
     }
 
     /// Resumes after a restart with the applications' locks, the writer's `hold`, and the `cluster` lock that this node
-    /// had. The leader keeps that lock for the writer for a moment.
+    /// had. The leader keeps that lock for the writer for a moment. `tail_frame` is the last frame of the pending commits.
     pub fn resume(
         &mut self,
         locks: FileLocks,
         hold: Option<Hold>,
+        tail_frame: Option<u32>,
         cluster: ClusterLock,
         mode: Mode,
     ) {
-        if let (Some(_), ClusterLock::Held(held)) = (&hold, cluster) {
+        if let ClusterLock::Held(held) = cluster
+            && (hold.is_some() || tail_frame.is_some())
+        {
             // The recorded time is on the previous daemon's clock.
             self.cluster = ClusterLock::Held(Held { reserved_until: Duration::ZERO, ..held });
         }
         self.locks = locks.of_applications();
         self.hold = hold;
         self.serve(mode);
+        if let Some(last_frame) = tail_frame {
+            self.keep_tail(last_frame);
+        }
     }
 
     /// Takes one transaction out of the queue, and what came before it. Its writer puts it into the files.

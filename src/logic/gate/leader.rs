@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::cluster_lock::{ClusterLock, Held, RESERVATION};
 use super::event::{Effect, Event};
-use super::state::Gate;
+use super::state::{Gate, Tail};
 use super::step::Step;
 use crate::cluster::Ticket;
 
@@ -76,10 +76,12 @@ impl Gate {
         }
     }
 
-    /// Rule 15: a recalled lock is released at once, unless an application is writing or the lock is still reserved.
+    /// Rule 15: a recalled lock is released at once, unless an application is writing, commits are pending, or the lock is
+    /// still reserved.
     pub(super) fn give_back_if_recalled(&mut self, step: &mut Step<'_>) {
         let ClusterLock::Held(held) = self.cluster else { return };
-        if !held.recalled || self.hold.is_some() || self.converting {
+        let has_pending_commits = matches!(self.tail, Tail::Pending { .. });
+        if !held.recalled || self.hold.is_some() || self.converting || has_pending_commits {
             return;
         }
         if held.is_reserved(step.at.now) {

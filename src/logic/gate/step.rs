@@ -49,7 +49,7 @@ impl Gate {
             Event::ChangesHidden => self.changes_hidden(step),
             Event::ChangesRemoved => self.changes_removed(step),
             Event::WritesAgain => self.write_again(step),
-            Event::Pending { last_frame } => self.pend(last_frame),
+            Event::Pending { last_frame } => self.pend(last_frame, step),
             Event::WriterSyncs => self.writer_syncs(),
             Event::TailCommitted { last_frame, index } => {
                 self.tail_committed(last_frame, index, step);

@@ -21,15 +21,16 @@ impl Gate {
             && self.locks.may_keep_tail()
     }
 
-    pub(super) fn pend(&mut self, last_frame: u32) {
+    pub(super) fn pend(&mut self, last_frame: u32, step: &Step<'_>) {
         self.keep_tail(last_frame);
+        self.continue_turn(step);
         if let Some(hold) = &mut self.hold {
             hold.phase = Phase::Pending;
         }
     }
 
-    /// Notes that the pending commits reach up to this frame. After [`Self::resume`], these are the previous daemon's.
-    pub fn keep_tail(&mut self, last_frame: u32) {
+    /// Notes that the pending commits reach up to this frame.
+    pub(super) fn keep_tail(&mut self, last_frame: u32) {
         self.locks.keep_tail();
         self.tail = Tail::Pending { last_frame };
     }

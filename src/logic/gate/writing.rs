@@ -20,12 +20,16 @@ impl Gate {
         self.incarnation = Some(life);
         if let Some(hold) = &mut self.hold {
             hold.phase = Phase::Committed { index };
-            // The reservation has done its work.
-            if let ClusterLock::Held(held) = &mut self.cluster {
-                held.reserved_until = self.turn.commit(step.at.now, step.at.turn);
-            }
+            self.continue_turn(step);
             self.wrote_here = true;
             self.end_if_orphaned(step);
+        }
+    }
+
+    /// After a commit, the cluster's lock stays reserved only for programs that write without a pause.
+    pub(super) fn continue_turn(&mut self, step: &Step<'_>) {
+        if let ClusterLock::Held(held) = &mut self.cluster {
+            held.reserved_until = self.turn.commit(step.at.now, step.at.turn);
         }
     }
 

@@ -78,6 +78,7 @@ impl DatabaseFiles for Spy<dyn DatabaseFiles> {
         await_proof(pid: u32, timeout: Duration, reply: Reply<()>) -> ();
         release(kind: FileKind, handle: Handle, owner: Option<Owner>) -> bool;
         flush(kind: FileKind, handle: Handle, owner: Owner) -> ();
+        read_wal(read: litefs_py_commit::file_api::WalRead, reply: Reply<Vec<u8>>) -> ();
         read_repaired(offset: u64, len: u32, reply: Reply<Vec<u8>>) -> ();
         sync(kind: FileKind, handle: Handle, reply: Reply<()>) -> ();
         truncate(kind: FileKind, handle: Option<Handle>, len: u64, reply: Reply<()>) -> ();

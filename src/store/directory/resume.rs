@@ -21,6 +21,7 @@ use crate::progress::{AppliedState, forget_applied};
 use crate::record::Record;
 use crate::state::{State, WalTail};
 use litefs_py_base::Position;
+use litefs_py_logic::group::WithdrawnGroup;
 use litefs_py_logic::ltx::lock_page;
 use litefs_py_logic::sqlite::wal::{FRAME_HEADER_SIZE, frame_offset};
 use litefs_py_logic::sqlite::{DatabaseHeader, FrameHeader, WalTip, header, wal_index};
@@ -51,16 +52,26 @@ pub fn resume(id: u64, directory: &Path) -> Result<Option<Database>, StoreError>
 pub fn has_tail(directory: &Path) -> bool {
     let tail = || {
         let path = open_files::restart_file_path(directory, last_generation(directory).ok()??);
-        decode(&RestartFile::reopen(&path).ok()?.read(RestartValue::Progress)?).ok()?.2
+        decode(&RestartFile::reopen(&path).ok()?.read(RestartValue::Progress)?).ok()?.tail
     };
     tail().is_some()
 }
 
-/// The progress, whether the database file was being written, and the tail. Release 0.4.0 saves no tail.
-fn decode(progress: &[u8]) -> Result<(AppliedState, bool, Option<WalTail>), DecodeError> {
+/// What the previous daemon has saved of a database's history.
+struct SavedProgress {
+    applied: AppliedState,
+    /// The database file was being written.
+    file_changes: bool,
+    tail: Option<WalTail>,
+    withdrawn_group: Option<WithdrawnGroup>,
+}
+
+/// Release 0.4.0 saves no tail, and 0.5.0 no withdrawn group.
+fn decode(progress: &[u8]) -> Result<SavedProgress, DecodeError> {
     let ((applied, file_changes), rest) = postcard::take_from_bytes(progress)?;
-    let tail = if rest.is_empty() { None } else { postcard::from_bytes(rest)? };
-    Ok((applied, file_changes, tail))
+    let (tail, rest) = if rest.is_empty() { (None, rest) } else { postcard::take_from_bytes(rest)? };
+    let withdrawn_group = if rest.is_empty() { None } else { postcard::from_bytes(rest)? };
+    Ok(SavedProgress { applied, file_changes, tail, withdrawn_group })
 }
 
 fn resume_with(
@@ -72,7 +83,7 @@ fn resume_with(
 ) -> Result<Database, StoreError> {
     let path = directory.join("record");
     let unusable = |reason: String| StoreError::Record { path: path.clone(), reason };
-    let (progress, file_changes, tail) = decode(progress).map_err(|e| unusable(e.to_string()))?;
+    let SavedProgress { applied: progress, file_changes, tail, withdrawn_group } = decode(progress).map_err(|e| unusable(e.to_string()))?;
     let record = Record::read(&path)?.ok_or_else(|| unusable("it is missing".into()))?;
     if !progress.is_not_before(&record) {
         return Err(unusable(
@@ -122,6 +133,7 @@ fn resume_with(
         head: progress.head,
         visible: progress.visible,
         tail,
+        withdrawn_group,
         record,
         recovering: false,
         watches: PageWatches::default(),

@@ -25,11 +25,16 @@ impl<'a> CommittedPages<'a> {
         Ok(Self { history, locations, buffer: Vec::new() })
     }
 
+    /// Reads a page as the writer has found it, which includes the pending commits.
+    pub fn read(&mut self, number: u32) -> Result<&[u8], StoreError> {
+        self.locations.read_page(number, &mut self.buffer)?;
+        Ok(&self.buffer)
+    }
+
     /// Whether the page with this number has this content. Equal checksums alone would not prove that, because users can
     /// choose their data so that two of them collide.
     pub fn has(&mut self, number: u32, page: &[u8]) -> bool {
         self.history.checksum_of(number) == Some(page_checksum(number, page))
-            && self.locations.read_page(number, &mut self.buffer).is_ok()
-            && self.buffer == page
+            && self.read(number).is_ok_and(|committed| committed == page)
     }
 }

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any
 from litefs_py import LitefsError, Mount, NodeDown, UnsafeMigration
 from litefs_py.framework import writes
 from litefs_py.framework.sql import (
+    GroupConnection,
     ReopenReason,
     TempObjects,
     catch_up,
@@ -127,6 +128,8 @@ class _Hooks:
         device = self.newest_device = self.mount.before_connecting()
         self.mount.require_database(self.name)
         self.mount.make_directory(self.name)
+        if dialect.driver in ("pysqlite", "aiosqlite"):
+            options.setdefault("factory", GroupConnection)
         record.info["litefs"] = (device, os.getpid())
         record.info["litefs_temp_objects"] = TempObjects()
 

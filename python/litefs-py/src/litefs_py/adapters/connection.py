@@ -22,6 +22,7 @@ from types import TracebackType
 from typing import Any, TypeVar
 
 from litefs_py.adapters import pragmas
+from litefs_py.adapters.group_commit import GroupConnection
 from litefs_py.adapters.http.client import DEFAULT_ENDPOINT
 from litefs_py.adapters.mount import Mount, mount_above
 from litefs_py.adapters.reconnection import catch_up, reason_to_reopen, retain_if_inherited
@@ -450,6 +451,7 @@ class Connection:
                 timeout=busy_timeout,
                 isolation_level="IMMEDIATE",
                 check_same_thread=check_same_thread,
+                factory=GroupConnection,
             )
             # Switching to WAL mode is a write.
             prepare(raw, synchronous=synchronous, wal=not self.mount.is_replica())

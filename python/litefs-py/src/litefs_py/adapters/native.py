@@ -114,8 +114,10 @@ def _install(library: str) -> None:
     else:
         import ctypes
 
-        find = ctypes.CDLL(getattr(_sqlite3, "__file__", None)).sqlite3_vfs_find
-        ctypes.CDLL(library).litefs_native_install(find)
+        sqlite, loaded = ctypes.CDLL(getattr(_sqlite3, "__file__", None)), ctypes.CDLL(library)
+        loaded.litefs_native_install(sqlite.sqlite3_vfs_find)
+        database_of_wal = getattr(sqlite, "sqlite3_database_file_object", None)
+        loaded.litefs_native_wrap(sqlite.sqlite3_vfs_find, database_of_wal)
     _bind_txid(library)
 
 

@@ -1,6 +1,7 @@
 """For database backends: preparing and reopening connections, and classifying statements and errors."""
 
 from litefs_py.adapters.connection import into_wal, prepare
+from litefs_py.adapters.group_commit import GroupConnection, GroupCursor
 from litefs_py.adapters.reconnection import (
     ReopenReason,
     catch_up,
@@ -26,6 +27,8 @@ from litefs_py.usecases.first_write import Reads
 
 __all__ = [
     "Code",
+    "GroupConnection",
+    "GroupCursor",
     "Reads",
     "ReopenReason",
     "TempObjects",

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sqlite3
 import time
 from collections.abc import Callable
 from typing import Any
@@ -11,6 +10,8 @@ from typing import Any
 from django.db.backends.sqlite3.base import SQLiteCursorWrapper
 from litefs_py.framework import writes
 from litefs_py.framework.sql import (
+    GroupConnection,
+    GroupCursor,
     Reads,
     TempObjects,
     changes_rows,
@@ -22,7 +23,11 @@ from litefs_py.framework.sql import (
 from litefs_django.db.migration_lock import require_lock_if_migrating
 
 
-class Connection(sqlite3.Connection):
+class UnreportedCursor(SQLiteCursorWrapper, GroupCursor):
+    """Django's cursor, for the statements that the connection runs itself."""
+
+
+class Connection(GroupConnection):
     """A connection to a database on the mount. `device` is the mount's device number when it was opened."""
 
     name: str
@@ -77,7 +82,7 @@ class Connection(sqlite3.Connection):
     def begin_to_read(self) -> None:
         """A transaction has begun without the write lock."""
         self.reads = Reads(
-            lambda sql, params: self.cursor(SQLiteCursorWrapper).execute(sql, params)
+            lambda sql, params: self.cursor(UnreportedCursor).execute(sql, params)
         )
 
     def commit(self) -> None:
@@ -105,7 +110,7 @@ class Connection(sqlite3.Connection):
             writes.wrote(self.name)
 
 
-class Cursor(SQLiteCursorWrapper):
+class Cursor(UnreportedCursor):
     """A cursor that reports each statement to its connection."""
 
     connection: Connection

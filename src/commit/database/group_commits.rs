@@ -1,0 +1,438 @@
+//! Lets the commits of several connections share one entry of the log, and with it one sync.
+//! [`litefs_py_logic::group`] decides when a program may learn of them, and `src/native/connections.c` is the program's side.
+//!
+//! The life of a commit in a group:
+//!
+//! 1. Its connection has promised to wait, and other writers are queuing. So the commit frame is written and answered at once,
+//!    and becomes a part of the WAL's tail.
+//! 2. One proposal at a time is on its way. The next one has all commits that were made meanwhile, as one transaction.
+//! 3. The connection releases the write lock, and asks for the verdict with a read of the WAL at a special offset. That needs no
+//!    state, so the kernel can send it to the next daemon after a restart.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::deferred::Deferred;
+use super::lifecycle::Database;
+use super::locking;
+use super::ltx_builder::{LtxBuilder, Source};
+use super::staging::payload_bytes;
+use super::state::State;
+use crate::consensus::contact::SILENCE_MAX;
+use crate::consensus::propose::{self, OnEvent};
+use crate::consensus::wait_limit::WaitLimit;
+use crate::counters::count;
+use crate::file_api::{Errno, Reply, WalRead};
+use crate::record_source::EarlierRecords;
+use litefs_py_base::{EntryId, TransactionId};
+use litefs_py_logic::capture::WalTransaction;
+use litefs_py_logic::cluster::{Command, Commit, Refusal, Verdict};
+use litefs_py_logic::gate::{Event, Life, Tail};
+use litefs_py_logic::group::{FrameRequest, FrameVerdict, GroupProgress, WithdrawnProposal};
+use litefs_py_logic::sqlite::WalTip;
+use litefs_py_logic::sqlite::wal::{FRAME_HEADER_SIZE, HEADER_SIZE, frame_offset, frame_size};
+use litefs_py_store::{Preview, TailStage, WalTail};
+
+/// A group is withdrawn when its oldest commit has waited this long, so that readers go on.
+const PENDING_TIME_MAX: Duration = SILENCE_MAX;
+
+/// A request for a verdict gets `EINTR` after this time. SQLite repeats it (`seekAndRead`, `os_unix.c`), unless its program has
+/// been killed meanwhile.
+const INTERRUPT_INTERVAL: Duration = Duration::from_millis(250);
+
+/// What a program gets for a withdrawn frame. After `EIO`, SQLite would report a malformed database (`unixRead`).
+const WITHDRAWN: Errno = Errno(libc::ECANCELED);
+
+/// What the daemon has of a database's group besides the tail, which the store keeps. Times are since the node's start.
+#[derive(Default)]
+pub struct Group {
+    requests: Vec<WaitingRequest>,
+    /// The commits that are proposed, and those that have been made since.
+    sent: Option<Commits>,
+    unsent: Option<Commits>,
+    /// The programs that have made them belong to an instance that must not commit any more (Rule 54).
+    pub is_fenced: bool,
+    is_timer_set: bool,
+}
+
+/// Consecutive commits of a group.
+struct Commits {
+    /// When the first one was made.
+    since: Duration,
+    pids: Vec<u32>,
+}
+
+struct WaitingRequest {
+    read: WalRead,
+    frame: u32,
+    since: Duration,
+    reply: Reply<Vec<u8>>,
+}
+
+impl Group {
+    fn oldest_commits(&self) -> Option<&Commits> {
+        self.sent.as_ref().or(self.unsent.as_ref())
+    }
+
+    fn add_commits(&mut self, commits: Commits) {
+        match &mut self.unsent {
+            Some(unsent) => {
+                unsent.since = unsent.since.min(commits.since);
+                unsent.pids.extend(commits.pids);
+                unsent.pids.sort_unstable();
+                unsent.pids.dedup();
+            }
+            None => self.unsent = Some(commits),
+        }
+    }
+}
+
+impl Database {
+    fn group_tail(&self) -> Option<WalTail> {
+        self.store.history().tail().filter(WalTail::is_group)
+    }
+
+    /// Whether the transaction that this write completes joins a group. Otherwise its COMMIT waits for the verdict with the
+    /// write lock, and reports whatever is wrong with it.
+    pub(super) fn joins_group(
+        &self,
+        state: &State,
+        transaction: &WalTransaction,
+        (offset, data): (u64, &[u8]),
+    ) -> bool {
+        let Some(writer) = self.store.wal().writer().filter(|writer| writer.awaits_verdict) else {
+            return false;
+        };
+        let tail = self.store.history().tail();
+        let sent_frame = match tail {
+            None if writer.is_awaited => transaction.first_frame - 1,
+            Some(tail) if tail.is_group() => match tail.stage {
+                TailStage::Sent { tip, .. } => tip.frame,
+                _ => tail.base_frame,
+            },
+            _ => return false,
+        };
+        // A proposal travels in its log entry.
+        let bytes = u64::from(transaction.last_frame - sent_frame) * u64::from(transaction.page_size);
+        let path = self.name.as_str().as_bytes();
+        bytes <= self.shared.settings.now().staged_above
+            && !state.group.is_fenced
+            && self.may_pend(state, transaction)
+            && !self.shared.pending.is_suspended(&self.name)
+            && Source::Write { transaction, offset, data }.changes_only_counters(&self.store)
+            // The proposal must not overtake earlier changes (Rules 134 and 201), and does not wait for them.
+            && self.shared.pending.commit_before(path).is_none()
+            && matches!(self.shared.records_before(&self.name), EarlierRecords::None)
+    }
+
+    /// Performs the write that completes a transaction, which belongs to the group from then on.
+    pub(super) fn add_to_group(
+        self: &Arc<Self>,
+        state: &mut State,
+        transaction: &WalTransaction,
+        write: (u64, &[u8]),
+        deferred: &mut Deferred,
+    ) -> Result<u32, Errno> {
+        let written = self.add_to_tail(state, WalTail::GROUP_EPOCH, transaction, write, deferred)?;
+        self.store.wal().announce_group(true);
+        let pids = state.gate.hold.iter().map(|hold| hold.pid).collect();
+        state.group.add_commits(Commits { since: self.shared.now(), pids });
+        self.send_group(state, deferred);
+        self.set_group_timer(state);
+        Ok(written)
+    }
+
+    /// Proposes the commits of the group, unless an earlier proposal has no verdict yet.
+    fn send_group(self: &Arc<Self>, state: &mut State, deferred: &mut Deferred) {
+        let Some(tail) = self.group_tail().filter(|tail| tail.stage == TailStage::Unsent) else {
+            return;
+        };
+        state.group.sent = state.group.unsent.take();
+        let pids = state.group.sent.iter().flat_map(|sent| sent.pids.clone()).collect::<Vec<_>>();
+        let me = Arc::clone(self);
+        let has_lost_lock = move || pids.iter().any(|pid| locking::has_lost_lock(&me.storage, *pid));
+        let may_propose = !state.group.is_fenced && !has_lost_lock();
+        let built = may_propose.then(|| self.build_group(tail.base_frame, tail.tip)).flatten();
+        let Some((change, make_commit)) = built else { return self.withdraw_group(state, deferred) };
+        let make = |id| {
+            // This is recorded before it can be committed, so that the next daemon can ask for its verdict.
+            self.store.history().set_tail_stage(TailStage::Sent { id, tip: tail.tip });
+            Command::Commit(make_commit(id))
+        };
+        let limit = WaitLimit { has_lost_lock: Some(Arc::new(has_lost_lock)), ..self.group_limit() };
+        // If the group is withdrawn before its verdict, its pages have to come from the log.
+        self.shared.proposer.submit_from_outside(make, limit, self.on_group_event(Some(change)));
+    }
+
+    /// Encodes the frames after `base_frame` as one transaction. Returns `None` if they cannot be read.
+    fn build_group(
+        &self,
+        base_frame: u32,
+        tip: WalTip,
+    ) -> Option<(Preview, impl FnOnce(TransactionId) -> Commit + use<>)> {
+        let frames = self.store.tail().between(base_frame, tip);
+        let frames = frames.inspect_err(|error| _ = self.storage.log().errno(error)).ok()?;
+        let (source, base) = (Source::Frames(&frames), self.store.head());
+        let builder = LtxBuilder { storage: &self.storage, source, base, keeps_time: false };
+        let built = builder.build().ok()??;
+        let (database, incarnation) = (self.name.clone(), self.store.incarnation());
+        let (new, page_size, pages, payload) =
+            (built.new, built.page_size, built.pages, built.payload);
+        self.shared.counters.committed_bytes.fetch_add(payload_bytes(&payload), Ordering::Relaxed);
+        let make =
+            move |id| Commit { id, database, incarnation, base, new, page_size, pages, payload };
+        Some((built.change, make))
+    }
+
+    fn group_limit(&self) -> WaitLimit {
+        WaitLimit { timeout: self.shared.settings.now().commit_timeout, ..WaitLimit::NONE }
+    }
+
+    /// `change` is what the proposed commits do to the database. It is `None` if they were withdrawn before a restart.
+    fn on_group_event(self: &Arc<Self>, change: Option<Preview>) -> OnEvent {
+        let me = Arc::clone(self);
+        Box::new(move |id, event| {
+            me.with_state(|state, deferred| {
+                let sent_tip = me.group_tail().and_then(|tail| match tail.stage {
+                    TailStage::Sent { id: sent, tip } if sent == id => Some(tip),
+                    _ => None,
+                });
+                match (sent_tip.zip(change.as_ref()), event) {
+                    (
+                        Some((tip, change)),
+                        propose::Event::Verdict { verdict: Verdict::Accepted { index, .. }, entry, .. },
+                    ) => {
+                        if let Some(sent) = state.group.sent.take() {
+                            me.note_commit_wait(me.shared.now().saturating_sub(sent.since));
+                        }
+                        me.accept_tail(state, change, EntryId { index, ..entry }, tip, deferred);
+                        me.send_group(state, deferred);
+                    }
+                    (
+                        Some(_),
+                        propose::Event::Verdict {
+                            verdict: Verdict::Refused(Refusal::Abandoned), ..
+                        },
+                    ) => {
+                        if let Some(sent) = state.group.sent.take() {
+                            state.group.add_commits(sent);
+                        }
+                        me.store.history().set_tail_stage(TailStage::Unsent);
+                        me.send_group(state, deferred);
+                    }
+                    _ => {
+                        if sent_tip.is_some() {
+                            me.withdraw_group(state, deferred);
+                        }
+                        me.decide_withdrawn(id, event);
+                    }
+                }
+                if state.gate.tail == Tail::Empty {
+                    me.end_group(state);
+                }
+                me.answer_group_requests(state, deferred);
+            });
+        })
+    }
+
+    /// Records what has become of a proposal whose group is withdrawn.
+    fn decide_withdrawn(&self, id: TransactionId, event: propose::Event) {
+        let history = self.store.history();
+        let Some(WithdrawnProposal::Undecided { id: sent, last_frame }) =
+            history.withdrawn_group().map(|withdrawn| withdrawn.proposal)
+        else {
+            return;
+        };
+        if sent == id {
+            history.set_withdrawn_proposal(match event {
+                propose::Event::Verdict { verdict: Verdict::Accepted { index, .. }, .. } => {
+                    WithdrawnProposal::Accepted { index, last_frame }
+                }
+                propose::Event::TimedOut => WithdrawnProposal::Indeterminate,
+                _ => WithdrawnProposal::Refused,
+            });
+        }
+    }
+
+    /// Takes the group's commits back. Those that are proposed may still be accepted, and the others are rolled back.
+    fn withdraw_group(self: &Arc<Self>, state: &mut State, deferred: &mut Deferred) {
+        tracing::info!(database = %self.name, "a group of commits is withdrawn, because no quorum has accepted it");
+        count(&self.shared.counters.refused);
+        (state.group.sent, state.group.unsent) = (None, None);
+        self.store.history().withdraw_group();
+        self.step_in(state, Event::TailRefused, deferred);
+    }
+
+    /// Call it when the tail has ended.
+    pub(super) fn end_group(&self, state: &mut State) {
+        state.group.is_fenced = false;
+        self.store.wal().announce_group(false);
+    }
+
+    /// Continues with the group that the previous daemon has left. Call it before the log is replayed.
+    pub(crate) fn resume_group(self: &Arc<Self>) {
+        let settle = |id, change| {
+            let (name, on_event) = (Some(self.name.clone()), self.on_group_event(change));
+            self.shared.proposer.settle(id, name, self.group_limit(), on_event);
+        };
+        self.with_state(|state, deferred| {
+            if let Some(tail) = self.group_tail() {
+                let commits = || Some(Commits { since: self.shared.now(), pids: Vec::new() });
+                state.group.is_fenced = !state.handles.fenced().is_empty();
+                match tail.stage {
+                    TailStage::Unsent => {
+                        state.group.unsent = commits();
+                        self.send_group(state, deferred);
+                    }
+                    TailStage::Sent { id, tip } => {
+                        state.group.sent = commits();
+                        state.group.unsent = commits().filter(|_| tip != tail.tip);
+                        match self.build_group(tail.base_frame, tip) {
+                            Some((change, _)) => return settle(id, Some(change)),
+                            None => self.withdraw_group(state, deferred),
+                        }
+                    }
+                    TailStage::Refused => self.step_in(state, Event::TailRefused, deferred),
+                }
+            }
+            let withdrawn = self.store.history().withdrawn_group();
+            if let Some(WithdrawnProposal::Undecided { id, .. }) = withdrawn.map(|it| it.proposal) {
+                settle(id, None);
+            }
+        });
+        self.with_state(|state, _| self.set_group_timer(state));
+    }
+
+    /// Answers a read of the WAL, as soon as the program may have the answer.
+    pub(super) fn read_wal_in_turn(self: &Arc<Self>, read: WalRead, reply: Reply<Vec<u8>>) {
+        let frame = match read {
+            WalRead::Provisional { offset, len } => return reply(self.read_wal_now(offset, len)),
+            WalRead::Bytes { offset, len } => match self.last_group_frame_in(offset, len) {
+                Some(frame) => frame,
+                None => return reply(self.read_wal_now(offset, len)),
+            },
+            WalRead::Verdict { frame, .. } => frame,
+        };
+        self.with_state(|state, deferred| {
+            let request = WaitingRequest { read, frame, since: self.shared.now(), reply };
+            match self.group_progress(state) {
+                Ok(progress) => self.answer_or_keep(state, &progress, request, deferred),
+                Err(errno) => deferred.answer(request.reply, Err(errno)),
+            }
+            self.set_group_timer(state);
+        });
+    }
+
+    /// The last of these bytes' frames that is pending in a group or withdrawn, if there is one.
+    fn last_group_frame_in(&self, offset: u64, len: u32) -> Option<u32> {
+        let (base_frame, last_frame) = self.store.history().group_frames()?;
+        let frame_bytes = frame_size(self.store.page_size());
+        let frame_at = |at: u64| at.checked_sub(HEADER_SIZE as u64).map_or(0, |at| at / frame_bytes + 1);
+        let last = frame_at(offset + u64::from(len.max(1)) - 1).min(last_frame.into());
+        (last > base_frame.into() && last >= frame_at(offset)).then_some(last as u32)
+    }
+
+    fn group_progress(&self, state: &State) -> Result<GroupProgress, Errno> {
+        let pending = self.group_tail().filter(|tail| tail.stage != TailStage::Refused);
+        let withdrawn = self.store.tail().withdrawn_group();
+        // A deleted database is neither undone nor updated, and no program reads it again.
+        let is_deleted = state.gate.life == Life::Deleted;
+        Ok(GroupProgress {
+            pending: pending.map(|tail| tail.base_frame + 1..=tail.tip.frame),
+            withdrawn: withdrawn.map_err(|_| WITHDRAWN)?,
+            is_undone: !state.gate.tail.is_refused() || is_deleted,
+            visible_index: if is_deleted { u64::MAX } else { state.gate.visible },
+        })
+    }
+
+    /// Answers the requests that need not wait any more.
+    pub(super) fn answer_group_requests(&self, state: &mut State, deferred: &mut Deferred) {
+        if state.group.requests.is_empty() {
+            return;
+        }
+        // If the wal-index cannot be read now, the timer tries again.
+        let Ok(progress) = self.group_progress(state) else { return };
+        for request in std::mem::take(&mut state.group.requests) {
+            self.answer_or_keep(state, &progress, request, deferred);
+        }
+    }
+
+    fn answer_or_keep(
+        &self,
+        state: &mut State,
+        progress: &GroupProgress,
+        request: WaitingRequest,
+        deferred: &mut Deferred,
+    ) {
+        let result = match request.read {
+            WalRead::Verdict { request: kind, frame } => match progress.verdict(kind, frame) {
+                FrameVerdict::Undecided => return state.group.requests.push(request),
+                FrameVerdict::Committed => Ok(vec![1]),
+                FrameVerdict::Withdrawn => Err(WITHDRAWN),
+            },
+            WalRead::Bytes { offset, len } | WalRead::Provisional { offset, len } => {
+                match progress.verdict(FrameRequest::Read, request.frame) {
+                    FrameVerdict::Undecided => return state.group.requests.push(request),
+                    FrameVerdict::Committed => self.read_wal_now(offset, len),
+                    FrameVerdict::Withdrawn => self.read_withdrawn(progress, request.frame, offset, len),
+                }
+            }
+        };
+        deferred.answer(request.reply, result);
+    }
+
+    /// SQLite reads a frame's page alone (`sqlite3WalReadFrame`, wal.c), and gets the committed page. Any other read is part of a
+    /// copy of the WAL, in which the frames are right once those that undo them follow.
+    fn read_withdrawn(
+        &self,
+        progress: &GroupProgress,
+        frame: u32,
+        offset: u64,
+        len: u32,
+    ) -> Result<Vec<u8>, Errno> {
+        let page_size = self.store.page_size();
+        let is_page =
+            offset == frame_offset(page_size, frame) + FRAME_HEADER_SIZE as u64 && len <= page_size;
+        match progress.withdrawn {
+            Some(withdrawn) if is_page => {
+                let page = self.store.tail().page_before(withdrawn.base_frame, frame);
+                let mut page = page.map_err(|error| self.storage.log().errno(&error))?;
+                page.truncate(len as usize);
+                Ok(page)
+            }
+            _ if progress.is_undone => self.read_wal_now(offset, len),
+            _ => Err(WITHDRAWN),
+        }
+    }
+
+    fn read_wal_now(&self, offset: u64, len: u32) -> Result<Vec<u8>, Errno> {
+        super::file_operations::read_wal_bytes(self, offset, len)
+    }
+
+    fn set_group_timer(&self, state: &mut State) {
+        let group = &mut state.group;
+        let is_needed = group.oldest_commits().is_some() || !group.requests.is_empty();
+        if is_needed && !std::mem::replace(&mut group.is_timer_set, true) {
+            self.after(INTERRUPT_INTERVAL, |me| {
+                me.with_state(|state, deferred| me.end_long_waits(state, deferred));
+            });
+        }
+    }
+
+    fn end_long_waits(self: &Arc<Self>, state: &mut State, deferred: &mut Deferred) {
+        let now = self.shared.now();
+        if state.group.oldest_commits().is_some_and(|oldest| oldest.since + PENDING_TIME_MAX <= now) {
+            self.withdraw_group(state, deferred);
+        }
+        self.answer_group_requests(state, deferred);
+        let is_due = |request: &mut WaitingRequest| {
+            matches!(request.read, WalRead::Verdict { .. }) && request.since + INTERRUPT_INTERVAL <= now
+        };
+        for request in state.group.requests.extract_if(.., is_due) {
+            deferred.answer(request.reply, Err(Errno(libc::EINTR)));
+        }
+        state.group.is_timer_set = false;
+        self.set_group_timer(state);
+    }
+}
