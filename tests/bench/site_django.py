@@ -1,10 +1,11 @@
-"""The Django site of the part `sites`. Each request creates a row in a transaction.
+"""The Django site of the part `sites`. A request creates a row in a transaction, or shows the newest rows.
 
 $SITE has its settings as JSON. Run as a script, it creates the table.
 """
 
 import json
 import os
+import random
 
 import django
 from django.conf import settings
@@ -35,7 +36,15 @@ def add(request: HttpRequest) -> HttpResponse:
     return HttpResponse('"done"', headers={"Content-Length": 6})
 
 
-urlpatterns = [path("", add)]
+def mostly_show(request: HttpRequest) -> HttpResponse:
+    """Nine of ten requests read the pages that the others change."""
+    if random.random() < 0.1:
+        return add(request)
+    list(Row.objects.order_by("-id")[:20])
+    return HttpResponse('"done"', headers={"Content-Length": 6})
+
+
+urlpatterns = [path("", add), path("mix", mostly_show)]
 application = get_wsgi_application()
 
 if __name__ == "__main__" and Row._meta.db_table not in connection.introspection.table_names():

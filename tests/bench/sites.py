@@ -8,7 +8,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from commits import CROWD, Case, in_turns, postgres_beside, rate, start_plain
+from commits import ALL_BEHIND, CROWD, Case, in_turns, postgres_beside, rate, start_plain
 from common import Bench, Skipped
 from guarded_site import SLOW_SYNC_SECONDS, GuardedSite, in_site
 from peers import POSTGRES
@@ -19,8 +19,9 @@ from harness import ROOT, run
 PYTHON = ROOT / "python/.venv/bin/python"
 HERE = Path(__file__).parent
 THREADS = 6
-REQUEST = "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n"
+REQUEST = "POST /{} HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n"
 ON_LEADER, SPREAD, OWN_BACKEND = "on the leader", "on three nodes", "with Django's own backend"
+GATED = "behind the output gate"
 
 Settings = dict[str, Any]
 
@@ -37,9 +38,9 @@ def django_on(engine: str, name: object, **more: object) -> Settings:
     return {"DATABASES": {"default": database}}
 
 
-def django_with_adapter(mount: Path) -> Settings:
+def django_with_adapter(mount: Path, name: str = "django.db") -> Settings:
     return {
-        **django_on("litefs_django.db.backends.litefs", "django.db"),
+        **django_on("litefs_django.db.backends.litefs", name),
         "LITEFS": {"MOUNT": str(mount)},
         "MIDDLEWARE": ["litefs_django.middleware.LitefsMiddleware"],
     }
@@ -80,31 +81,55 @@ def measure(bench: Bench, site: GuardedSite) -> None:
     mounts, free_ports = [machine.mount for machine in machines], count(4000)
     program = f"LITEFS_PY={bench.options.program.resolve()}"
 
-    def serve(running: ExitStack, framework: str, places: list[Settings]) -> Case:
-        ports = [next(free_ports) for _ in places]
-        for port, settings in zip(ports, places, strict=True):
-            start = ["env", program, f"SITE={json.dumps(settings)}"]
-            if port == ports[0]:
-                run(*start, PYTHON, HERE / f"site_{framework}.py", deadline=120)
-            start_plain(running, site, port, *start, *server_of(framework, port))
-        words = ",".join(map(str, ports)), CROWD, REQUEST, "HTTP/1.1 200", '"done"'
+    def start_of(settings: Settings) -> list[object]:
+        return ["env", program, f"SITE={json.dumps(settings)}"]
+
+    def clients(ports: Sequence[int], page: str = "") -> Case:
+        words = ",".join(map(str, ports)), CROWD, REQUEST.format(page), "HTTP/1.1 200", '"done"'
         return partial(rate, bench, "clients", *words)
+
+    def serve(running: ExitStack, framework: str, places: list[Settings]) -> list[int]:
+        ports = [next(free_ports) for _ in places]
+        run(*start_of(places[0]), PYTHON, HERE / f"site_{framework}.py", deadline=120)
+        for port, settings in zip(ports, places, strict=True):
+            start_plain(running, site, port, *start_of(settings), *server_of(framework, port))
+        return ports
+
+    def serve_gated(running: ExitStack) -> list[int]:
+        listen, to = next(free_ports), next(free_ports)
+        start = start_of(django_with_adapter(mounts[0], "gated/django.db"))
+        run(*start, PYTHON, HERE / "site_django.py", deadline=120)
+        command = [*start, *server_of("django", to), "--workers=3", "--reuse-port"]
+        running.enter_context(site.guarded("gated", command, (listen, to), [ALL_BEHIND]))
+        return [listen]
 
     with postgres_beside(bench, site) as postgres:
         for framework, title in (("django", "Django"), ("fastapi", "FastAPI")):
             with ExitStack() as running:
                 places = places_of(framework, mounts, postgres.sockets)
-                cases = {name: serve(running, framework, it) for name, it in places.items()}
+                ports = {name: serve(running, framework, it) for name, it in places.items()}
+                cases = {name: clients(it) for name, it in ports.items()}
+                if framework == "django":
+                    cases[GATED] = clients(serve_gated(running))
+                    cases |= {f"{name}, mix": clients(ports[name], "mix") for name in places}
                 # The servers listen before all their processes have loaded the site.
                 for warm_up in cases.values():
                     warm_up()
                 site.set_sync_seconds(SLOW_SYNC_SECONDS)
                 rates = in_turns(bench, cases)
                 site.set_sync_seconds(0)
-            what = f"a {title} site with {CROWD} writing clients {disks}"
-            for name, goal in ((ON_LEADER, 1), (SPREAD, 0.6 if site.disks else 0.8)):
-                beside = rates["PostgreSQL"], Reach(ratio=goal), "PostgreSQL"
-                bench.note(f"{what}, {name}", "/s", rates[name], *beside)
-            if OWN_BACKEND in rates:
-                beside = rates[OWN_BACKEND], Reach(ratio=1), OWN_BACKEND
-                bench.note(f"{what}, with our adapter", "/s", rates[ON_LEADER], *beside)
+            note(bench, f"a {title} site with {CROWD} clients {disks}", bool(site.disks), rates)
+
+
+def note(bench: Bench, what: str, is_slow: bool, rates: dict[str, list[float]]) -> None:
+    for name, goal in ((ON_LEADER, 1), (SPREAD, 0.6 if is_slow else 0.8), (GATED, 1.2)):
+        if name in rates:
+            beside = rates["PostgreSQL"], Reach(ratio=goal), "PostgreSQL"
+            bench.note(f"{what}, all writing, {name}", "/s", rates[name], *beside)
+    if OWN_BACKEND not in rates:
+        return
+    beside = rates[OWN_BACKEND], Reach(ratio=1), OWN_BACKEND
+    bench.note(f"{what}, all writing, with our adapter", "/s", rates[ON_LEADER], *beside)
+    for name, other in ((ON_LEADER, "PostgreSQL"), (SPREAD, "PostgreSQL"), (ON_LEADER, OWN_BACKEND)):
+        beside = rates[f"{other}, mix"], Reach(ratio=1), other
+        bench.note(f"{what}, 90% reading, {name}", "/s", rates[f"{name}, mix"], *beside)

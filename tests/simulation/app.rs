@@ -36,6 +36,8 @@ pub struct Work {
     pub plays: bool,
     pub scratches: bool,
     pub habits: Habits,
+    /// Whether most connections let their commits form groups.
+    pub has_groups: bool,
 }
 
 /// Set when the applications must not begin anything new.
@@ -68,6 +70,9 @@ pub struct AppCounts {
     pub clone_calls: AtomicU64,
     pub halts: AtomicU64,
     pub cached_locks: AtomicU64,
+    /// Commits that have waited in a group, by their outcome.
+    pub grouped: AtomicU64,
+    pub withdrawn: AtomicU64,
     pub mode_changes: AtomicU64,
     pub exclusive_commits: AtomicU64,
     pub deletions: AtomicU64,
@@ -99,6 +104,8 @@ pub static COUNTS: AppCounts = AppCounts {
     clone_calls: AtomicU64::new(0),
     halts: AtomicU64::new(0),
     cached_locks: AtomicU64::new(0),
+    grouped: AtomicU64::new(0),
+    withdrawn: AtomicU64::new(0),
     mode_changes: AtomicU64::new(0),
     exclusive_commits: AtomicU64::new(0),
     deletions: AtomicU64::new(0),
@@ -269,6 +276,9 @@ impl App {
             "pragma temp_store=memory; pragma cache_size={cache};
              pragma wal_autocheckpoint={checkpoint}; pragma synchronous={synchronous}"
         ))?;
+        if self.sim.work.has_groups && !chance().one_in(5) {
+            connection.execute_batch("pragma litefs_group_commit=on")?;
+        }
         if self.sim.work.journal != "wal" {
             let mode = self.sim.work.journal;
             connection.query_row(&format!("pragma journal_mode={mode}"), [], |_| Ok(()))?;
@@ -410,6 +420,11 @@ impl App {
             connection.query_row("select n from counter", [], |_| Ok(()))?;
         } else {
             connection.execute_batch("begin immediate")?;
+        }
+        if self.sim.work.has_groups && chance().one_in(4) {
+            connection.execute_batch("pragma litefs_group_commit=wait")?;
+            let list = self.look(connection)?;
+            self.sim.ledger.lock().unwrap().saw(self.node, &self.name, &list, 0);
         }
         connection.execute("insert into list(id) values (?1)", [id as i64])?;
         connection.execute("update counter set n = n + 1", [])?;

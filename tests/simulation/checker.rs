@@ -5,7 +5,7 @@
 //! - one-primary: one leader a term.
 //! - no-lost-ack: every transaction whose COMMIT returned is in the list at the end, once; and it is in
 //!   each list that is read where it must be already.
-//! - invisible-until-committed: nobody reads more rows than transactions were committed; and
+//! - invisible-until-committed: nobody reads more rows than transactions were committed, unless they form groups; and
 //!   every list that is read is the beginning of the last one.
 //! - A read index covers every entry that was applied before the read began (Rule 72).
 //! - A write lock is given to one node at a time (Rule 14).
@@ -54,6 +54,8 @@ struct Entry {
 #[derive(Default)]
 pub struct Ledger {
     pub seed: u64,
+    /// Whether one transaction of the log can have several rows, because commits form groups.
+    has_groups: bool,
     entries: BTreeMap<u64, Entry>,
     leaders: BTreeMap<u64, usize>,
     positions: BTreeMap<(String, u64, u64), u64>,
@@ -99,8 +101,8 @@ pub fn hash_of(value: &impl Hash) -> u64 {
 }
 
 impl Ledger {
-    pub fn new(seed: u64) -> Self {
-        Self { seed, nodes: vec![Where::default(); NODES], ..Self::default() }
+    pub fn new(seed: u64, has_groups: bool) -> Self {
+        Self { seed, has_groups, nodes: vec![Where::default(); NODES], ..Self::default() }
     }
 
     fn broken(&self, promise: &str, why: &str) -> ! {
@@ -326,7 +328,7 @@ impl Ledger {
         // interrupted it.
         let committed = self.commits(name, u64::MAX);
         let first = self.first.get(name).copied().unwrap_or(0);
-        if first > 0 && rows > 0 && rows + first > committed {
+        if !self.has_groups && first > 0 && rows > 0 && rows + first > committed {
             let applied = self.nodes[node].applied;
             let why = format!(
                 "{name} on n{node} shows {rows} rows, of {committed} transactions after {first}; it is \

@@ -9,12 +9,13 @@ use litefs_py_base::ports::{ByteRange, KernelCache, LockFile, LockKind};
 use litefs_py_base::{DatabaseName, Position};
 use litefs_py_commit::file_api::{
     Access, Conflict, DatabaseFiles, Errno, FileKind, Handle, LockRequest, Owner, Reply,
-    ShmBacking, Writer,
+    ShmBacking, WalRead, Writer,
 };
 use litefs_py_logic::locks::CachedLock;
 use litefs_py_logic::sqlite::locks::READ0;
 
 use crate::app::{COUNTS, add};
+use crate::groups::Membership;
 use crate::os::threads;
 use crate::requests::{Daemon, Requests};
 
@@ -171,6 +172,7 @@ pub struct Process {
     open: Mutex<Vec<(FileKind, Handle)>>,
     /// For each wal-index that it has open, if it uses the native library.
     lock_caches: Mutex<BTreeMap<u64, &'static [AtomicU32]>>,
+    membership: Mutex<Membership>,
     /// The process dies after this many more requests. 0 means never.
     dies_in: AtomicU64,
     /// Called when it died.
@@ -197,6 +199,7 @@ impl Process {
             pid: number as u32,
             open: Mutex::default(),
             lock_caches: Mutex::default(),
+            membership: Mutex::default(),
             dies_in: AtomicU64::new(0),
             then: Mutex::new(None),
         }))
@@ -297,6 +300,15 @@ impl Process {
         self.gets(|files| files.shm_backing())?
     }
 
+    pub fn membership(&self) -> MutexGuard<'_, Membership> {
+        self.membership.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn reads_wal(&self, read: WalRead) -> Result<Vec<u8>, Errno> {
+        self.step();
+        self.asks(move |files, reply| files.read_wal(read, reply))
+    }
+
     pub fn reads(
         &self,
         kind: FileKind,
@@ -304,6 +316,10 @@ impl Process {
         at: u64,
         len: u32,
     ) -> Result<Vec<u8>, Errno> {
+        if kind == FileKind::Wal {
+            let read = self.membership().read(at, len);
+            return self.reads_wal(read);
+        }
         self.step();
         if kind != FileKind::Database {
             return self.gets(move |files| files.read(kind, handle, at, len))?;

@@ -27,6 +27,7 @@ mod driver;
 mod faults;
 mod files;
 mod grants;
+mod groups;
 mod habits;
 mod history;
 mod instances;

@@ -58,6 +58,8 @@ pub fn print(
         ("halts", COUNTS.halts.load(Ordering::Relaxed)),
         ("instances", COUNTS.instances.load(Ordering::Relaxed)),
         ("durable_steps", COUNTS.durable_steps.load(Ordering::Relaxed)),
+        ("grouped", COUNTS.grouped.load(Ordering::Relaxed)),
+        ("withdrawn", COUNTS.withdrawn.load(Ordering::Relaxed)),
         ("cached_locks", COUNTS.cached_locks.load(Ordering::Relaxed)),
         ("vacuums", COUNTS.vacuums.load(Ordering::Relaxed)),
         ("mode_changes", COUNTS.mode_changes.load(Ordering::Relaxed)),

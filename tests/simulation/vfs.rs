@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::fs::File;
 use std::ptr;
+use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use litefs_py_base::ports::{LockFile, LockKind};
@@ -17,6 +18,7 @@ use litefs_py_logic::sqlite::wal_index::REGION_SIZE;
 use memmap2::{MmapOptions, MmapRaw};
 use rusqlite::ffi;
 
+use crate::groups;
 use crate::kernel::Process;
 
 pub const NAME: &CStr = c"mount";
@@ -307,6 +309,13 @@ fn refused(errno: Errno) -> c_int {
 }
 
 impl Inner {
+    /// The first words of the wal-index, if it is mapped.
+    fn index(&self) -> Option<&[AtomicU32]> {
+        let region = self.shm.as_ref()?.regions.first()?;
+        // SAFETY: the mapping begins at a page, is longer than these words, and lives as long as `self`.
+        Some(unsafe { std::slice::from_raw_parts(region.as_ptr().cast(), groups::WORDS) })
+    }
+
     fn database_lock(&self, start: u64, len: u64, kind: LockKind) -> Result<(), Errno> {
         self.process.locks(self.handle, LockFile::Database, start, len, kind)
     }
@@ -405,8 +414,27 @@ unsafe extern "C" fn check_reserved_lock(file: *mut ffi::sqlite3_file, out: *mut
     ffi::SQLITE_OK
 }
 
-unsafe extern "C" fn file_control(_: *mut ffi::sqlite3_file, _: c_int, _: *mut c_void) -> c_int {
-    ffi::SQLITE_NOTFOUND
+unsafe extern "C" fn file_control(
+    file: *mut ffi::sqlite3_file,
+    operation: c_int,
+    argument: *mut c_void,
+) -> c_int {
+    // SAFETY: opened by `open`.
+    let inner = unsafe { opened(file) };
+    // SAFETY: the argument of a pragma is its result, its name and its value, which may be null.
+    let word = |at| unsafe {
+        let word = *argument.cast::<*const c_char>().add(at);
+        (!word.is_null()).then(|| CStr::from_ptr(word))
+    };
+    let succeeds = match operation {
+        ffi::SQLITE_FCNTL_COMMIT_PHASETWO => groups::take_verdict(&inner.process),
+        ffi::SQLITE_FCNTL_PRAGMA if word(1) == Some(c"litefs_group_commit") => {
+            inner.process.membership().is_member |= word(2) == Some(c"on");
+            inner.index().is_none_or(|index| groups::wait_before_query(&inner.process, index))
+        }
+        _ => true,
+    };
+    if succeeds { ffi::SQLITE_NOTFOUND } else { ffi::SQLITE_IOERR_FSYNC }
 }
 
 unsafe extern "C" fn sector_size(_: *mut ffi::sqlite3_file) -> c_int {
@@ -475,7 +503,16 @@ unsafe extern "C" fn shm_lock(
     };
     let start = WRITE + offset as u64;
     let len = n as u64;
-    match inner.process.locks(shm.handle, LockFile::Shm, start, len, kind) {
+    let process = &inner.process;
+    let lock = || process.locks(shm.handle, LockFile::Shm, start, len, kind);
+    let locked = match (inner.index().filter(|_| (start, len) == (WRITE, 1)), kind) {
+        (Some(index), LockKind::Exclusive) => {
+            lock().inspect(|()| groups::begin_writing(process, index))
+        }
+        (Some(index), LockKind::Unlock) => groups::end_writing(process, index, lock),
+        _ => lock(),
+    };
+    match locked {
         Ok(()) => ffi::SQLITE_OK,
         Err(_) => ffi::SQLITE_BUSY,
     }

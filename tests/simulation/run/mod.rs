@@ -136,9 +136,9 @@ pub fn run(seed: u64, base: &Path, verbose: bool) -> ! {
     let nodes = plan.nodes;
     let sim = Arc::new(Sim {
         plan,
+        ledger: Mutex::new(Ledger::new(seed, work.has_groups)),
         work,
         net,
-        ledger: Mutex::new(Ledger::new(seed)),
         up: Mutex::default(),
         kernels: Mutex::default(),
     });

@@ -47,9 +47,10 @@ pub fn plan(seed: u64, chance: &mut Chance, base: &Path) -> (Plan, Work) {
         has_application: seed % 6 == 5,
     };
     let databases = if chance.one_in(4) { 2 } else { 1 };
+    let has_groups = matches!(seed % 10, 1 | 3 | 4 | 9) && !rollback;
     let work = Work {
         databases: ["app.db", "two.db"][..databases].iter().map(|&name| name.into()).collect(),
-        writers: 1 + u64::from(chance.one_in(3)),
+        writers: 1 + u64::from(chance.one_in(3)) + u64::from(has_groups),
         readers: 1,
         journal: if rollback {
             chance.pick(&["delete", "truncate", "persist"]).unwrap()
@@ -62,6 +63,7 @@ pub fn plan(seed: u64, chance: &mut Chance, base: &Path) -> (Plan, Work) {
         plays: rollback && chance.one_in(2),
         scratches: chance.one_in(3),
         habits: Habits::of(seed),
+        has_groups,
     };
     (plan, work)
 }
