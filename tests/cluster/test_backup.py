@@ -9,7 +9,7 @@ import pytest
 from test_corruption import checkpointed, flip
 from test_exclusive_use import KINDS
 
-from harness import LOG_SCHEMA, run, wait_for
+from harness import LOG_SCHEMA, run, shell, wait_for
 from harness.backups import (
     LITESTREAMS,
     ROWS,
@@ -87,6 +87,35 @@ def test_a_new_leader_sends_only_what_has_changed(cluster, db, tmp_path, file):
     whole = list((target.directory / db).glob("*/ltx/9/*"))
     assert len(whole) >= 3 and all(copy.samefile(whole[0]) for copy in whole)
     assert len(target.lines(idle)) == 1
+
+
+def test_a_planned_change_of_the_leader_and_a_restore_store_only_what_has_changed(
+    cluster, db, target, file
+):
+    def stored_bytes():
+        back_up(cluster.leader())
+        return sum(path.stat().st_size for path in (target.directory / db).rglob("*.ltx"))
+
+    big = "CREATE TABLE big AS SELECT randomblob(4000) FROM generate_series(1, 1000)"
+    cluster.create(db, "PRAGMA journal_mode = wal", TABLE)
+    shell(cluster.leader().db(db), big)
+    whole_bytes = stored_bytes()
+    position = cluster.settle(db)
+    steps = [
+        lambda: cluster.litefs("switchover", "--to", cluster.followers()[0].name),
+        lambda: cluster.restart(cluster.leader()),
+        lambda: cluster.litefs("restore", db, "--in-place", "--position", position),
+    ]
+    for step in steps:
+        before = stored_bytes()
+        step()
+        cluster.leader().sql(db, "UPDATE big SET rowid = rowid + 5000 WHERE rowid = (SELECT min(rowid) FROM big)")
+        assert stored_bytes() - before < whole_bytes / 10
+    (line,) = target.lines(db)
+    assert target.restore(db, file)["position"] == cluster.settle(db)
+    by_litestream = file.with_name("litestream.db")
+    run(litestream(LITESTREAMS[0]), "restore", "-o", by_litestream, line["url"])
+    assert shell(by_litestream, ".sha3sum").stdout == shell(file, ".sha3sum").stdout
 
 
 JOURNAL = ["PRAGMA journal_mode = delete"]

@@ -288,6 +288,88 @@ fn an_outage_of_hours_and_a_new_leader_cost_no_whole_copy() {
     }
 }
 
+/// Ends a leader's tenure as a planned change of the leader does, and returns the next leader.
+fn hand_over(world: &World, mut leader: Leader) -> Leader {
+    let next = world.next_leader(&leader.node);
+    if let Some(tenure) = leader.tenure.take() {
+        let _ = tenure.hand_over();
+    }
+    next
+}
+
+fn lines_of(world: &World, database: &str) -> usize {
+    world.backup().1.databases()[&name(database)].lines.len()
+}
+
+#[test]
+fn leaders_that_hand_over_continue_one_line() {
+    let (world, mut leader) = begin(100);
+    for round in 0..40_u32 {
+        // All levels get files, the database grows and shrinks, and some leaders add nothing to the line.
+        world.pass([0, 40_000, 400_000, HOUR_MS][round as usize % 4]);
+        if round % 3 != 0 {
+            leader = hand_over(&world, leader);
+        }
+        for _ in 0..round % 5 {
+            world.write(&leader, "a", 100 + round % 7);
+        }
+        assert!(world.round(&mut leader).unwrap());
+    }
+    world.settle(&mut leader);
+    assert_eq!(lines_of(&world, "a"), 1);
+    assert_eq!(files(&world).keys().filter(|it| it.starts_with("a/") && it.contains("/9/")).count(), 1);
+}
+
+/// Rule 23: a request that has failed may still arrive, and would meet the next leader's files in the line.
+#[test]
+fn a_line_with_a_failed_upload_is_not_handed_over() {
+    let (world, mut leader) = begin(8);
+    world.write(&leader, "a", 8);
+    inject(&world, requests(&world), Fault::Late);
+    let _ = world.round(&mut leader);
+    let mut next = hand_over(&world, leader);
+    for database in ["a", "idle"] {
+        world.write(&next, database, 8);
+    }
+    world.settle(&mut next);
+    world.storage.deliver();
+    world.settle(&mut next);
+    assert_eq!((lines_of(&world, "a"), lines_of(&world, "idle")), (2, 1));
+}
+
+/// Rule 23: the leader between the two has died, and its last files may still arrive.
+#[test]
+fn only_the_next_leader_may_use_a_handover() {
+    let (world, first) = begin(8);
+    let mut second = hand_over(&world, first);
+    world.write(&second, "a", 8);
+    world.settle(&mut second);
+    let mut third = world.next_leader(&second.node);
+    world.write(&third, "a", 8);
+    world.settle(&mut third);
+    assert_eq!(lines_of(&world, "a"), 2);
+}
+
+#[test]
+fn a_leader_that_continues_lines_has_a_fault_at_every_request() {
+    for fault in [|| Fault::LostAnswer, || Fault::Late] {
+        for request in 0..40 {
+            let (world, first) = begin(8);
+            let mut leader = hand_over(&world, first);
+            inject(&world, requests(&world) + request, fault());
+            for pages in [9, 7, 8] {
+                world.write(&leader, "a", pages);
+                let _ = world.round(&mut leader);
+            }
+            let mut next = hand_over(&world, leader);
+            world.write(&next, "a", 8);
+            world.settle(&mut next);
+            world.storage.deliver();
+            world.settle(&mut next);
+        }
+    }
+}
+
 /// Rule 30: an unchanged database is never sent again.
 #[test]
 fn idle_databases_cost_no_request() {

@@ -137,7 +137,9 @@ impl World {
             target: Target::of(self.storage.clone()),
         };
         if leader.tenure.is_none() {
-            leader.tenure = Some(Tenure::begin(route, &mut leader.context)?);
+            let mut tenure = Tenure::begin(route, &mut leader.context)?;
+            tenure.accept_handover()?;
+            leader.tenure = Some(tenure);
         }
         Ok(())
     }

@@ -533,3 +533,68 @@ fn rule_209_the_next_transaction_under_a_kept_lock_ends_the_last_one() {
     assert!(effects.contains(&Effect::EndWrite { pid: 7, committed: true }) && gate.shows(2));
     assert_eq!(gate.hold.unwrap().phase, Phase::Writing);
 }
+
+fn at_ms(ms: u64) -> Conditions {
+    Conditions { now: Duration::from_millis(ms), ..at(Mode::Wal) }
+}
+
+fn read_mark(owner: u64) -> Event {
+    let request = request(owner, LockFile::Shm, locks::READ0 + 1, LockKind::Shared);
+    Event::Lock { id: RequestId(owner), request }
+}
+
+/// A database that the application 1 writes, and in which two others were refused the write lock. They close it unless they
+/// retry.
+fn after_two_refusals(retries: bool) -> Gate {
+    let mut gate = written(Mode::Wal);
+    for owner in [2, 3] {
+        let request = write_lock(owner, Mode::Wal, LockKind::Exclusive);
+        gate.step(&at_ms(1), Event::Lock { id: RequestId(owner), request });
+        if retries {
+            gate.step(&at_ms(2), Event::Unlock(write_lock(1, Mode::Wal, LockKind::Unlock)));
+            gate.step(&at_ms(2), Event::Lock { id: RequestId(owner), request });
+            gate.step(&at_ms(2), Event::Unlock(write_lock(owner, Mode::Wal, LockKind::Unlock)));
+            let request = write_lock(1, Mode::Wal, LockKind::Exclusive);
+            gate.step(&at_ms(2), Event::Lock { id: ID, request });
+        }
+        let all = ByteRange { start: 0, end: u64::MAX };
+        let close = LockRequest::unlock(Handle(owner), Owner(owner), LockFile::Database, all);
+        gate.step(&at_ms(3), Event::Unlock(close));
+    }
+    assert_eq!(gate.hold.and_then(|hold| hold.application()), Some(Owner(1)));
+    gate
+}
+
+#[test]
+fn readers_wait_for_a_commit_only_where_deferred_transactions_have_failed() {
+    let mut gate = after_two_refusals(true);
+    assert_eq!(answers(&gate.step(&at_ms(4), read_mark(4))), [Answer::Granted]);
+
+    let mut gate = after_two_refusals(false);
+    assert_eq!(answers(&gate.step(&at_ms(4), read_mark(4))), []);
+    assert_eq!(answers(&gate.step(&at_ms(4), read_mark(1))), [Answer::Granted], "the writer's own");
+    let unlock = Event::Unlock(write_lock(1, Mode::Wal, LockKind::Unlock));
+    assert_eq!(answers(&gate.step(&at_ms(5), unlock)), [Answer::Granted]);
+}
+
+#[test]
+fn a_reader_waits_only_briefly_and_only_a_few_times_in_a_row() {
+    let mut gate = after_two_refusals(false);
+    let answered = [4, 5, 6, 7].map(|ms| answers(&gate.step(&at_ms(ms), read_mark(4))).len());
+    assert_eq!(answered, [0, 0, 0, 1]);
+    let late = gate.step(&at_ms(100), Event::TimeIsUp { id: RequestId(4) });
+    assert_eq!(answers(&late), [Answer::Granted; 3]);
+    assert_eq!(answers(&gate.step(&at_ms(101), read_mark(5))), [Answer::Granted]);
+}
+
+/// The next node would write on a base that lacks them, and the log would refuse one of the two.
+#[test]
+fn a_recalled_lock_stays_until_the_pending_commits_have_their_verdict() {
+    let release = Effect::Release { ticket: TICKET, term: 1 };
+    let mut gate = written(Mode::Wal);
+    gate.step(&at_ms(1), Event::Pending { last_frame: 3 });
+    gate.step(&at_ms(1), Event::Unlock(write_lock(1, Mode::Wal, LockKind::Unlock)));
+    assert!(!gate.step(&at_ms(900), Event::Recalled { ticket: TICKET, term: 1 }).contains(&release));
+    let committed = Event::TailCommitted { last_frame: 3, index: 2 };
+    assert!(gate.step(&at_ms(901), committed).contains(&release));
+}
