@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use litefs_py_logic::group::FrameRequest;
 use litefs_py_base::ports::{ByteRange, KernelCache};
 use litefs_py_base::{DatabaseName, Position};
 pub use litefs_py_logic::gate::{Conflict, Handle, LockRequest, Owner};
+use litefs_py_logic::group::FrameRequest;
 pub use litefs_py_logic::life_cycle;
 use litefs_py_logic::life_cycle::DatabaseUse;
 use litefs_py_logic::sqlite::locks::DMS;

@@ -8,8 +8,8 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 use super::consensus::contact::SILENCE_POLL_INTERVAL;
-use super::consensus::wait_limit::WaitLimit;
 use super::consensus::propose::Event;
+use super::consensus::wait_limit::WaitLimit;
 use super::database::Shared;
 use super::unavailable::unavailable;
 use litefs_py_base::TransactionId;
@@ -108,7 +108,11 @@ impl<'a> OwnProposals<'a> {
             };
             let _ = tell.send(event);
         };
-        self.shared.proposer.submit_from_outside(make, WaitLimit::after(timeout), Box::new(on_event));
+        self.shared.proposer.submit_from_outside(
+            make,
+            WaitLimit::after(timeout),
+            Box::new(on_event),
+        );
         loop {
             match told.recv_timeout(SILENCE_POLL_INTERVAL) {
                 Ok(Event::Verdict { verdict, .. }) => return Ok(verdict),

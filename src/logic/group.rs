@@ -29,11 +29,17 @@ pub struct WithdrawnGroup {
 pub enum WithdrawnProposal {
     /// None was proposed, or the log has refused them.
     Refused,
-    Undecided { id: TransactionId, last_frame: u32 },
+    Undecided {
+        id: TransactionId,
+        last_frame: u32,
+    },
     /// The operator's timeout has passed, so their programs get an error although the log may still accept them.
     Indeterminate,
     /// They are the entry `index`, which this node applies like another node's.
-    Accepted { index: u64, last_frame: u32 },
+    Accepted {
+        index: u64,
+        last_frame: u32,
+    },
 }
 
 /// Why a program asks about a frame.

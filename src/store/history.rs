@@ -265,7 +265,9 @@ impl History {
         let mut state = self.state.lock();
         let Some(tail) = state.tail else { return };
         let proposal = match tail.stage {
-            TailStage::Sent { id, tip } => WithdrawnProposal::Undecided { id, last_frame: tip.frame },
+            TailStage::Sent { id, tip } => {
+                WithdrawnProposal::Undecided { id, last_frame: tip.frame }
+            }
             TailStage::Unsent | TailStage::Refused => WithdrawnProposal::Refused,
         };
         let (salts, base_frame, last_frame) = (tail.tip.salts, tail.base_frame, tail.tip.frame);
@@ -570,7 +572,12 @@ impl History {
     }
 
     fn write_progress(&self, state: &State, file: MainFile) {
-        let progress = (AppliedState::of(state), file == MainFile::Changing, state.tail, state.withdrawn_group);
+        let progress = (
+            AppliedState::of(state),
+            file == MainFile::Changing,
+            state.tail,
+            state.withdrawn_group,
+        );
         match postcard::serialize_with_flavor(&progress, Vec::with_capacity(PROGRESS_BYTES)) {
             Ok(progress) => self.handles.save_for_restart(RestartValue::Progress, &progress),
             Err(error) => {

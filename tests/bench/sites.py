@@ -130,6 +130,10 @@ def note(bench: Bench, what: str, is_slow: bool, rates: dict[str, list[float]]) 
         return
     beside = rates[OWN_BACKEND], Reach(ratio=1), OWN_BACKEND
     bench.note(f"{what}, all writing, with our adapter", "/s", rates[ON_LEADER], *beside)
-    for name, other in ((ON_LEADER, "PostgreSQL"), (SPREAD, "PostgreSQL"), (ON_LEADER, OWN_BACKEND)):
+    for name, other in (
+        (ON_LEADER, "PostgreSQL"),
+        (SPREAD, "PostgreSQL"),
+        (ON_LEADER, OWN_BACKEND),
+    ):
         beside = rates[f"{other}, mix"], Reach(ratio=1), other
         bench.note(f"{what}, 90% reading, {name}", "/s", rates[f"{name}, mix"], *beside)

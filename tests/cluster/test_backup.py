@@ -100,16 +100,17 @@ def test_a_planned_change_of_the_leader_and_a_restore_store_only_what_has_change
     cluster.create(db, "PRAGMA journal_mode = wal", TABLE)
     shell(cluster.leader().db(db), big)
     whole_bytes = stored_bytes()
-    position = cluster.settle(db)
+    in_place = ["--in-place", "--position", cluster.settle(db)]
+    update = "UPDATE big SET rowid = rowid + 5000 WHERE rowid = (SELECT min(rowid) FROM big)"
     steps = [
-        lambda: cluster.litefs("switchover", "--to", cluster.followers()[0].name),
+        lambda: cluster.command("switchover", "--dir", cluster.directory),
         lambda: cluster.restart(cluster.leader()),
-        lambda: cluster.litefs("restore", db, "--in-place", "--position", position),
+        lambda: cluster.command("restore", db, "--config", cluster.leader().config, *in_place),
     ]
     for step in steps:
         before = stored_bytes()
         step()
-        cluster.leader().sql(db, "UPDATE big SET rowid = rowid + 5000 WHERE rowid = (SELECT min(rowid) FROM big)")
+        cluster.leader().sql(db, update)
         assert stored_bytes() - before < whole_bytes / 10
     (line,) = target.lines(db)
     assert target.restore(db, file)["position"] == cluster.settle(db)

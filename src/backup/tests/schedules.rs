@@ -317,7 +317,10 @@ fn leaders_that_hand_over_continue_one_line() {
     }
     world.settle(&mut leader);
     assert_eq!(lines_of(&world, "a"), 1);
-    assert_eq!(files(&world).keys().filter(|it| it.starts_with("a/") && it.contains("/9/")).count(), 1);
+    assert_eq!(
+        files(&world).keys().filter(|it| it.starts_with("a/") && it.contains("/9/")).count(),
+        1
+    );
 }
 
 /// Rule 23: a request that has failed may still arrive, and would meet the next leader's files in the line.

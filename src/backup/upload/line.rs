@@ -89,8 +89,8 @@ impl LineEnd {
         };
         let directory = record.directory(database);
         let mut levels = vec![Level::new(record.whole, header.timestamp_ms); PERIODS_MS.len()];
-        let mut bytes_left = (u64::from(header.commit) * u64::from(header.page_size))
-            .max(RESUMING_BYTES_MIN);
+        let mut bytes_left =
+            (u64::from(header.commit) * u64::from(header.page_size)).max(RESUMING_BYTES_MIN);
         let mut page = Vec::new();
         for file in &chain(target, &directory, record, Wanted::Newest)?[1..] {
             let mut pages = Pages::open(target, &file.path(target, &directory))?;

@@ -152,7 +152,8 @@ impl Tenure {
             })
             .collect();
         for (name, position) in &ends {
-            self.catalog.change_line(name, |line| (line.is_open, line.position) = (true, *position));
+            self.catalog
+                .change_line(name, |line| (line.is_open, line.position) = (true, *position));
         }
         self.catalog.summary.time_ms = self.catalog.summary.time_ms.max(handover.time_ms);
         // The next leader looks for further files only in open lines, so this comes before the first of them.

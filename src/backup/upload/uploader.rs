@@ -232,7 +232,8 @@ impl Worker {
     fn hand_over(mut self, inbox: &Receiver<Event>) {
         let deadline = Instant::now() + LAST_JOBS_TIMEOUT;
         while self.jobs > 0
-            && let Ok(event) = inbox.recv_timeout(deadline.saturating_duration_since(Instant::now()))
+            && let Ok(event) =
+                inbox.recv_timeout(deadline.saturating_duration_since(Instant::now()))
         {
             self.handle(event);
         }

@@ -114,7 +114,8 @@ impl Database {
             _ => return false,
         };
         // A proposal travels in its log entry.
-        let bytes = u64::from(transaction.last_frame - sent_frame) * u64::from(transaction.page_size);
+        let bytes =
+            u64::from(transaction.last_frame - sent_frame) * u64::from(transaction.page_size);
         let path = self.name.as_str().as_bytes();
         bytes <= self.shared.settings.now().staged_above
             && !state.group.is_fenced
@@ -134,7 +135,8 @@ impl Database {
         write: (u64, &[u8]),
         deferred: &mut Deferred,
     ) -> Result<u32, Errno> {
-        let written = self.add_to_tail(state, WalTail::GROUP_EPOCH, transaction, write, deferred)?;
+        let written =
+            self.add_to_tail(state, WalTail::GROUP_EPOCH, transaction, write, deferred)?;
         self.store.wal().announce_group(true);
         let pids = state.gate.hold.iter().map(|hold| hold.pid).collect();
         state.group.add_commits(Commits { since: self.shared.now(), pids });
@@ -151,16 +153,20 @@ impl Database {
         state.group.sent = state.group.unsent.take();
         let pids = state.group.sent.iter().flat_map(|sent| sent.pids.clone()).collect::<Vec<_>>();
         let me = Arc::clone(self);
-        let has_lost_lock = move || pids.iter().any(|pid| locking::has_lost_lock(&me.storage, *pid));
+        let has_lost_lock =
+            move || pids.iter().any(|pid| locking::has_lost_lock(&me.storage, *pid));
         let may_propose = !state.group.is_fenced && !has_lost_lock();
         let built = may_propose.then(|| self.build_group(tail.base_frame, tail.tip)).flatten();
-        let Some((change, make_commit)) = built else { return self.withdraw_group(state, deferred) };
+        let Some((change, make_commit)) = built else {
+            return self.withdraw_group(state, deferred);
+        };
         let make = |id| {
             // This is recorded before it can be committed, so that the next daemon can ask for its verdict.
             self.store.history().set_tail_stage(TailStage::Sent { id, tip: tail.tip });
             Command::Commit(make_commit(id))
         };
-        let limit = WaitLimit { has_lost_lock: Some(Arc::new(has_lost_lock)), ..self.group_limit() };
+        let limit =
+            WaitLimit { has_lost_lock: Some(Arc::new(has_lost_lock)), ..self.group_limit() };
         // If the group is withdrawn before its verdict, its pages have to come from the log.
         self.shared.proposer.submit_from_outside(make, limit, self.on_group_event(Some(change)));
     }
@@ -201,7 +207,11 @@ impl Database {
                 match (sent_tip.zip(change.as_ref()), event) {
                     (
                         Some((tip, change)),
-                        propose::Event::Verdict { verdict: Verdict::Accepted { index, .. }, entry, .. },
+                        propose::Event::Verdict {
+                            verdict: Verdict::Accepted { index, .. },
+                            entry,
+                            ..
+                        },
                     ) => {
                         if let Some(sent) = state.group.sent.take() {
                             me.note_commit_wait(me.shared.now().saturating_sub(sent.since));
@@ -212,7 +222,8 @@ impl Database {
                     (
                         Some(_),
                         propose::Event::Verdict {
-                            verdict: Verdict::Refused(Refusal::Abandoned), ..
+                            verdict: Verdict::Refused(Refusal::Abandoned),
+                            ..
                         },
                     ) => {
                         if let Some(sent) = state.group.sent.take() {
@@ -328,7 +339,8 @@ impl Database {
     fn last_group_frame_in(&self, offset: u64, len: u32) -> Option<u32> {
         let (base_frame, last_frame) = self.store.history().group_frames()?;
         let frame_bytes = frame_size(self.store.page_size());
-        let frame_at = |at: u64| at.checked_sub(HEADER_SIZE as u64).map_or(0, |at| at / frame_bytes + 1);
+        let frame_at =
+            |at: u64| at.checked_sub(HEADER_SIZE as u64).map_or(0, |at| at / frame_bytes + 1);
         let last = frame_at(offset + u64::from(len.max(1)) - 1).min(last_frame.into());
         (last > base_frame.into() && last >= frame_at(offset)).then_some(last as u32)
     }
@@ -375,7 +387,9 @@ impl Database {
                 match progress.verdict(FrameRequest::Read, request.frame) {
                     FrameVerdict::Undecided => return state.group.requests.push(request),
                     FrameVerdict::Committed => self.read_wal_now(offset, len),
-                    FrameVerdict::Withdrawn => self.read_withdrawn(progress, request.frame, offset, len),
+                    FrameVerdict::Withdrawn => {
+                        self.read_withdrawn(progress, request.frame, offset, len)
+                    }
                 }
             }
         };
@@ -422,12 +436,14 @@ impl Database {
 
     fn end_long_waits(self: &Arc<Self>, state: &mut State, deferred: &mut Deferred) {
         let now = self.shared.now();
-        if state.group.oldest_commits().is_some_and(|oldest| oldest.since + PENDING_TIME_MAX <= now) {
+        if state.group.oldest_commits().is_some_and(|oldest| oldest.since + PENDING_TIME_MAX <= now)
+        {
             self.withdraw_group(state, deferred);
         }
         self.answer_group_requests(state, deferred);
         let is_due = |request: &mut WaitingRequest| {
-            matches!(request.read, WalRead::Verdict { .. }) && request.since + INTERRUPT_INTERVAL <= now
+            matches!(request.read, WalRead::Verdict { .. })
+                && request.since + INTERRUPT_INTERVAL <= now
         };
         for request in state.group.requests.extract_if(.., is_due) {
             deferred.answer(request.reply, Err(Errno(libc::EINTR)));

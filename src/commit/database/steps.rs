@@ -364,7 +364,9 @@ fn conditions(storage: &Storage, state: &State) -> Conditions {
         mode: storage.gate_mode(),
         term: shared.leadership().term,
         in_touch: shared.group.in_touch(),
-        closed: state.are_writers_paused || shared.admission.is_closed() || !shared.is_granted(storage.name()),
+        closed: state.are_writers_paused
+            || shared.admission.is_closed()
+            || !shared.is_granted(storage.name()),
         applied: shared.applied.borrow().index,
         has_leftovers: state.has_leftovers(storage),
         ticket,

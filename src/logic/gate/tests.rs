@@ -594,7 +594,9 @@ fn a_recalled_lock_stays_until_the_pending_commits_have_their_verdict() {
     let mut gate = written(Mode::Wal);
     gate.step(&at_ms(1), Event::Pending { last_frame: 3 });
     gate.step(&at_ms(1), Event::Unlock(write_lock(1, Mode::Wal, LockKind::Unlock)));
-    assert!(!gate.step(&at_ms(900), Event::Recalled { ticket: TICKET, term: 1 }).contains(&release));
+    assert!(
+        !gate.step(&at_ms(900), Event::Recalled { ticket: TICKET, term: 1 }).contains(&release)
+    );
     let committed = Event::TailCommitted { last_frame: 3, index: 2 };
     assert!(gate.step(&at_ms(901), committed).contains(&release));
 }

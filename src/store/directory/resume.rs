@@ -69,7 +69,8 @@ struct SavedProgress {
 /// Release 0.4.0 saves no tail, and 0.5.0 no withdrawn group.
 fn decode(progress: &[u8]) -> Result<SavedProgress, DecodeError> {
     let ((applied, file_changes), rest) = postcard::take_from_bytes(progress)?;
-    let (tail, rest) = if rest.is_empty() { (None, rest) } else { postcard::take_from_bytes(rest)? };
+    let (tail, rest) =
+        if rest.is_empty() { (None, rest) } else { postcard::take_from_bytes(rest)? };
     let withdrawn_group = if rest.is_empty() { None } else { postcard::from_bytes(rest)? };
     Ok(SavedProgress { applied, file_changes, tail, withdrawn_group })
 }
@@ -83,7 +84,8 @@ fn resume_with(
 ) -> Result<Database, StoreError> {
     let path = directory.join("record");
     let unusable = |reason: String| StoreError::Record { path: path.clone(), reason };
-    let SavedProgress { applied: progress, file_changes, tail, withdrawn_group } = decode(progress).map_err(|e| unusable(e.to_string()))?;
+    let SavedProgress { applied: progress, file_changes, tail, withdrawn_group } =
+        decode(progress).map_err(|e| unusable(e.to_string()))?;
     let record = Record::read(&path)?.ok_or_else(|| unusable("it is missing".into()))?;
     if !progress.is_not_before(&record) {
         return Err(unusable(

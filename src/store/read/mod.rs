@@ -2,8 +2,8 @@
 //! corrupted.
 
 mod changes;
-mod image;
 pub mod committed_pages;
+mod image;
 pub mod point;
 pub mod reader;
 pub mod scrub;

@@ -238,9 +238,16 @@ impl Model for Groups {
     fn actions(&self, _: &World, actions: &mut Vec<Action>) {
         for at in 0..WRITERS {
             actions.extend([Action::Lock(at), Action::Query(at), Action::Continue(at)]);
-            actions.extend([FrameRequest::Commit, FrameRequest::Rollback].map(|it| Action::Unlock(at, it)));
+            actions.extend(
+                [FrameRequest::Commit, FrameRequest::Rollback].map(|it| Action::Unlock(at, it)),
+            );
         }
-        actions.extend([Action::Read, Action::Propose, Action::Decide(true), Action::Decide(false)]);
+        actions.extend([
+            Action::Read,
+            Action::Propose,
+            Action::Decide(true),
+            Action::Decide(false),
+        ]);
         actions.extend([Action::LearnVerdict, Action::Withdraw, Action::TimeOut]);
         actions.extend([Action::Undo, Action::Apply]);
     }
@@ -286,7 +293,8 @@ impl Model for Groups {
                 proposal.is_accepted = Some(is_accepted);
                 if is_accepted {
                     // A snapshot may end with any commit of the entry, which makes all of them durable.
-                    let base = world.withdrawn.map_or(world.base_frame, |it| Some(it.base_frame))?;
+                    let base =
+                        world.withdrawn.map_or(world.base_frame, |it| Some(it.base_frame))?;
                     let states = (base + 1..=proposal.last_frame).map(|end| world.pages_at(end));
                     next.log.extend(states);
                     next.committed.extend(&proposal.writers);
@@ -328,7 +336,8 @@ impl Model for Groups {
             Property::always(ROLLED_BACK, |_, world| are_in_log(world, Writer::Failed, false)),
             Property::always(NO_LOST_ROW, |_, world: &World| !world.has_seen_a_lost_row),
             Property::always(READERS_GO_ON, |_, world: &World| {
-                let waits = |frame| world.verdict(FrameRequest::Read, frame) == FrameVerdict::Undecided;
+                let waits =
+                    |frame| world.verdict(FrameRequest::Read, frame) == FrameVerdict::Undecided;
                 world.withdrawn.is_none() || !(1..=world.end()).any(waits)
             }),
             Property::sometimes("two commits share a proposal", |_, world: &World| {

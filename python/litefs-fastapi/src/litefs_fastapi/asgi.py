@@ -135,7 +135,9 @@ class LitefsMiddleware:
         self, mount: Mount, names: set[str], token: Token, scope: Message
     ) -> forwarding.Headers:
         secure = scope.get("scheme") == "https"
-        headers = self.cookies.write(await cookie.after_writes_async(mount, set(names)), token, secure)
+        headers = self.cookies.write(
+            await cookie.after_writes_async(mount, set(names)), token, secure
+        )
         return [(name.lower().encode(), value.encode()) for name, value in headers]
 
     def _path(self, scope: Message) -> str:

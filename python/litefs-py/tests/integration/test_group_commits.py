@@ -130,7 +130,12 @@ def test_a_request_learns_its_position_without_reading_the_mount(cluster, db, mo
         token = connection.token()
         monkeypatch.delattr(Mount, "position")
         assert cookie.after_writes(node.mount, [db]) == token
-        wait_for(lambda: names(connection) and node.mount.known_token([db], must_be_visible=True) == token, 10)
+        wait_for(
+            lambda: (
+                names(connection) and node.mount.known_token([db], must_be_visible=True) == token
+            ),
+            10,
+        )
         assert node.mount.known_token([db, "other.db"], must_be_visible=False) is None
 
 

@@ -81,9 +81,7 @@ class Connection(GroupConnection):
 
     def begin_to_read(self) -> None:
         """A transaction has begun without the write lock."""
-        self.reads = Reads(
-            lambda sql, params: self.cursor(UnreportedCursor).execute(sql, params)
-        )
+        self.reads = Reads(lambda sql, params: self.cursor(UnreportedCursor).execute(sql, params))
 
     def commit(self) -> None:
         """Commits, and reports that to the middleware."""
