@@ -11,6 +11,7 @@
 //!
 //! - [`lifecycle`] defines the type, and [`steps`] carries out what the gate decides.
 //! - [`committing`] proposes a transaction and acts on the verdict, and [`tail`] does so for pending commits.
+//!   [`group_commits`] lets the commits of several connections share one proposal.
 //! - [`write_lock_cache`] lets the native library keep the write lock. [`background`] schedules the daemon's own work.
 //!
 //! **Its parts** do not know `Database`, and never step the gate:
