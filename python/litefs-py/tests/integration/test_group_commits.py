@@ -223,8 +223,9 @@ def replace_the_leader(cluster, progress):
     for follower in followers:
         cluster.kill(follower)
     cluster.pause(leader)
-    for follower in followers:
-        cluster.restart(follower, PATIENCE)
+    # Neither is ready without the other.
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda follower: cluster.restart(follower, PATIENCE), followers))
     progress(followers)
 
 
