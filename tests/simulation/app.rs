@@ -14,9 +14,11 @@ use crate::checker::Fate;
 use crate::contents::{Contents, ReadError};
 use crate::habits::Habits;
 use crate::kernel::{Kernel, Process};
+use crate::net::Event;
 use crate::node::{Sim, Up};
 use crate::os::threads::{NODES, machine};
 use crate::os::{Chance, threads};
+use crate::run::Do;
 use crate::vfs;
 
 /// What the applications of a run do.
@@ -38,6 +40,8 @@ pub struct Work {
     pub habits: Habits,
     /// Whether most connections let their commits form groups.
     pub has_groups: bool,
+    /// Whether a node is sometimes cut off just before a COMMIT, so that its group is withdrawn.
+    pub isolates_writers: bool,
 }
 
 /// Set when the applications must not begin anything new.
@@ -397,6 +401,9 @@ impl App {
                 return other.map(drop);
             }
         };
+        if self.sim.work.isolates_writers && chance().one_in(10) {
+            self.sim.net.at(machine().now, Event::Run(Do::IsolateWriter(node)));
+        }
         match connection.execute_batch("commit") {
             Ok(()) => {
                 self.sim.work.habits.committed(connection);

@@ -48,6 +48,8 @@ pub enum Do {
     /// Switches off the clone that has this life.
     EndClone(u64),
     Isolate(usize),
+    /// Isolates a node whose application is about to commit, for longer than a group of commits may be pending.
+    IsolateWriter(usize),
     Switchover,
     BreakWitnessDisk,
     WitnessDiskWell,
@@ -317,6 +319,11 @@ impl World {
             Do::TakeImages => self.take_images(),
             Do::EndClone(life) if self.lives[CLONE] == life => self.kill(CLONE, true),
             Do::Isolate(node) if self.phase == Phase::Faults => self.isolate(node),
+            Do::IsolateWriter(node) if self.phase == Phase::Faults => {
+                info!("n{node} is cut off before a COMMIT");
+                self.isolate(node);
+                self.after(machine().chances.faults.between(1_000, 4_000) * MILLI, Do::Heal);
+            }
             Do::Switchover if self.phase == Phase::Faults => self.switch_over(self.victim()),
             Do::BreakWitnessDisk => {
                 info!("the witness's disk fails");
@@ -328,7 +335,11 @@ impl World {
             Do::WitnessDiskWell if !matches!(self.phase, Phase::Outage(_)) => {
                 self.witness.is_disk_broken = false;
             }
-            Do::EndClone(_) | Do::Isolate(_) | Do::Switchover | Do::WitnessDiskWell => {}
+            Do::EndClone(_)
+            | Do::Isolate(_)
+            | Do::IsolateWriter(_)
+            | Do::Switchover
+            | Do::WitnessDiskWell => {}
             Do::Look => {
                 self.look();
                 self.watch_restored();

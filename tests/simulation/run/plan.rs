@@ -64,6 +64,7 @@ pub fn plan(seed: u64, chance: &mut Chance, base: &Path) -> (Plan, Work) {
         scratches: chance.one_in(3),
         habits: Habits::of(seed),
         has_groups,
+        isolates_writers: has_groups && seed % 10 != 1,
     };
     (plan, work)
 }

@@ -20,6 +20,9 @@ class PlayedMount:
     def primary(self):
         return self.follows
 
+    async def primary_async(self):
+        return self.follows
+
     def is_primary(self):
         return self.follows is None
 

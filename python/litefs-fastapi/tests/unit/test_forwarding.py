@@ -28,6 +28,9 @@ class PlayedMount:
     def primary(self):
         return self.follows
 
+    async def primary_async(self):
+        return self.follows
+
     def is_primary(self):
         return self.follows is None
 
@@ -36,6 +39,9 @@ class PlayedMount:
 
     async def wait_async(self, token, timeout):
         self.waited.append(token)
+
+    def known_token(self, names, *, must_be_visible):
+        return None
 
     def token(self, *names):
         return Token()

@@ -35,6 +35,9 @@ class PlayedMount:
     def is_primary(self):
         return self.leads
 
+    def known_token(self, names, *, must_be_visible):
+        return None
+
     def token(self, *names):
         return Token(dict.fromkeys(names, 7))
 
