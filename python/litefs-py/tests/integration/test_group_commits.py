@@ -220,12 +220,10 @@ def test_the_next_writer_does_not_learn_of_a_pending_row(cluster, db, work):
 def replace_the_leader(cluster, progress):
     """The leader's last group reaches nobody, and the others commit something else."""
     leader, followers = cluster.leader(PATIENCE), cluster.followers()
+    for node in [*followers, leader]:
+        cluster.kill(node)
     for follower in followers:
-        cluster.kill(follower)
-    cluster.pause(leader)
-    # Neither is ready without the other.
-    with ThreadPoolExecutor() as pool:
-        list(pool.map(lambda follower: cluster.restart(follower, PATIENCE), followers))
+        cluster.restart(follower, PATIENCE)
     progress(followers)
 
 
