@@ -38,10 +38,17 @@ pub struct Work {
     pub plays: bool,
     pub scratches: bool,
     pub habits: Habits,
-    /// Whether most connections let their commits form groups.
-    pub has_groups: bool,
-    /// Whether a node is sometimes cut off just before a COMMIT, so that its group is withdrawn.
-    pub isolates_writers: bool,
+    pub groups: Groups,
+}
+
+/// Whether the commits of a run form groups.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Groups {
+    Off,
+    /// Most connections take part.
+    On,
+    /// Also, a node is sometimes cut off just before a COMMIT, so that its group is withdrawn.
+    Isolated,
 }
 
 /// Set when the applications must not begin anything new.
@@ -280,7 +287,7 @@ impl App {
             "pragma temp_store=memory; pragma cache_size={cache};
              pragma wal_autocheckpoint={checkpoint}; pragma synchronous={synchronous}"
         ))?;
-        if self.sim.work.has_groups && !chance().one_in(5) {
+        if self.sim.work.groups != Groups::Off && !chance().one_in(5) {
             connection.execute_batch("pragma litefs_group_commit=on")?;
         }
         if self.sim.work.journal != "wal" {
@@ -401,7 +408,7 @@ impl App {
                 return other.map(drop);
             }
         };
-        if self.sim.work.isolates_writers && chance().one_in(10) {
+        if self.sim.work.groups == Groups::Isolated && chance().one_in(10) {
             self.sim.net.at(machine().now, Event::Run(Do::IsolateWriter(node)));
         }
         match connection.execute_batch("commit") {
@@ -428,7 +435,7 @@ impl App {
         } else {
             connection.execute_batch("begin immediate")?;
         }
-        if self.sim.work.has_groups && chance().one_in(4) {
+        if self.sim.work.groups != Groups::Off && chance().one_in(4) {
             connection.execute_batch("pragma litefs_group_commit=wait")?;
             let list = self.look(connection)?;
             self.sim.ledger.lock().unwrap().saw(self.node, &self.name, &list, 0);

@@ -138,7 +138,7 @@ pub fn run(seed: u64, base: &Path, verbose: bool) -> ! {
     let nodes = plan.nodes;
     let sim = Arc::new(Sim {
         plan,
-        ledger: Mutex::new(Ledger::new(seed, work.has_groups)),
+        ledger: Mutex::new(Ledger::new(seed, work.groups != app::Groups::Off)),
         work,
         net,
         up: Mutex::default(),

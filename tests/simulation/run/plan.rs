@@ -7,7 +7,7 @@ use litefs_py_commit::Settings;
 use litefs_py_raft::Compaction;
 
 use super::MILLI;
-use crate::app::Work;
+use crate::app::{Groups, Work};
 use crate::faults::MachineFault;
 use crate::habits::Habits;
 use crate::node::Plan;
@@ -47,10 +47,14 @@ pub fn plan(seed: u64, chance: &mut Chance, base: &Path) -> (Plan, Work) {
         has_application: seed % 6 == 5,
     };
     let databases = if chance.one_in(4) { 2 } else { 1 };
-    let has_groups = matches!(seed % 10, 1 | 3 | 4 | 9) && !rollback;
+    let groups = match seed % 10 {
+        1 if !rollback => Groups::On,
+        3 | 4 | 9 if !rollback => Groups::Isolated,
+        _ => Groups::Off,
+    };
     let work = Work {
         databases: ["app.db", "two.db"][..databases].iter().map(|&name| name.into()).collect(),
-        writers: 1 + u64::from(chance.one_in(3)) + u64::from(has_groups),
+        writers: 1 + u64::from(chance.one_in(3)) + u64::from(groups != Groups::Off),
         readers: 1,
         journal: if rollback {
             chance.pick(&["delete", "truncate", "persist"]).unwrap()
@@ -63,8 +67,7 @@ pub fn plan(seed: u64, chance: &mut Chance, base: &Path) -> (Plan, Work) {
         plays: rollback && chance.one_in(2),
         scratches: chance.one_in(3),
         habits: Habits::of(seed),
-        has_groups,
-        isolates_writers: has_groups && seed % 10 != 1,
+        groups,
     };
     (plan, work)
 }

@@ -107,7 +107,8 @@ def test_the_wal_is_restarted_although_writers_leave_no_gap(cluster, db):
     with opened(node, db) as connection:
         (pages,) = connection.execute("PRAGMA page_count").fetchone()
         frames = index_word(node, db, 16)
-    assert pages > 6000 and frames < pages
+    assert pages > 6000
+    assert frames < pages
 
 
 def test_a_queued_writer_waits_for_its_whole_busy_timeout(cluster, db):
