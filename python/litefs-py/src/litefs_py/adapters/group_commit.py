@@ -7,6 +7,7 @@ could still be lost. `src/native/connections.c` describes the pragma, which does
 
 from __future__ import annotations
 
+import re
 import sqlite3
 from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
@@ -17,12 +18,15 @@ T = TypeVar("T")
 
 # The first words of the statements that return rows without having written them.
 _QUERIES = {"SELECT", "VALUES", "WITH", "EXPLAIN", "PRAGMA"}
+# Without these words, an INSERT returns only values that the program has given it, and their row ids and defaults.
+_READS_OTHER_ROWS = re.compile(r"\b(SELECT|CONFLICT)\b", re.IGNORECASE)
 
 
 class GroupCursor(sqlite3.Cursor):
     """A cursor that returns the rows of a query only when all commits that it can see are on a quorum."""
 
     connection: GroupConnection
+    # Whether its rows can come from another connection's commit.
     _is_query = False
 
     def execute(self, sql: str, parameters: Any = (), /) -> Any:
@@ -33,7 +37,10 @@ class GroupCursor(sqlite3.Cursor):
             return self.connection.as_query(super().execute, sql, parameters)
         if word == "ATTACH":
             self.connection.leave_groups()
-        return self.connection.as_write(super().execute, sql, parameters)
+        self.connection.as_write(super().execute, sql, parameters)
+        if self.description is not None:
+            self._is_query = word != "INSERT" or _READS_OTHER_ROWS.search(sql) is not None
+        return self
 
     def executemany(self, sql: str, parameters: Iterable[Any], /) -> Any:
         """Executes one statement once for each set of parameters."""
