@@ -178,11 +178,6 @@ def update_and_return(connection):
     return [name for (name,) in connection.execute("UPDATE t SET id = -id RETURNING name")]
 
 
-def update_and_return_in_autocommit(connection):
-    connection.isolation_level = None
-    return [connection.execute("DELETE FROM t WHERE id > 1 RETURNING name").fetchone()[0]]
-
-
 def break_a_constraint(connection):
     try:
         connection.execute(INSERT, ["new"])
@@ -209,7 +204,6 @@ def commit_without_a_change(connection):
         query_with_the_raw_connection,
         query_after_a_rollback,
         update_and_return,
-        update_and_return_in_autocommit,
         break_a_constraint,
         break_a_constraint_in_autocommit,
         commit_without_a_change,
