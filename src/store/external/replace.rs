@@ -5,7 +5,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use rusqlite::backup::{Backup, StepResult};
-use rusqlite::{Connection, OpenFlags};
+use rusqlite::{Connection, ErrorCode, OpenFlags};
 
 use super::error::SqliteFileError;
 use super::sqlite_check::read_schema;
@@ -57,13 +57,30 @@ fn try_replace<T, E>(
     let is_wal = text(&database, "journal_mode")? == "wal".to_owned().into();
     let leaves_wal = is_wal && text(&source, "page_size")? != text(&database, "page_size")?;
     if leaves_wal {
-        database.pragma_update(None, "journal_mode", "delete")?;
+        set_journal_mode(&database, "delete", timeout)?;
     }
     let copied = copy(&source, &mut database, timeout, before);
-    if leaves_wal {
-        database.pragma_update(None, "journal_mode", "wal")?;
+    // The content may be replaced by now, so this must not look like a failure of the copy.
+    if leaves_wal && let Err(error) = set_journal_mode(&database, "wal", timeout) {
+        tracing::warn!(path = %into.display(), %error, "the database keeps a rollback journal; run PRAGMA journal_mode = wal on it");
     }
     copied
+}
+
+/// Changes to or from WAL mode. SQLite takes the exclusive lock for that without its busy handler (`pagerExclusiveLock`, pager.c).
+fn set_journal_mode(database: &Connection, mode: &str, timeout: Duration) -> rusqlite::Result<()> {
+    let deadline = Instant::now() + timeout;
+    loop {
+        match database.pragma_update(None, "journal_mode", mode) {
+            Err(error)
+                if error.sqlite_error_code() == Some(ErrorCode::DatabaseBusy)
+                    && Instant::now() < deadline =>
+            {
+                sleep(RETRY_DELAY);
+            }
+            result => return result,
+        }
+    }
 }
 
 fn copy<T, E>(
@@ -93,5 +110,32 @@ fn step(copy: &Backup<'_, '_>, pages: i32, timeout: Duration) -> rusqlite::Resul
             }
             _ => sleep(RETRY_DELAY),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn another_page_size_waits_until_the_other_connections_have_closed() {
+        let directory = tempfile::tempdir().unwrap();
+        let (from, into) = (directory.path().join("from"), directory.path().join("into"));
+        let source = "PRAGMA page_size = 1024; CREATE TABLE restored(x)";
+        Connection::open(&from).unwrap().execute_batch(source).unwrap();
+        let other = Connection::open(&into).unwrap();
+        other.execute_batch("PRAGMA journal_mode = wal; CREATE TABLE t(x)").unwrap();
+        let replace_within = |timeout| replace(&from, &into, timeout, || Ok::<(), ()>(()));
+
+        let began = Instant::now();
+        assert!(replace_within(5 * RETRY_DELAY).is_err());
+        assert!(began.elapsed() >= 5 * RETRY_DELAY);
+
+        drop(other);
+        replace_within(RETRY_DELAY).unwrap().unwrap();
+        let restored = Connection::open(&into).unwrap();
+        restored.execute_batch("SELECT * FROM restored").unwrap();
+        let mode = restored.pragma_query_value(None, "journal_mode", |row| row.get::<_, String>(0));
+        assert_eq!(mode.unwrap(), "wal");
     }
 }
