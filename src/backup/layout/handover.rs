@@ -21,6 +21,8 @@ pub struct Handover {
     pub lines: BTreeMap<String, Position>,
     /// No file in these lines has a later time.
     pub time_ms: i64,
+    /// Until when the cluster had the state of this leader's newest moment. The head says that only every few minutes.
+    pub unchanged_until_ms: Option<i64>,
 }
 
 fn path() -> String {

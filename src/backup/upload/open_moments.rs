@@ -82,13 +82,17 @@ impl OpenMoments {
             && self.head.as_ref().is_none_or(|head| now_ms - head.time_ms >= HEAD_PERIOD_MS)
     }
 
-    pub fn write_head(&mut self, target: &Target, claim: Claim) -> Result<(), BackupError> {
+    /// Until when the cluster had the state of the newest moment that this leader has written.
+    pub fn unchanged_until_ms(&self) -> Option<i64> {
+        if !self.has_written {
+            return None;
+        }
         let unwritten = self.waiting.iter().find(|waiting| !waiting.is_written);
-        let until_ms = unwritten
-            .map_or(self.seen_ms, |waiting| waiting.moment.previous_until_ms.min(self.seen_ms));
-        if let Some((moment, time_ms)) =
-            self.newest.clone().zip(until_ms).filter(|_| self.has_written)
-        {
+        unwritten.map_or(self.seen_ms, |waiting| waiting.moment.previous_until_ms.min(self.seen_ms))
+    }
+
+    pub fn write_head(&mut self, target: &Target, claim: Claim) -> Result<(), BackupError> {
+        if let Some((moment, time_ms)) = self.newest.clone().zip(self.unchanged_until_ms()) {
             let head = Head { claim, moment, time_ms };
             head.put(target)?;
             self.head = Some(head);

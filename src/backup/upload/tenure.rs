@@ -145,6 +145,9 @@ impl Tenure {
         let Some(claim) = self.predecessor else { return Ok(true) };
         let Some(handover) = Handover::read(&self.route.target, claim)? else { return Ok(false) };
         self.predecessor = None;
+        if let Some(until_ms) = handover.unchanged_until_ms {
+            self.moments.note_unchanged(until_ms);
+        }
         let sound = self.catalog.live().filter(|(_, line)| !line.is_stale && !line.is_damaged);
         let ends: BTreeMap<_, _> = sound
             .filter_map(|(name, line)| {
@@ -175,7 +178,9 @@ impl Tenure {
         let lines: BTreeMap<_, _> =
             open.map(|(name, line)| (line.directory(name), line.position)).collect();
         let summary = &self.catalog.summary;
-        Handover { claim: summary.claim, lines, time_ms: summary.time_ms }.put(&self.route.target)
+        let unchanged_until_ms = self.moments.unchanged_until_ms();
+        Handover { claim: summary.claim, lines, time_ms: summary.time_ms, unchanged_until_ms }
+            .put(&self.route.target)
     }
 
     /// Whether a round would find nothing to do, apart from what comes with time.
