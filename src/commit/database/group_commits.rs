@@ -89,7 +89,8 @@ impl Group {
 }
 
 impl Database {
-    fn group_tail(&self) -> Option<WalTail> {
+    /// The WAL's tail, if that is a group.
+    pub(super) fn group_tail(&self) -> Option<WalTail> {
         self.store.history().tail().filter(WalTail::is_group)
     }
 

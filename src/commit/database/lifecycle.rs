@@ -234,7 +234,7 @@ impl Database {
     pub(crate) fn fence_open_handles(&self) {
         let mut state = self.state.lock();
         state.handles.fence_all();
-        state.group.is_fenced = self.store.history().tail().is_some_and(|tail| tail.is_group());
+        state.group.is_fenced = self.group_tail().is_some();
         self.is_writer_fenced.store(true, Ordering::SeqCst);
         state.record_for_restart(&self.storage);
     }

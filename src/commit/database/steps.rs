@@ -173,7 +173,7 @@ impl Database {
         self.is_writer_fenced.store(state.handles.is_fenced(request), Ordering::SeqCst);
         let file = state.gate.hold.as_ref().map_or(request.file, |hold| hold.file);
         let has_own_index = state.gate.locks().has_own_index(request.owner);
-        let has_group = self.store.history().tail().is_some_and(|tail| tail.is_group());
+        let has_group = self.group_tail().is_some();
         let begun = OpenTransaction::begin(&self.storage, file, has_own_index).and_then(|begun| {
             if file == LockFile::Shm {
                 let told = self.store.wal().begin_writer(has_group);

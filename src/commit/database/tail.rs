@@ -141,7 +141,7 @@ impl Database {
     /// Rule 205: goes back to the log's state. The gate has locked out all writers.
     pub(super) fn undo_tail(self: &Arc<Self>) {
         // No COMMIT of a group has returned, so nothing of it needs to be kept.
-        if !self.store.history().tail().is_some_and(|tail| tail.is_group()) {
+        if self.group_tail().is_none() {
             self.set_tail_aside();
         }
         if let Err(error) = self.store.tail().undo() {
