@@ -123,7 +123,7 @@ def test_a_queued_writer_waits_for_its_whole_busy_timeout(cluster, db):
 
 def test_a_request_learns_its_position_without_reading_the_mount(cluster, db, monkeypatch):
     node = cluster.followers()[0]
-    if "passthrough=false" in cluster.output():
+    if "passthrough=false" in (cluster.folder / node.name / "log").read_text():
         pytest.skip("lock caches need FUSE passthrough")
     with opened(node, db) as connection:
         with connection:
