@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn rule_183_only_the_first_engine_writes() {
+    fn only_the_first_engine_writes() {
         for (first, second) in [(Embedded, Litefs), (Litefs, Embedded)] {
             let mut state = State::default();
             raise(&mut state);

@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn rule_112_other_data_is_found_at_the_same_entry_and_behind_it() {
+    fn other_data_is_found_at_the_same_entry_and_behind_it() {
         let ours = Node::after(&[('a', 1), ('b', 1), ('a', 2), ('b', 2), ('c', 1)]);
         let level = Node::after(&[('a', 1), ('b', 1), ('a', 3), ('b', 2), ('c', 1)]);
         assert_eq!((ours.agrees_with(&level), &*ours.differences(&level)), (Some(false), "a"));
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn rule_112_a_later_term_at_an_earlier_entry_is_another_log() {
+    fn a_later_term_at_an_earlier_entry_is_another_log() {
         let restarted = Digests::of(&Node::after(&[('a', 1), ('a', 2), ('a', 3)]).state);
         let at = |term| Fingerprint { entry: EntryId { term, index: 2 }, digest: 0 };
         assert_eq!(restarted.agrees_with(at(1)), None);

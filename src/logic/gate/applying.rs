@@ -1,24 +1,37 @@
-//! What the daemon itself puts into the files: transactions of other nodes, whole databases, and the change
-//! of a new database to WAL.
+//! Decides when the daemon itself may change the files of a database.
 //!
-//! Rule 1: the files change only while the daemon has the write lock. An application that has it while
-//! another node's transaction arrives has lost the cluster's lock. It is doomed, because its own commit would be
-//! refused anyway, and nothing is applied beneath it.
+//! The [`Gate`] is the state machine that lets either a local application or the daemon write to one database. This
+//! part serves the daemon, which applies the transactions that other nodes have committed (they wait in the gate's
+//! queue), installs Raft snapshots, and switches a new database to WAL mode. Each job takes SQLite's own byte-range
+//! locks, so applications see the daemon as one more writer. The gate does no I/O: its caller asks for the locks,
+//! changes the files, and reports the end with an event.
+//!
+//! A *hold* is the time for which one application has the local write lock. The *cluster lock* is the leader's
+//! permission for this node to write the database. An *incarnation* is one life of a database name, from its creation
+//! to its deletion. The *replay* is the phase in which the files catch up with the log before applications get access.
+//!
+//! # Rules
+//!
+//! - **Nothing is applied beneath a writer.** The daemon changes a database only while it holds the write lock. If an
+//!   application has that lock when another node's transaction arrives, this node has lost the cluster lock. The
+//!   application's transaction is then *doomed*: it must fail, and the queue waits until the application unlocks.
+//!   Without this, a partitioned node applies another node's commit underneath its own writer. That writer's COMMIT
+//!   fails, but SQLite's cache is one transaction behind, so its next update overwrites the other commit.
 
 use std::time::Duration;
 
 use super::cluster_lock::{ClusterLock, Held};
-use super::event::{Answer, Conditions, Effect, Mode};
+use super::event::{Answer, Conditions, Effect, Mode, Step};
 use super::file_locks::FileLocks;
 use super::hold::Hold;
 use super::request::{CHECKPOINTER, LockOwner};
 use super::state::{Applying, Gate, Life, Queued, SnapshotLock, Tail};
-use super::step::Step;
 use crate::locks::Lock;
 use litefs_py_base::Incarnation;
 use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
 
 impl Gate {
+    /// Queues another node's transaction, and asks the caller to apply it unless the daemon is already at work.
     pub(super) fn enqueue(&mut self, queued: Queued, step: &mut Step<'_>) {
         self.fell_behind(queued.entry.index, step);
         self.queue.push_back(queued);
@@ -27,20 +40,22 @@ impl Gate {
         }
     }
 
-    /// The entry `index` has changed the database, and the files lack it.
+    /// Handles the news that log entry `index` has changed the database and is not in the files yet.
     pub(super) fn fell_behind(&mut self, index: u64, step: &mut Step<'_>) {
-        // If another node committed after this node was granted the lock, this node no longer holds it. Earlier entries
-        // are only what it has to catch up with, and a future grant brings its own index.
+        // A commit by another node after our lock was granted proves that we have lost the lock. Earlier entries only
+        // have to be caught up with. A lock that is still being requested will come with its own index.
         if let ClusterLock::Held(held) = self.cluster
             && index > held.index
         {
-            self.give_back(step);
+            self.release_cluster_lock(step);
         }
         self.wrote_here = false;
         self.doom(step);
     }
 
-    /// Sets the end of the replay to the last entry that is queued now. Returns whether the replay has reached it.
+    /// Fixes the end of the replay at the last entry that is queued now, unless it is fixed already. Returns whether
+    /// the replay has reached its end.
+    // RENAME ends_replay -> fix_replay_end
     pub fn ends_replay(&mut self) -> bool {
         if let Life::Replaying { until } = &mut self.life {
             until.get_or_insert(self.queue.back().map_or(0, |last| last.entry.index));
@@ -48,14 +63,17 @@ impl Gate {
         self.is_replayed()
     }
 
-    /// Gives applications access.
+    /// Ends the replay and gives applications access to the database.
     pub fn serve(&mut self, mode: Mode) {
         self.keep_wal(mode);
         self.life = Life::Serving;
     }
 
-    /// Resumes after a restart with the applications' locks, the writer's `hold`, and the `cluster` lock that this node
-    /// had. The leader keeps that lock for the writer for a moment. `tail_frame` is the last frame of the pending commits.
+    /// Takes over from the previous daemon, whose applications keep running across a restart.
+    ///
+    /// `locks`, `hold` and `cluster` are what that daemon recorded. The cluster lock is kept only for an unfinished
+    /// write, for which the leader keeps it for a moment too. `tail_frame` is the last WAL frame of the commits that
+    /// have returned to their writers but are not in the log yet, if there are any.
     pub fn resume(
         &mut self,
         locks: FileLocks,
@@ -78,45 +96,48 @@ impl Gate {
         }
     }
 
-    /// Takes one transaction out of the queue, and what came before it. Its writer puts it into the files.
+    /// Removes the transaction of entry `index` from the queue, together with all earlier ones, and returns it. This is
+    /// for a transaction that its local writer puts into the files. Returns `None` if the entry is not queued.
     pub fn take_queued(&mut self, index: u64) -> Option<Queued> {
-        let at = self.queue.iter().position(|queued| queued.entry.index == index)?;
+        let conditions = self.queue.iter().position(|queued| queued.entry.index == index)?;
         self.queue.drain(..=at).next_back()
     }
 
     /// Takes the next transaction of the queue, and the locks that applying it needs. `page_size` is the database's
-    /// current one. Returns `None` if the queue is empty, or if a lock is in the way. [`Effect::Apply`] follows when
-    /// that lock is released.
+    /// current one. Returns `None` if there is nothing to apply at this stage, or if a lock is in the way.
+    /// [`Effect::Apply`] follows when that lock is released.
     pub fn begin_to_apply(&mut self, mode: Mode, page_size: u32) -> Option<Queued> {
         let applies = matches!(self.life, Life::Replaying { .. } | Life::Serving);
         if !applies || self.queue.is_empty() {
             if self.applying.is_none() {
                 // The applier's locks may have been kept for entries that were queued.
-                self.locks.unlock_applied();
+                self.locks.unlock_applier();
             }
             return None;
         }
         if !self.lock_to_apply(mode, self.next_resizes(page_size)) {
             return None;
         }
-        let waits = matches!(self.life, Life::Replaying { until: Some(_) }) && self.is_replayed();
-        let next = if waits { None } else { self.queue.pop_front() };
+        let replay_has_ended = matches!(self.life, Life::Replaying { until: Some(_) }) && self.is_replayed();
+        let next = if replay_has_ended { None } else { self.queue.pop_front() };
         match &next {
             Some(next) => {
                 let index = next.entry.index;
                 let since = next.since;
                 self.applying = Some(Applying::Entry { index, since });
             }
-            None => self.locks.unlock_applied(),
+            None => self.locks.unlock_applier(),
         }
         next
     }
 
-    /// Whether what is applied next brings pages of another size than `page_size`.
+    /// Whether the next queued transaction has a page size other than `page_size`.
     pub fn next_resizes(&self, page_size: u32) -> bool {
         self.queue.front().is_some_and(|next| next.page_size != page_size)
     }
 
+    /// Takes the locks for changing the files, and returns whether that succeeded. It fails while the daemon is at
+    /// work, an application writes, or the WAL has commits that the log lacks.
     fn lock_to_apply(&mut self, mode: Mode, resizes: bool) -> bool {
         self.applying.is_none()
             && self.hold.is_none()
@@ -127,48 +148,51 @@ impl Gate {
             }
     }
 
-    pub(super) fn applied(&mut self, life: Incarnation, index: u64, step: &mut Step<'_>) {
-        self.incarnation = Some(life);
+    /// Handles [`super::Event::Applied`]: the transaction of entry `index` is in the files.
+    pub(super) fn applied(&mut self, incarnation: Incarnation, index: u64, step: &mut Step<'_>) {
+        self.incarnation = Some(incarnation);
         self.visible = index;
-        if step.at.mode == Mode::Wal || self.queue.is_empty() {
+        if step.conditions.mode == Mode::Wal || self.queue.is_empty() {
             return self.work_done(step);
         }
-        // With a rollback journal the next one would have to wait for whoever reads in between, and the node might
-        // never catch up. So readers come when all is applied.
+        // With a rollback journal, the locks are kept until the queue is empty. Otherwise each transaction would have
+        // to wait for the readers that came in between, and the node might never catch up.
         self.applying = None;
         step.effects.push(Effect::Changed);
     }
 
-    pub(super) fn installed(&mut self, life: Incarnation, index: u64, step: &mut Step<'_>) {
+    /// Handles [`super::Event::Installed`]: the files hold a snapshot as of entry `index`.
+    pub(super) fn installed(&mut self, incarnation: Incarnation, index: u64, step: &mut Step<'_>) {
         if matches!(self.life, Life::Lost { .. }) {
             self.life = Life::Replaying { until: None };
         }
-        self.incarnation = Some(life);
+        self.incarnation = Some(incarnation);
         self.visible = self.visible.max(index);
         self.forget_queued(index);
         self.work_done(step);
     }
 
+    /// Releases the daemon's locks after a change of the files, and serves whoever waited for them.
     pub(super) fn work_done(&mut self, step: &mut Step<'_>) {
         self.applying = None;
-        self.locks.unlock_applied();
+        self.locks.unlock_applier();
         self.after_release(step);
     }
 
-    /// What is queued up to this entry is in the files.
+    /// Drops the queued transactions up to entry `index`, because the files already have them.
     pub fn forget_queued(&mut self, index: u64) {
         self.queue.retain(|queued| queued.entry.index > index);
     }
 
-    /// Tries to lock the database for a snapshot of the incarnation `life`. `resizes` says that the snapshot has
-    /// another page size.
+    /// Tries to lock the database so that a snapshot of `incarnation` can be installed. `resizes` says that the
+    /// snapshot has another page size.
     pub fn lock_for_snapshot(
         &mut self,
-        life: Incarnation,
+        incarnation: Incarnation,
         mode: Mode,
         resizes: bool,
     ) -> SnapshotLock {
-        let is_another = self.incarnation.is_some_and(|here| here.is_another_than(life));
+        let is_another = self.incarnation.is_some_and(|local| local.is_another_than(incarnation));
         if self.life == Life::Deleted || (is_another && self.applying.is_none()) {
             return SnapshotLock::Gone;
         }
@@ -179,10 +203,11 @@ impl Gate {
         SnapshotLock::Busy { pid: self.hold.as_ref().map(|hold| hold.pid) }
     }
 
-    /// Keeps the daemon itself from changing the files until [`super::Event::WorkDone`]. Returns false if they are
-    /// being changed.
+    /// Stops the daemon from applying anything until [`super::Event::WorkDone`], so that the caller can work on the
+    /// files. Returns false if they are being changed.
     pub fn lock_for_work(&mut self, mode: Mode) -> bool {
-        // With a rollback journal, the program that asks is a reader, and nothing is applied beneath it.
+        // With a rollback journal no lock is taken: the program on whose behalf the caller works holds a read lock,
+        // which already keeps the daemon from applying.
         let is_free = match mode {
             Mode::Wal => {
                 let resizes = false;
@@ -196,7 +221,8 @@ impl Gate {
         is_free
     }
 
-    /// Marks the database as lost, because its files are damaged or do not fit an entry.
+    /// Marks the database as lost, because its files are damaged or do not match an entry. `bytes` is their size.
+    // RENAME lose -> mark_lost
     pub fn lose(&mut self, bytes: u64) {
         self.life = Life::Lost { bytes };
         self.queue.clear();
@@ -206,12 +232,11 @@ impl Gate {
     /// Releases the applier's locks although its work is not done.
     pub fn stop_applying(&mut self) {
         self.applying = None;
-        self.locks.unlock_applied();
+        self.locks.unlock_applier();
     }
 
-    // ---- WAL mode ------------------------------------------------------------------------------
-
-    /// Takes the daemon's own locks of the WAL as soon as nobody's exclusive lock is in the way.
+    /// Takes the daemon's permanent lock on the wal-index, unless an exclusive lock is in the way. With that lock, no
+    /// application is the last user of the database, so none removes the WAL when it closes.
     pub fn keep_wal(&mut self, mode: Mode) {
         if mode == Mode::Wal && !self.keeps_wal {
             self.keeps_wal = self.locks.keep_wal();
@@ -222,12 +247,12 @@ impl Gate {
     /// lock during the switch. It starts even if another node waits for the cluster's lock, because that node would
     /// otherwise find the rollback journal and wait longer.
     pub(super) fn convert_if_unused(&mut self, step: &mut Step<'_>) {
-        let at: &Conditions = step.at;
-        let is_ours = matches!(self.cluster, ClusterLock::Held(held) if held.term == at.term);
-        let may = at.mode == Mode::New
-            && !at.closed
-            && at.in_touch
-            && is_ours
+        let conditions: &Conditions = step.conditions;
+        let has_cluster_lock = matches!(self.cluster, ClusterLock::Held(held) if held.term == conditions.term);
+        let may_convert = conditions.mode == Mode::New
+            && !conditions.closed
+            && conditions.in_touch
+            && has_cluster_lock
             && self.wrote_here
             && self.life != Life::Deleted
             && self.incarnation.is_some()
@@ -236,27 +261,27 @@ impl Gate {
             && self.queue.is_empty()
             && self.applying.is_none()
             && !self.locks.is_database_locked();
-        if may && self.locks.lock_to_convert() {
+        if may_convert && self.locks.lock_to_convert() {
             self.converting = true;
             step.effects.push(Effect::Convert);
         }
     }
 
+    /// Gives the daemon a hold for the transaction that switches the database to WAL mode.
     pub(super) fn conversion_begins(&mut self, pid: u32, step: &mut Step<'_>) {
-        self.hold = Some(Hold::of_daemon(pid, step.at.now));
+        self.hold = Some(Hold::for_daemon(pid, step.conditions.now));
     }
 
-    /// Even a failed switch is not retried until the database is used again.
+    /// Ends the switch to WAL mode. A failed switch is not retried until the database has been used again.
     pub(super) fn conversion_ends(&mut self, step: &mut Step<'_>) {
-        self.locks.unlock_converted();
+        self.locks.unlock_converter();
         self.converting = false;
         self.wrote_here = false;
         self.after_release(step);
     }
 
-    // ---- the daemon's own connections, and the end -----------------------------------------------
-
-    /// A lock for one of the daemon's own connections; [`super::Event::DaemonUnlock`] releases it.
+    /// Takes a lock for the daemon's own SQLite connection number `slot`, and returns whether that succeeded.
+    /// [`super::Event::DaemonUnlock`] releases it.
     pub fn lock_for_daemon(
         &mut self,
         slot: u64,
@@ -266,7 +291,8 @@ impl Gate {
     ) -> bool {
         let lock = Lock { owner: LockOwner::Daemon(slot), pid: 0, range, kind };
         let is_used_alone = self.hold.is_some() && self.locks.exclusive_user().is_some();
-        // A checkpoint could copy nothing, and its first read would make the application's own checkpoint fail.
+        // The daemon may read beside an application in exclusive locking mode, but not checkpoint. Its checkpoint could
+        // copy nothing, and its first read would make the application's own checkpoint fail.
         if is_used_alone && lock.owner != CHECKPOINTER {
             self.locks.lock_beside(file, lock)
         } else {
@@ -274,19 +300,21 @@ impl Gate {
         }
     }
 
+    /// Handles the deletion of the database: releases the cluster lock, drops the queue and fails the waiting writer.
     pub(super) fn delete(&mut self, step: &mut Step<'_>) {
         self.life = Life::Deleted;
-        self.give_back(step);
+        self.release_cluster_lock(step);
         self.cluster = ClusterLock::None;
         self.queue.clear();
         if let Some(asking) = self.asking.take() {
             step.answer(asking.id, Answer::Deleted);
         }
-        // Nobody waits any more for what it was to show.
+        // Wakes those who wait for the dropped transactions to become visible.
         step.effects.push(Effect::Changed);
     }
 
     /// Marks the database as deleted if no other node knows of it. Returns whether it did.
+    // RENAME delete_if_only_here -> delete_if_local_only
     pub fn delete_if_only_here(&mut self) -> bool {
         let is_only_here = self.is_only_here();
         if is_only_here {

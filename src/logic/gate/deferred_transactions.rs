@@ -1,32 +1,34 @@
-//! Lets a transaction wait at its beginning for the commit that is under way, in databases whose programs cannot wait later.
+//! Reduces "database is locked" errors of `BEGIN DEFERRED` transactions, by delaying their start while another writer
+//! commits.
 //!
 //! A deferred transaction reads first. If another one holds the write lock or commits after that, its first write fails
-//! with "database is locked", whatever its busy timeout is (`btreeBeginTrans`, btree.c). A replicated commit holds the lock
-//! longer than one on a disk, so that would happen more often.
+//! with "database is locked", whatever its busy timeout is (`btreeBeginTrans`, btree.c). A replicated commit holds the
+//! lock longer than one on a local disk, so that would happen more often.
 //!
-//! The gate cannot tell which reader is going to write. So it watches for programs that give up after a refusal of the
-//! write lock. Where that has happened repeatedly, requests for a read lock wait for the present writer. SQLite then finds
-//! that the wal-index has changed, and takes a new snapshot (`walTryBeginRead`, wal.c).
+//! The [`Gate`], which answers the lock requests for one database, cannot tell which reader is going to write. So it
+//! watches for programs that give up after a refusal of the write lock. In a database where that has happened
+//! repeatedly, requests for a read lock wait for the present writer (the gate's *hold*). SQLite then finds that the
+//! wal-index has changed, and takes a new snapshot (`walTryBeginRead`, wal.c).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::event::{Effect, Event, Mode};
+use super::event::{Effect, Event, Mode, Step};
 use super::fairness::GIVEN_UP_AFTER;
 use super::request::{LockRequest, Owner, RequestId};
-use super::state::{Gate, Waiting};
-use super::step::Step;
+use super::state::{Gate, WaitingRequest};
 
-/// For how long readers wait after a failure, if the one before it was less than twice as long ago.
+/// How long readers are delayed after a failure, provided that the previous failure was less than twice as long ago.
 const WAITING_PERIOD: Duration = Duration::from_mins(10);
 
-/// No reader waits for a writer that has had the lock for this long, so reads go on beside long transactions and without a
-/// quorum.
+/// No reader waits for a writer that has had the lock for this long, so reads go on beside long transactions and
+/// without a quorum.
 const HOLD_TIME_MAX: Duration = Duration::from_millis(100);
 
-/// How often a program waits within [`HOLD_TIME_MAX`]. Each wait costs SQLite one of its 100 attempts to begin a read.
+/// How often a program may be delayed within [`HOLD_TIME_MAX`]. Each delay costs SQLite one of its 100 attempts to
+/// begin a read.
 const WAITS_MAX: u8 = 3;
 
 /// The recent waits of one program.
@@ -40,12 +42,14 @@ struct RecentWaits {
 /// node's start.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(super) struct DeferredTransactions {
-    /// The program that was last refused the write lock, until it asks again or gives up.
+    /// The program that was refused the write lock, and when. It is watched until it asks again or gives up.
     refused: Option<(Owner, Duration)>,
+    /// When a program last gave up after a refusal.
     last_failure: Option<Duration>,
     readers_wait_until: Duration,
     recent_waits: BTreeMap<Owner, RecentWaits>,
-    readers: Vec<Waiting>,
+    /// The requests for a read lock that are being delayed.
+    readers: Vec<WaitingRequest>,
 }
 
 impl DeferredTransactions {
@@ -60,13 +64,14 @@ impl DeferredTransactions {
         self.refused.take_if(|(refused, _)| *refused == owner);
     }
 
-    /// Records that a program has closed the database, which the refused one does only after a failure.
+    /// Records that a program has closed the database. If it is the refused one, its transaction has failed.
     pub fn note_close(&mut self, owner: Owner, now: Duration) {
         if self.refused.take_if(|(refused, _)| *refused == owner).is_some() {
             self.note_failure(now);
         }
     }
 
+    /// Counts a failure if the refused program has not asked again in the time that a busy handler would take.
     fn note_silence(&mut self, now: Duration) {
         if let Some((_, at)) = self.refused.take_if(|(_, at)| *at + GIVEN_UP_AFTER < now) {
             self.note_failure(at);
@@ -92,18 +97,18 @@ impl DeferredTransactions {
 }
 
 impl Gate {
-    /// Handles a request for a read lock of the WAL.
+    /// Handles a request for a read lock of the WAL, and delays it if another program's commit is likely to end soon.
     pub(super) fn ask_to_read(&mut self, id: RequestId, request: LockRequest, step: &mut Step<'_>) {
-        let now = step.at.now;
+        let now = step.conditions.now;
         // The threads of a process share one mutex for their locks, so a writer could not unlock while one of them waits.
         if let Some(hold) = self.hold
-            && step.at.mode == Mode::Wal
+            && step.conditions.mode == Mode::Wal
             && hold.application().is_some_and(|writer| writer != request.owner)
             && now < hold.since + HOLD_TIME_MAX
             && self.deferred_transactions.take_wait(request.owner, now)
         {
             let deadline = hold.since + HOLD_TIME_MAX;
-            self.deferred_transactions.readers.push(Waiting { id, request, deadline });
+            self.deferred_transactions.readers.push(WaitingRequest { id, request, deadline });
             let time = deadline.saturating_sub(now);
             step.effects.push(Effect::After { time, event: Event::TimeIsUp { id } });
         } else {
@@ -111,10 +116,10 @@ impl Gate {
         }
     }
 
-    /// Grants the read locks of those whose writer has finished, or whose time is up.
+    /// Resumes the delayed requests if the writer has finished, or their time is up.
     pub(super) fn admit_waiting_readers(&mut self, step: &mut Step<'_>) {
         for reader in std::mem::take(&mut self.deferred_transactions.readers) {
-            if self.hold.is_some() && step.at.now < reader.deadline {
+            if self.hold.is_some() && step.conditions.now < reader.deadline {
                 self.deferred_transactions.readers.push(reader);
             } else {
                 self.try_or_wait(reader.id, reader.request, step);

@@ -1,20 +1,27 @@
-//! An application has a database in WAL mode to itself.
+//! Handles an application that wants a database in WAL mode to itself.
 //!
-//! SQLite asks for a write lock on all of SHARED. What it holds at that moment says what it wants
-//! ([`ExclusiveUse`]): to write, with `locking_mode=EXCLUSIVE`; or to end the WAL, when the last connection closes or
-//! the journal mode changes. From then on it locks nothing more, whatever it does. So the gate gives it all the bytes
-//! that it could lock, and the daemon changes nothing beneath it (Rule 21).
+//! SQLite then asks for an exclusive lock on the whole SHARED range of the database file. The other locks that it holds
+//! at that moment show its purpose ([`ExclusiveUse`]). Either it wants to write with `locking_mode=EXCLUSIVE`, or it
+//! wants to end the WAL, because the last connection closes or the journal mode changes.
 //!
-//! To write, it also needs the cluster's lock, and keeps it. Ending the WAL concerns only this node.
+//! A writer also needs the *cluster lock*, the leader's permission for this node to write, and keeps it throughout. All
+//! its transactions run in one *hold*, which is the [`Gate`]'s record of who has the write lock. Ending the WAL
+//! concerns only this node.
+//!
+//! # Rules
+//!
+//! - **Exclusive use takes every lock.** An application that uses a database exclusively in WAL mode holds every lock
+//!   that SQLite could take, until it shares the database again. Its checkpoints fail while the daemon reads the
+//!   database. SQLite does not ask for those locks in that mode. So without this, the daemon would append another
+//!   node's transaction where the application writes its next frame, or to a WAL that the application removes.
 
 use std::time::Duration;
 
-use super::event::{Answer, Effect, Mode};
+use super::event::{Answer, Effect, Mode, Step};
 use super::file_locks::ExclusiveUse;
 use super::hold::{Hold, Phase};
 use super::request::{CHECKPOINTER, LockOwner, LockRequest, Owner, RequestId, TAIL_KEEPER};
 use super::state::{Gate, Life};
-use super::step::Step;
 use litefs_py_base::ports::LockFile;
 
 /// How long an application that ends the WAL waits for the daemon's checkpoint, which syncs the disk. On a local disk
@@ -27,6 +34,7 @@ pub(super) fn is_for_exclusive_use(request: LockRequest, mode: Mode) -> bool {
 }
 
 impl Gate {
+    /// Handles a request for exclusive use.
     pub(super) fn ask_for_exclusive_use(
         &mut self,
         id: RequestId,
@@ -37,7 +45,7 @@ impl Gate {
             return step.answer(id, Answer::Granted);
         }
         if self.locks.is_reserved() {
-            // It began without a WAL, and another connection of its process has written to one since.
+            // The application began without a WAL, and another connection of its process has written to one since.
             return step.answer(id, Answer::Busy);
         }
         if self.locks.purpose(request) == ExclusiveUse::ToWrite {
@@ -46,8 +54,8 @@ impl Gate {
         if self.life == Life::Deleted || self.is_written() {
             return step.answer(id, Answer::Busy);
         }
-        // SQLite asks only once, whatever its busy timeout (`sqlite3PagerCloseWal`, pager.c). So it waits for the
-        // daemon, unless the daemon reads: a backup may take hours, and each last close comes here too.
+        // SQLite asks only once, whatever its busy timeout (`sqlite3PagerCloseWal`, pager.c). So the request waits for
+        // the daemon's locks, except for its read locks: a backup may take hours, and each last close comes here too.
         match self.locks.use_exclusively(request) {
             Ok(()) => step.answer(id, Answer::Granted),
             Err(CHECKPOINTER) => self.wait_up_to(CHECKPOINT_TIMEOUT, id, request, step),
@@ -60,11 +68,12 @@ impl Gate {
         }
     }
 
-    /// Whether the application falls back to SHARED, so that others may come again.
+    /// Whether this request ends exclusive use, by falling back to a SHARED lock.
     pub(super) fn shares_again(&self, request: LockRequest) -> bool {
         request.is_to_read() && self.locks.is_exclusive_user(request.owner)
     }
 
+    /// Ends exclusive use, and with it the application's hold.
     pub(super) fn share_again(&mut self, id: RequestId, request: LockRequest, step: &mut Step<'_>) {
         let ends_hold = self.hold.as_ref().is_some_and(|hold| {
             hold.owner == LockOwner::App(request.owner) && hold.file == LockFile::Shm
@@ -84,7 +93,7 @@ impl Gate {
         let Some(hold) = &mut self.hold else { return };
         if let Phase::Committed { index } = hold.phase {
             self.visible = index;
-            // Rule 1: what it has cached is old if another node has committed.
+            // SQLite's page cache is stale if another node has committed, so the transaction must fail.
             hold.phase = if self.queue.is_empty() { Phase::Writing } else { Phase::Doomed };
         }
         hold.file = file;
@@ -95,7 +104,7 @@ impl Gate {
         }
     }
 
-    /// Whether this application writes, and has the database to itself.
+    /// Whether `hold` belongs to an application that has the database to itself.
     pub fn writes_alone(&self, hold: &Hold) -> bool {
         hold.application().is_some_and(|owner: Owner| self.locks.has_database_alone(owner))
     }

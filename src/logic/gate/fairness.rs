@@ -1,8 +1,15 @@
-//! Fairness among the programs of this node: the one that has been refused the write lock longest goes next.
+//! Keeps the programs of one node from starving each other when they compete for a database's write lock.
 //!
-//! SQLite does not queue for a lock. It retries, eventually every 100 ms (`sqliteDefaultBusyCallback`). Beside programs
-//! that write without a pause, it may find the lock taken each time until its busy timeout expires. So from time to
-//! time the gate keeps the free lock for the program that has waited longest, from shortly before it will ask again.
+//! SQLite does not queue for a lock. When it is refused, it sleeps and retries, eventually every 100 ms
+//! (`sqliteDefaultBusyCallback`). The [gate](super::Gate), which answers all lock requests for a database, uses two
+//! remedies:
+//!
+//! - [`Fairness`] protects the waiters. Beside programs that write without a pause, a waiter may find the lock taken
+//!   each time until its busy timeout expires. So from time to time the free lock is kept for the program that has
+//!   waited longest, from shortly before its next retry is expected.
+//! - [`RetryQueue`] protects the holder, by limiting the rate of all those retries.
+//!
+//! A program is identified by its [`Owner`], the kernel's lock owner. All times count from the node's start.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,51 +18,52 @@ use serde::{Deserialize, Serialize};
 
 use super::request::Owner;
 
-/// A program that has been refused for so long is due.
+/// A program that has been refused for this long is *due*: the lock may be kept free for it.
 const DUE_AFTER: Duration = Duration::from_millis(500);
-/// A program that does not ask again within this has given up. Longer than the longest pause of SQLite's.
+/// A program that does not ask again within this time has given up. It is longer than [`PAUSE_MAX`].
 pub(super) const GIVEN_UP_AFTER: Duration = Duration::from_millis(150);
-/// The longest pause of SQLite's.
+/// The longest that SQLite's default busy handler sleeps between two retries.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
-/// A program may come back so much earlier than the last time.
+/// How much shorter a program's pause may be than its previous one.
 const JITTER: Duration = Duration::from_millis(3);
-/// How often a SQLite asks that was built without usleep(3) (`unixSleep`, `os_unix.c`).
+/// The interval between the retries of a SQLite that was built without usleep(3) (`unixSleep`, `os_unix.c`).
 const SLOW_INTERVAL: Duration = Duration::from_secs(1);
 /// The lock is kept free for one program at most once in this time, so that it is mostly in use.
 const KEPT_FREE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A program that was told that the lock is taken. Times are since the node's start.
+/// The history of retries of one program that was refused the lock.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-struct Refused {
+struct Waiter {
+    /// When the program's present wait began.
     first: Duration,
-    /// It lies ahead while the program is in the [retry queue](super::retry_queue).
+    /// When the program was last refused. This lies in the future while the [`RetryQueue`] delays the program.
     last: Duration,
-    /// It is not expected back until so long after `last`.
+    /// The expected time from `last` to the next retry.
     pause: Duration,
-    /// It was seen to come back after [`SLOW_INTERVAL`].
+    /// Whether the program retries only every [`SLOW_INTERVAL`].
     slow: bool,
-    /// It has released a lock since `last`.
+    /// Whether the program has released a lock since `last`.
     has_let_go: bool,
 }
 
-impl Refused {
+impl Waiter {
     fn new(now: Duration) -> Self {
         Self { first: now, last: now, pause: Duration::ZERO, slow: false, has_let_go: false }
     }
 
-    /// Whether it waits, as far as its retries tell.
-    fn waits(&self, now: Duration) -> bool {
+    /// Whether the program is still waiting and may retry soon. A slow one counts only around its next retry.
+    fn is_about_to_retry(&self, now: Duration) -> bool {
         let since = now.saturating_sub(self.last);
         if self.slow { is_slow(since) } else { since <= GIVEN_UP_AFTER }
     }
 
-    /// Whether it has given up.
+    /// Whether the program has been silent for so long that even a slow one would have retried.
     fn is_gone(&self, now: Duration) -> bool {
         now.saturating_sub(self.last) > SLOW_INTERVAL + GIVEN_UP_AFTER
     }
 
-    /// Records another refusal. A pause that does not fit SQLite's retries restarts the wait. So does a long pause next
-    /// to short ones, because the program itself made that pause.
+    /// Records another refusal. The wait starts over after a pause that does not match SQLite's retries. It also does
+    /// after a long pause next to short ones, because the program itself made that pause.
     fn refuse(&mut self, now: Duration) {
         let since = now.saturating_sub(self.last);
         let slow = is_slow(since) && (self.slow || self.first == self.last);
@@ -75,70 +83,107 @@ impl Refused {
     }
 }
 
+/// Whether `pause` is about as long as [`SLOW_INTERVAL`].
 fn is_slow(pause: Duration) -> bool {
     pause + GIVEN_UP_AFTER >= SLOW_INTERVAL && pause <= SLOW_INTERVAL + GIVEN_UP_AFTER
 }
 
-/// The programs that were refused lately.
+/// Tracks the programs that were recently refused the write lock, and decides when to keep it free for one of them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Fairness {
-    refused: BTreeMap<Owner, Refused>,
-    /// When the last hold began.
+    refused: BTreeMap<Owner, Waiter>,
+    /// When the write lock was last granted.
     granted: Duration,
-    /// When a program got the lock that was kept free for it.
+    /// When a program that was due last got the lock.
     served: Option<Duration>,
 }
 
 impl Fairness {
-    /// The program was told that the lock is taken.
+    /// Records that the program was refused the lock.
     pub fn refuse(&mut self, owner: Owner, now: Duration) {
-        if let Some(one) = self.refused.get_mut(&owner).filter(|one| !one.is_gone(now)) {
-            return one.refuse(now);
+        if let Some(waiter) = self.refused.get_mut(&owner).filter(|waiter| !waiter.is_gone(now)) {
+            return waiter.refuse(now);
         }
-        self.refused.retain(|_, one| !one.is_gone(now));
-        self.refused.insert(owner, Refused::new(now));
+        self.refused.retain(|_, waiter| !waiter.is_gone(now));
+        self.refused.insert(owner, Waiter::new(now));
     }
 
-    /// The program has waited for another node, and the lock that arrives next is for it, however long its pause is.
+    /// Records that the program was refused because another node has the lock. When the lock arrives, it is kept for
+    /// this program at once, however long its pause is.
     pub fn expect_at_once(&mut self, owner: Owner) {
-        self.refused.entry(owner).and_modify(|one| one.pause = Duration::ZERO);
+        self.refused.entry(owner).and_modify(|waiter| waiter.pause = Duration::ZERO);
     }
 
-    /// The program releases a lock. Returns whether that is the first since it was refused.
-    pub fn lets_go(&mut self, owner: Owner) -> bool {
+    /// Records that the program releases a lock. Returns whether that is its first release since it was refused.
+    pub fn note_unlock(&mut self, owner: Owner) -> bool {
         let refused = self.refused.get_mut(&owner);
-        refused.is_some_and(|one| !std::mem::replace(&mut one.has_let_go, true))
+        refused.is_some_and(|waiter| !std::mem::replace(&mut waiter.has_let_go, true))
     }
 
-    /// The program begins its pause so much later.
+    /// Records that the program's pause begins later by `delay`, which it spends in the [`RetryQueue`].
     pub fn postpone(&mut self, owner: Owner, delay: Duration) {
-        self.refused.entry(owner).and_modify(|one| one.last += delay);
+        self.refused.entry(owner).and_modify(|waiter| waiter.last += delay);
     }
 
-    /// How long the program will be away, if that is longer than usual.
+    /// Returns the time until the program's next retry if it is a slow one, and otherwise `None`.
     pub fn pause(&self, owner: Owner) -> Option<Duration> {
-        self.refused.get(&owner).is_some_and(|one| one.slow).then_some(SLOW_INTERVAL)
+        self.refused.get(&owner).is_some_and(|waiter| waiter.slow).then_some(SLOW_INTERVAL)
     }
 
-    /// Whether the free lock is not kept for another program.
-    pub fn may_go(&self, owner: Owner, now: Duration) -> bool {
+    /// Whether `owner` may take the free lock, which it may unless the lock is being kept for another program.
+    pub fn may_take_lock(&self, owner: Owner, now: Duration) -> bool {
         if self.served.is_some_and(|at| now.saturating_sub(at) < KEPT_FREE_INTERVAL) {
             return true;
         }
-        // The next hold has to end before that program asks, even if it takes twice as long as the last one.
-        let lead = JITTER + 2 * now.saturating_sub(self.granted);
-        let due = self.refused.iter().filter(|(_, one)| one.waits(now) && one.is_due(now));
-        let next = due.min_by_key(|(_, one)| one.first);
-        next.is_none_or(|(next, one)| *next == owner || now + lead < one.last + one.pause)
+        // Another writer may go first only if it will be done before the due program retries, even if it takes twice
+        // as long as the last writer.
+        let margin = JITTER + 2 * now.saturating_sub(self.granted);
+        let due = self.refused.iter().filter(|(_, waiter)| waiter.is_about_to_retry(now) && waiter.is_due(now));
+        let Some((&longest, waiter)) = due.min_by_key(|(_, waiter)| waiter.first) else { return true };
+        longest == owner || now + margin < waiter.last + waiter.pause
     }
 
-    /// The program got the lock.
+    /// Records that the program got the lock.
     pub fn grant(&mut self, owner: Owner, now: Duration) {
-        if self.refused.remove(&owner).is_some_and(|one| one.is_due(now)) {
+        if self.refused.remove(&owner).is_some_and(|waiter| waiter.is_due(now)) {
             self.served = Some(now);
         }
-        self.refused.retain(|_, one| !one.is_gone(now));
+        self.refused.retain(|_, waiter| !waiter.is_gone(now));
         self.granted = now;
+    }
+}
+
+/// The retry queue lets one program continue in this time. That is about as long as a small commit, so the lock is
+/// seldom idle.
+const INTERVAL: Duration = Duration::from_millis(1);
+/// The number of simultaneous refusals that the retry queue does not delay.
+const BURST: u32 = 50;
+/// The longest delay in the retry queue. The other threads of a process cannot lock the database meanwhile, and no
+/// request may hang (bounded-answer).
+const DELAY_MAX: Duration = Duration::from_secs(1);
+
+/// Limits the rate at which refused programs retry, so that they do not starve the holder of the lock.
+///
+/// SQLite retries ten times a second, with about five requests each time. With several hundred waiters, each request of
+/// the holder would wait behind theirs. So refused programs continue in the order in which they came, at a fixed rate.
+///
+/// The delay is not put on the request for the write lock. A writer has a snapshot by then, which keeps the WAL from
+/// being reused and is useless after the holder's commit (`sqlite3WalBeginWriteTransaction`, wal.c). With a rollback
+/// journal, it has SHARED, for which the holder waits. SQLite releases either before it sleeps (`btreeBeginTrans`,
+/// btree.c), and the answer to that unlock is delayed instead. So a program in the queue holds nothing and is owed
+/// nothing, and its death needs no handling.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(super) struct RetryQueue {
+    /// When the last program in the queue would continue if there were no [`BURST`].
+    last: Duration,
+}
+
+impl RetryQueue {
+    /// Adds a program to the queue, and returns how long it is delayed.
+    pub fn join(&mut self, now: Duration) -> Duration {
+        let at_once = now + BURST * INTERVAL;
+        self.last = (self.last.max(now) + INTERVAL).min(at_once + DELAY_MAX);
+        self.last.saturating_sub(at_once)
     }
 }
 
@@ -151,7 +196,7 @@ mod tests {
     const C: Owner = Owner(3);
     const MS: Duration = Duration::from_millis(1);
 
-    /// Asks each 100 ms until it is due; answers when that is.
+    /// Refuses `owner` every 100 ms until it is due, and returns that time.
     fn waits(fairness: &mut Fairness, owner: Owner, from: Duration) -> Duration {
         for times in 0..=5 {
             fairness.refuse(owner, from + times * 100 * MS);
@@ -164,11 +209,11 @@ mod tests {
         let mut fairness = Fairness::default();
         let begin = Duration::ZERO;
         fairness.refuse(A, begin);
-        assert!(fairness.may_go(B, begin + 100 * MS), "not for long yet");
+        assert!(fairness.may_take_lock(B, begin + 100 * MS), "not for long yet");
         let now = waits(&mut fairness, A, begin);
-        assert!(!fairness.may_go(B, now + 90 * MS) && fairness.may_go(A, now + 90 * MS));
+        assert!(!fairness.may_take_lock(B, now + 90 * MS) && fairness.may_take_lock(A, now + 90 * MS));
         fairness.grant(A, now + 90 * MS);
-        assert!(fairness.may_go(B, now + 91 * MS));
+        assert!(fairness.may_take_lock(B, now + 91 * MS));
     }
 
     #[test]
@@ -176,14 +221,14 @@ mod tests {
         let mut fairness = Fairness::default();
         let begin = Duration::ZERO;
         let now = waits(&mut fairness, A, begin);
-        assert!(!fairness.may_go(B, now + GIVEN_UP_AFTER));
-        assert!(fairness.may_go(B, now + GIVEN_UP_AFTER + MS));
+        assert!(!fairness.may_take_lock(B, now + GIVEN_UP_AFTER));
+        assert!(fairness.may_take_lock(B, now + GIVEN_UP_AFTER + MS));
         // It waits anew, as if it had come just now.
         fairness.refuse(A, now + 2 * GIVEN_UP_AFTER);
-        assert!(fairness.may_go(B, now + 2 * GIVEN_UP_AFTER));
+        assert!(fairness.may_take_lock(B, now + 2 * GIVEN_UP_AFTER));
     }
 
-    /// It asks each second, and is waited for when it is about to ask, not in between.
+    /// The program asks once a second. The lock is not kept for it in between.
     #[test]
     fn the_lock_is_kept_for_a_slow_program_when_it_is_about_to_ask() {
         let mut fairness = Fairness::default();
@@ -193,13 +238,13 @@ mod tests {
         fairness.refuse(A, begin + SLOW_INTERVAL);
         assert_eq!(fairness.pause(A), Some(SLOW_INTERVAL));
         let now = begin + SLOW_INTERVAL;
-        assert!(fairness.may_go(B, now + 500 * MS));
+        assert!(fairness.may_take_lock(B, now + 500 * MS));
         assert!(
-            !fairness.may_go(B, now + SLOW_INTERVAL) && fairness.may_go(A, now + SLOW_INTERVAL)
+            !fairness.may_take_lock(B, now + SLOW_INTERVAL) && fairness.may_take_lock(A, now + SLOW_INTERVAL)
         );
-        assert!(fairness.may_go(B, now + SLOW_INTERVAL + GIVEN_UP_AFTER + MS), "it has given up");
+        assert!(fairness.may_take_lock(B, now + SLOW_INTERVAL + GIVEN_UP_AFTER + MS), "it has given up");
         fairness.grant(A, now + SLOW_INTERVAL);
-        assert!(fairness.may_go(B, now + SLOW_INTERVAL));
+        assert!(fairness.may_take_lock(B, now + SLOW_INTERVAL));
     }
 
     /// Neither before the pause nor after it does a program that pauses by itself keep its turn.
@@ -213,12 +258,12 @@ mod tests {
             fairness.refuse(A, begin + SLOW_INTERVAL + MS + times * 100 * MS);
         }
         let now = waits(&mut fairness, B, begin + SLOW_INTERVAL.saturating_sub(100 * MS));
-        assert!(fairness.may_go(B, now) && !fairness.may_go(A, now));
+        assert!(fairness.may_take_lock(B, now) && !fairness.may_take_lock(A, now));
         fairness.refuse(A, now + SLOW_INTERVAL);
         assert_eq!(fairness.pause(A), None);
     }
 
-    /// Many that wait long do not make the lock idle.
+    /// The lock is not kept free all the time, even if several programs are due.
     #[test]
     fn the_lock_is_mostly_in_use() {
         let mut fairness = Fairness::default();
@@ -226,28 +271,28 @@ mod tests {
         let now = waits(&mut fairness, A, begin);
         waits(&mut fairness, B, begin + MS);
         let now = now + 2 * MS;
-        assert!(!fairness.may_go(C, now) && !fairness.may_go(B, now), "A has waited longest");
+        assert!(!fairness.may_take_lock(C, now) && !fairness.may_take_lock(B, now), "A has waited longest");
         fairness.grant(A, now);
-        assert!(fairness.may_go(C, now + KEPT_FREE_INTERVAL.saturating_sub(MS)));
+        assert!(fairness.may_take_lock(C, now + KEPT_FREE_INTERVAL.saturating_sub(MS)));
         for times in 1..=5 {
             fairness.refuse(B, now + times * 100 * MS);
         }
         assert!(
-            !fairness.may_go(C, now + KEPT_FREE_INTERVAL)
-                && fairness.may_go(B, now + KEPT_FREE_INTERVAL)
+            !fairness.may_take_lock(C, now + KEPT_FREE_INTERVAL)
+                && fairness.may_take_lock(B, now + KEPT_FREE_INTERVAL)
         );
     }
 
     #[test]
     fn the_lock_is_kept_free_only_if_the_next_hold_would_be_in_the_way() {
-        let may_go = |held_ms: u32, ms: u32| {
+        let may_take_lock = |held_ms: u32, ms: u32| {
             let mut fairness = Fairness::default();
             let now = waits(&mut fairness, A, Duration::ZERO) + ms * MS;
             fairness.grant(B, now.saturating_sub(held_ms * MS));
-            fairness.may_go(B, now)
+            fairness.may_take_lock(B, now)
         };
-        assert_eq!([may_go(1, 10), may_go(1, 90), may_go(1, 98)], [true, true, false]);
-        assert!(!may_go(200, 10));
+        assert_eq!([may_take_lock(1, 10), may_take_lock(1, 90), may_take_lock(1, 98)], [true, true, false]);
+        assert!(!may_take_lock(200, 10));
     }
 
     #[test]
@@ -258,6 +303,6 @@ mod tests {
         let now = SLOW_INTERVAL + MS;
         fairness.refuse(A, now);
         assert_eq!(fairness.pause(A), None);
-        assert!(!fairness.may_go(B, now + MS), "it has waited from the beginning");
+        assert!(!fairness.may_take_lock(B, now + MS), "it has waited from the beginning");
     }
 }

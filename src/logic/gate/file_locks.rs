@@ -1,13 +1,23 @@
-//! The locks of the database file and of its wal-index. This type alone knows which bytes they are.
+//! The POSIX byte-range locks on one database file and on its wal-index (the `-shm` file).
 //!
-//! Sources: `os_unix.c`, `wal.c` and `pager.c` of SQLite.
+//! The FUSE mount passes all `fcntl` locks to the daemon, which keeps them in [`FileLocks`]. That type translates
+//! between SQLite's lock bytes and their meaning, so that the [gate](super::Gate), which decides on each request, can
+//! ask "is an application checkpointing?" or say "lock out the readers". It neither queues nor waits.
+//!
+//! On the database file, SQLite locks PENDING, RESERVED and the SHARED range. On the wal-index, it locks WRITE, CKPT,
+//! RECOVER, the read marks from READ0, and DMS, which each process holds while it has the index open
+//! ([`crate::sqlite::locks`]; `os_unix.c`, `wal.c` and `pager.c` of SQLite).
+//!
+//! The daemon takes the same locks as the applications, under one owner for each of its jobs ([`super::request`]). For
+//! example, [`APPLIER`] writes the transactions of other nodes. *Exclusive use* means that one application has a
+//! database in WAL mode to itself. SQLite then stops locking, so the application is given all lock bytes at once.
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
 use super::request::{
-    APPLIER, CONVERTER, Conflict, HEIR, LockOwner, LockRequest, Owner, TAIL_KEEPER, WAL_HOLDER,
+    APPLIER, CONVERTER, Conflict, ORPHAN_HOLDER, LockOwner, LockRequest, Owner, TAIL_KEEPER, WAL_HOLDER,
     covers, write_byte,
 };
 use crate::locks::{Lock, LockTable, common};
@@ -23,12 +33,13 @@ const SHARED: ByteRange =
 /// All bytes of the database file that SQLite locks.
 const WHOLE_DATABASE: ByteRange = ByteRange { start: locks::PENDING, end: SHARED.end };
 
+/// The lock tables of a database file and of its wal-index, with the locks of applications and of the daemon.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct FileLocks {
     database: LockTable<LockOwner>,
     shm: LockTable<LockOwner>,
-    /// Read locks of the daemon's own connections beside an application that has exclusive use in WAL mode. That use
-    /// may last for months, while another node needs a snapshot. The next daemon does not need these locks.
+    /// Read locks that the daemon's own connections hold in spite of an application's exclusive use, and so outside the
+    /// tables. That use may last for months, while another node needs a snapshot. They do not outlive the daemon.
     #[serde(skip)]
     beside: Vec<(LockFile, Lock<LockOwner>)>,
 }
@@ -40,7 +51,7 @@ const INDEX: ByteRange =
 /// Why a program wants a database in WAL mode to itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ExclusiveUse {
-    /// To write it: `locking_mode=EXCLUSIVE`.
+    /// To write with `locking_mode=EXCLUSIVE`.
     ToWrite,
     /// To end its WAL: the last connection closes, or the journal mode changes.
     ToEndWal,
@@ -59,29 +70,31 @@ impl FileLocks {
         }
     }
 
-    /// `F_GETLK`, exact: SQLite's first opener decides by it whether to wipe the wal-index.
+    /// Answers `F_GETLK`. The answer must be exact, because SQLite's first opener decides by it whether to wipe the
+    /// wal-index.
     pub fn conflict(&self, request: LockRequest) -> Option<Conflict> {
         let owner = LockOwner::App(request.owner);
         let mut with = self.table(request.file).get_lock(owner, request.range, request.kind)?;
         if request.is_for_shm(locks::DMS) && self.has_index_open(request.owner) {
-            // Newer versions ask so whether others have the wal-index open, before they ask for exclusive use
-            // (`unixIsSharingShmNode`). The daemon's own lock is no hindrance to that.
+            // With this query, newer versions of SQLite find out whether others have the wal-index open, before they
+            // ask for exclusive use (`unixIsSharingShmNode`). The daemon's own lock must not count there.
             let is_others = |held: &&Lock<LockOwner>| matches!(held.owner, LockOwner::App(other) if other != request.owner);
             with = *self.shm.locks_in(byte(locks::DMS)).find(is_others)?;
         }
         Some(Conflict { range: with.range, kind: with.kind, pid: with.pid })
     }
 
-    /// Whether this application has the database to itself in WAL mode. It locks nothing more then, whatever it does.
+    /// Whether this application has exclusive use of the database.
     pub fn is_exclusive_user(&self, owner: Owner) -> bool {
         self.exclusive_user().is_some_and(|(user, _)| user == owner)
     }
 
-    /// The application that has the database to itself in WAL mode, and its process. No other gets the lock to recover exclusively.
+    /// Returns the application that has exclusive use, and its pid. It is recognised by an exclusive lock on RECOVER,
+    /// which no other application is granted.
     pub fn exclusive_user(&self) -> Option<(Owner, u32)> {
         let held = self.shm.holder_of(byte(locks::RECOVER))?;
         match held.owner {
-            // For sharing, a reader takes it for a moment, to wait for a recovery (`walTryBeginRead`).
+            // A reader takes a shared lock on it for a moment, to wait for a recovery (`walTryBeginRead`).
             LockOwner::App(owner) if held.kind == LockKind::Exclusive => Some((owner, held.pid)),
             _ => None,
         }
@@ -93,12 +106,12 @@ impl FileLocks {
         self.shm.locks_of(LockOwner::App(owner)).any(|held| covers(held.range, locks::DMS))
     }
 
-    /// Whether this application has the database to itself in WAL mode, with an index of its own.
+    /// Whether this application has exclusive use, and keeps its wal-index in its own memory.
     pub fn has_own_index(&self, owner: Owner) -> bool {
         self.is_exclusive_user(owner) && !self.has_index_open(owner)
     }
 
-    /// Whether this application has all of SHARED on the database file, exclusively.
+    /// Whether this application holds SQLite's EXCLUSIVE lock on the database file, in either journal mode.
     pub fn has_database_alone(&self, owner: Owner) -> bool {
         let holder = self.database.holder_of(byte(locks::SHARED_FIRST));
         holder.is_some_and(|held| {
@@ -110,17 +123,19 @@ impl FileLocks {
         self.table(file).is_locked_exclusively(range)
     }
 
-    /// An application holds the checkpoint lock: what it writes to the database is no transaction.
+    /// Whether an application holds the checkpoint lock. Its writes to the database file are then not a transaction.
+    // RENAME app_checkpoints -> is_app_checkpointing
     pub fn app_checkpoints(&self) -> bool {
         let holder = self.shm.holder_of(byte(locks::CKPT));
         holder.is_some_and(|held| matches!(held.owner, LockOwner::App(_)))
     }
 
-    /// Whether a writer with a rollback journal has announced itself.
+    /// Whether anybody holds RESERVED, the write lock with a rollback journal.
     pub fn is_reserved(&self) -> bool {
         self.database.is_locked_exclusively(byte(locks::RESERVED))
     }
 
+    /// Whether anybody holds any lock on the database file.
     pub fn is_database_locked(&self) -> bool {
         self.database.locks().next().is_some()
     }
@@ -129,7 +144,7 @@ impl FileLocks {
         self.shm.locks_in(byte(locks::READ0 + mark as u64)).map(|held| held.owner)
     }
 
-    /// The processes that read: what the WAL has beyond their snapshots stays there.
+    /// Returns the processes that hold a read mark. The frames beyond their snapshots cannot be checkpointed.
     pub fn reader_pids(&self) -> BTreeSet<u32> {
         let marks = locks::READ0..locks::READ0 + locks::READERS as u64;
         let readers = self.shm.locks().filter(|held| {
@@ -138,32 +153,35 @@ impl FileLocks {
         readers.map(|held| held.pid).collect()
     }
 
-    /// The owner's process, if it holds SHARED on the database although it has not opened the wal-index, which would
-    /// show as a lock of byte 128.
+    /// Returns the owner's pid if it holds SHARED on the database although it has not opened the wal-index, which would
+    /// show as a lock on DMS.
     pub fn reader_without_index(&self, owner: Owner) -> Option<u32> {
         let mut own = self.database.locks_of(LockOwner::App(owner));
         let pid = own.find(|held| covers(held.range, locks::SHARED_FIRST))?.pid;
-        // Locks of an open file description have an owner for each file.
+        // With open file description locks, one process has a different owner for each file, so compare pids too.
         let has_index = self.has_index_open(owner)
             || (pid != 0 && self.shm.locks_in(byte(locks::DMS)).any(|held| held.pid == pid));
         (!has_index).then_some(pid)
     }
 
-    /// Whether the daemon reads beside an application that has the database to itself.
+    /// Whether the daemon is reading in spite of an application's exclusive use.
     pub fn is_read_beside(&self) -> bool {
         !self.beside.is_empty()
     }
 
+    /// Whether this application holds any lock on `file`.
     pub fn has_any(&self, file: LockFile, owner: Owner) -> bool {
         self.table(file).locks_of(LockOwner::App(owner)).next().is_some()
     }
 
-    /// The processes that use the database file: with a rollback journal nothing is applied beneath them.
+    /// Returns the processes that hold a lock on the database file. With a rollback journal, they keep the transactions
+    /// of other nodes from being applied.
     pub fn database_pids(&self) -> BTreeSet<u32> {
         self.of_database_file().map(|held| held.pid).collect()
     }
 
-    /// The locks that applications hold on the database file.
+    /// Returns the locks that applications hold on the database file.
+    // RENAME of_database_file -> application_locks_on_database
     pub fn of_database_file(&self) -> impl Iterator<Item = Lock<Owner>> {
         self.database.locks().filter_map(|&Lock { owner, pid, range, kind }| match owner {
             LockOwner::App(owner) => Some(Lock { owner, pid, range, kind }),
@@ -171,16 +189,16 @@ impl FileLocks {
         })
     }
 
-    /// The processes that hold any lock.
+    /// Returns the processes of the applications that hold any lock.
     pub fn pids(&self) -> BTreeSet<u32> {
         let held = self.database.locks().chain(self.shm.locks());
         held.filter(|held| matches!(held.owner, LockOwner::App(_))).map(|held| held.pid).collect()
     }
 
-    /// The applications that hold locks, each with the file.
+    /// Returns the applications that hold locks, once for each file on which they do.
     pub fn applications(&self) -> BTreeSet<(LockFile, Owner)> {
-        let of = |file| self.table(file).locks().map(move |held| (file, held.owner));
-        let all = of(LockFile::Database).chain(of(LockFile::Shm));
+        let owners = |file| self.table(file).locks().map(move |held| (file, held.owner));
+        let all = owners(LockFile::Database).chain(owners(LockFile::Shm));
         all.filter_map(|(file, owner)| match owner {
             LockOwner::App(owner) => Some((file, owner)),
             LockOwner::Daemon(_) => None,
@@ -191,8 +209,8 @@ impl FileLocks {
 
 /// Queries for the gate's decisions.
 impl FileLocks {
-    /// The owner that would stand in the way.
-    pub(super) fn in_the_way(&self, request: LockRequest) -> Option<LockOwner> {
+    /// Returns the owner of a lock that conflicts with the request, or `None` if it could be granted.
+    pub(super) fn blocker(&self, request: LockRequest) -> Option<LockOwner> {
         if self.is_reader_kept_out(request) {
             return Some(APPLIER);
         }
@@ -201,8 +219,8 @@ impl FileLocks {
             .map(|held| held.owner)
     }
 
-    /// What an application wants that asks for exclusive use in WAL mode. To end the WAL it has the wal-index open,
-    /// and reads nothing any more.
+    /// Tells why an application asks for exclusive use. One that ends the WAL has the wal-index open, but holds no
+    /// other lock on it.
     pub(super) fn purpose(&self, request: LockRequest) -> ExclusiveUse {
         let owner = LockOwner::App(request.owner);
         let reads = self.shm.locks_of(owner).any(|held| held.range.end < locks::DMS);
@@ -213,17 +231,17 @@ impl FileLocks {
         }
     }
 
-    /// The owner that stands in the way of exclusive use.
-    pub(super) fn in_the_way_of_exclusive_use(&self, request: LockRequest) -> Option<LockOwner> {
+    /// Returns the owner of a lock that prevents exclusive use, or `None` if that could be granted.
+    pub(super) fn blocker_of_exclusive_use(&self, request: LockRequest) -> Option<LockOwner> {
         let owner = LockOwner::App(request.owner);
         let file = self.database.get_lock(owner, WHOLE_DATABASE, LockKind::Exclusive);
         let held = file.or_else(|| self.shm.get_lock(owner, INDEX, LockKind::Exclusive));
         held.map(|held| held.owner)
     }
 
-    /// An application's checkpoint and another's writer take turns: SQLite 3.7.0 to 3.51.2 can lose a WAL
-    /// reset between the two.
-    pub(super) fn another_checkpoints(&self, request: LockRequest) -> bool {
+    /// Whether this is a request on the wal-index while another application checkpoints. A writer must not begin then,
+    /// because SQLite 3.7.0 to 3.51.2 can miss a WAL reset that happens during a checkpoint.
+    pub(super) fn is_another_checkpointing(&self, request: LockRequest) -> bool {
         let owner = LockOwner::App(request.owner);
         request.file == LockFile::Shm
             && self
@@ -232,10 +250,11 @@ impl FileLocks {
                 .is_some_and(|held| matches!(held.owner, LockOwner::App(_)))
     }
 
-    /// Whether a writer is about to begin the WAL anew (`walRestartLog`, wal.c) while an application
-    /// checkpoints. SQLite 3.7.0 to 3.51.2 would take the new frames for copied afterwards. Another process
-    /// gets no write lock meanwhile; but all threads of one are one owner here. A checkpoint that restarts
-    /// the WAL itself takes the same locks; it does not read, as a writer does, from the database file.
+    /// Whether a writer is about to restart the WAL (`walRestartLog`, wal.c) while an application checkpoints. SQLite
+    /// 3.7.0 to 3.51.2 would afterwards treat the new frames as already copied.
+    ///
+    /// Another process gets no write lock during a checkpoint, but all threads of one process are one owner here. A
+    /// checkpoint that restarts the WAL itself takes the same read marks. Only the writer also holds READ0.
     pub(super) fn restarts_beneath_a_checkpoint(&self, request: LockRequest) -> bool {
         let owner = LockOwner::App(request.owner);
         let first = locks::READ0 + 1;
@@ -247,7 +266,7 @@ impl FileLocks {
             && self.shm.locks_of(owner).any(|held| covers(held.range, locks::READ0))
     }
 
-    /// Whether this application has any lock of a reader on the database file.
+    /// Whether this application has a lock on the SHARED range of the database file.
     pub fn reads_database(&self, owner: Owner) -> bool {
         let owner = LockOwner::App(owner);
         self.database.locks_of(owner).any(|held| held.range.end >= locks::SHARED_FIRST)
@@ -259,9 +278,9 @@ impl FileLocks {
     }
 }
 
-/// The locks of the applications, as one daemon records them for the next.
+/// Saving and restoring the applications' locks, which survive a restart of the daemon.
 impl FileLocks {
-    /// The applications whose locks have changed since the last call.
+    /// Returns the applications whose locks have changed since the last call.
     pub(super) fn take_changed_owners(&mut self) -> BTreeSet<Owner> {
         let changed = self.database.take_changed_owners().chain(self.shm.take_changed_owners());
         let application = |owner| match owner {
@@ -271,8 +290,9 @@ impl FileLocks {
         changed.filter_map(application).collect()
     }
 
-    /// Only the locks of these applications.
+    /// Returns a copy that has only the locks of these applications.
     #[must_use]
+    // RENAME of_owners -> restricted_to
     pub fn of_owners(&self, owners: &BTreeSet<Owner>) -> Self {
         let part = |table: &LockTable<LockOwner>| {
             let locks = owners.iter().flat_map(|owner| table.locks_of(LockOwner::App(*owner)));
@@ -281,8 +301,8 @@ impl FileLocks {
         Self { database: part(&self.database), shm: part(&self.shm), beside: Vec::new() }
     }
 
-    /// Gives these applications the locks that [`Self::of_owners`] has found later. Returns false if those conflict with
-    /// the others.
+    /// Replaces the locks of these applications with those in `later`, a newer result of [`Self::restricted_to`].
+    /// Returns false if the new locks conflict with those of other owners.
     #[must_use]
     pub fn replace(&mut self, owners: &BTreeSet<Owner>, later: &Self) -> bool {
         [LockFile::Database, LockFile::Shm].into_iter().all(|file| {
@@ -291,12 +311,13 @@ impl FileLocks {
                 table.unlock_all(LockOwner::App(*owner));
             }
             let mut locks = later.table(file).locks();
-            locks.all(|it| table.try_lock(it.owner, it.pid, it.range, it.kind).is_ok())
+            locks.all(|lock| table.try_lock(lock.owner, lock.pid, lock.range, lock.kind).is_ok())
         })
     }
 
     /// Removes the locks of the previous daemon.
     #[must_use]
+    // RENAME of_applications -> without_daemon_locks
     pub fn of_applications(mut self) -> Self {
         for table in [&mut self.database, &mut self.shm] {
             let owners: BTreeSet<_> = table.locks().map(|held| held.owner).collect();
@@ -317,6 +338,7 @@ impl FileLocks {
         }
     }
 
+    /// Takes an exclusive lock for one of the daemon's jobs, and returns whether that succeeded.
     fn take(&mut self, owner: LockOwner, file: LockFile, range: ByteRange) -> bool {
         self.table_mut(file).try_lock(owner, 0, range, LockKind::Exclusive).is_ok()
     }
@@ -331,12 +353,13 @@ impl FileLocks {
             .map_err(|conflict| conflict.with.owner)
     }
 
+    /// Releases an application's locks in the requested range. Exclusive use ends only with the lock on SHARED.
     pub(super) fn unlock(&mut self, request: LockRequest) {
         let owner = LockOwner::App(request.owner);
         let range = request.range;
         let is_exclusive = self.is_exclusive_user(request.owner);
         if request.file == LockFile::Shm && is_exclusive {
-            // SQLite releases its read lock, or closes the wal-index first, but it goes on using both.
+            // SQLite releases its read mark, or closes the wal-index, but goes on using the WAL. So it keeps INDEX.
             let before = ByteRange { start: 0, end: INDEX.start - 1 };
             let after = ByteRange { start: INDEX.end + 1, end: u64::MAX };
             for rest in [before, after].into_iter().filter_map(|rest| common(rest, range)) {
@@ -350,9 +373,10 @@ impl FileLocks {
         }
     }
 
-    /// Gives an application all bytes that SQLite could lock: it asks for none of them any more.
+    /// Begins exclusive use, by giving the application all bytes that SQLite could lock. The error is the owner of a
+    /// conflicting lock.
     pub(super) fn use_exclusively(&mut self, request: LockRequest) -> Result<(), LockOwner> {
-        if let Some(owner) = self.in_the_way_of_exclusive_use(request) {
+        if let Some(owner) = self.blocker_of_exclusive_use(request) {
             return Err(owner);
         }
         let owner = LockOwner::App(request.owner);
@@ -363,7 +387,7 @@ impl FileLocks {
         file.and(index).map_err(|conflict| conflict.with.owner)
     }
 
-    /// An application that has the database to itself turned it to WAL.
+    /// Gives the wal-index's lock bytes to an application that has switched to WAL mode under an EXCLUSIVE lock.
     pub(super) fn lock_index(&mut self, owner: Owner, pid: u32) {
         let _ = self.shm.try_lock(LockOwner::App(owner), pid, INDEX, LockKind::Exclusive);
     }
@@ -377,8 +401,9 @@ impl FileLocks {
         self.end_exclusive_use(owner);
     }
 
+    /// Releases the exclusive locks on the wal-index, and moves the daemon's read locks from `beside` into the tables.
     fn end_exclusive_use(&mut self, owner: LockOwner) {
-        // The byte of its next read transaction is locked again by then, for sharing.
+        // The application may already hold a shared lock on a read mark for its next transaction. That one stays.
         let is_exclusive = |held: &&Lock<LockOwner>| {
             held.kind == LockKind::Exclusive && held.range.end <= INDEX.end
         };
@@ -388,20 +413,20 @@ impl FileLocks {
             self.shm.unlock(owner, range);
         }
         for (file, lock) in std::mem::take(&mut self.beside) {
-            // Nobody else has come yet.
+            // This cannot fail, because nobody else has had a chance to lock yet.
             self.try_lock_for_daemon(file, lock);
         }
     }
 
-    /// Takes a lock for one of the daemon's own connections.
+    /// Takes a lock for one of the daemon's own connections, and returns whether that succeeded.
     pub(super) fn try_lock_for_daemon(&mut self, file: LockFile, lock: Lock<LockOwner>) -> bool {
         self.table_mut(file).try_lock(lock.owner, lock.pid, lock.range, lock.kind).is_ok()
     }
 
-    /// Takes a read lock for the daemon beside an application with exclusive use. While it is held, the application may
-    /// not checkpoint.
+    /// Takes a lock for the daemon in spite of an application's exclusive use. Returns false unless it is a reader's
+    /// lock. While it is held, the application may not checkpoint.
     pub(super) fn lock_beside(&mut self, file: LockFile, lock: Lock<LockOwner>) -> bool {
-        // A reader also notes how far it reads, under the lock of its mark.
+        // A reader locks its read mark exclusively for a moment, to store how far it reads.
         let is_mark = file == LockFile::Shm && lock.range.start > locks::READ0;
         let reads = lock.kind == LockKind::Shared || is_mark;
         if reads {
@@ -412,17 +437,18 @@ impl FileLocks {
 
     pub(super) fn unlock_for_daemon(&mut self, slot: u64, file: LockFile, range: ByteRange) {
         let owner = LockOwner::Daemon(slot);
-        self.beside.retain(|(of, lock)| (*of, lock.owner, lock.range) != (file, owner, range));
+        self.beside.retain(|(locked, lock)| (*locked, lock.owner, lock.range) != (file, owner, range));
         self.table_mut(file).unlock(LockOwner::Daemon(slot), range);
     }
 
-    /// The daemon's own lock that keeps the wal-index alive when the last application leaves (Rule 3).
+    /// Takes the daemon's shared lock on DMS, so that no application resets or removes the wal-index as its first or
+    /// last user. Returns whether that succeeded.
     pub(super) fn keep_wal(&mut self) -> bool {
         self.shm.try_lock(WAL_HOLDER, 0, byte(locks::DMS), LockKind::Shared).is_ok()
     }
 
-    /// Takes the locks that applying needs. With a rollback journal, PENDING keeps new readers out until the current
-    /// ones have gone, and stays locked even if this call fails.
+    /// Takes the locks for applying another node's transaction, and returns whether it has them all. With a rollback
+    /// journal, PENDING keeps new readers out until the current ones have gone, and stays locked if this call fails.
     pub(super) fn lock_to_apply(&mut self, is_wal: bool) -> bool {
         if is_wal {
             self.take(APPLIER, LockFile::Shm, byte(locks::WRITE))
@@ -432,16 +458,18 @@ impl FileLocks {
         }
     }
 
-    /// Takes the locks for changing the page size beneath a WAL. SQLite's readers notice a new page size only when they
-    /// begin to read, so the current ones must finish first. No new ones begin: each free read mark stays locked, and
-    /// [`Self::is_reader_kept_out`] covers the others.
+    /// Takes the locks for changing the page size in WAL mode, and returns whether it has them all. SQLite's readers
+    /// notice a new page size only when they begin to read, so the current ones must finish first. No new ones begin:
+    /// each free read mark stays locked, and [`Self::is_reader_kept_out`] covers the others.
     pub(super) fn lock_out_wal_readers(&mut self) -> bool {
         let marks = locks::READ0..locks::READ0 + locks::READERS as u64;
         let mut take = |at| self.take(APPLIER, LockFile::Shm, byte(at));
         let is_ours = take(locks::WRITE) && take(locks::CKPT);
+        // `count` visits every mark, so the free ones are taken even after one has failed.
         is_ours && marks.filter(|mark| !take(*mark)).count() == 0
     }
 
+    /// Whether this is a request for a read mark while [`Self::lock_out_wal_readers`] is in force.
     fn is_reader_kept_out(&self, request: LockRequest) -> bool {
         let checkpointer = self.shm.holder_of(byte(locks::CKPT));
         request.file == LockFile::Shm
@@ -450,38 +478,43 @@ impl FileLocks {
             && checkpointer.is_some_and(|held| held.owner == APPLIER)
     }
 
-    pub(super) fn unlock_applied(&mut self) {
+    /// Releases all locks that were taken for applying.
+    pub(super) fn unlock_applier(&mut self) {
         self.shm.unlock(APPLIER, ALL);
         self.database.unlock(APPLIER, ALL);
     }
 
-    /// The daemon keeps the write lock that an application has just released. With a rollback journal
-    /// PENDING, too (it is the byte before): what the writer changed lies in the overlay, and no reader
-    /// comes in before that is gone or committed.
+    /// Takes over the write lock that an application has just released, while its transaction is still undecided or has
+    /// to be cleaned up. With a rollback journal this includes PENDING, the byte before RESERVED, so that no reader
+    /// comes in until the writer's changed pages are committed or hidden.
     pub(super) fn inherit(&mut self, file: LockFile) {
         let end = write_byte(file);
         let start = if file == LockFile::Database { locks::PENDING } else { end };
-        let _is_free = self.take(HEIR, file, ByteRange { start, end });
+        let _is_free = self.take(ORPHAN_HOLDER, file, ByteRange { start, end });
     }
 
-    /// Readers may come again.
-    pub(super) fn heir_lets_readers_in(&mut self) {
-        self.database.unlock(HEIR, byte(locks::PENDING));
+    /// Releases the PENDING lock of [`Self::inherit`], so that readers may come again.
+    pub(super) fn let_readers_past_inherited(&mut self) {
+        self.database.unlock(ORPHAN_HOLDER, byte(locks::PENDING));
     }
 
-    pub(super) fn unlock_heir(&mut self, file: LockFile) {
-        self.table_mut(file).unlock(HEIR, ALL);
+    /// Releases all locks of [`Self::inherit`].
+    pub(super) fn unlock_inherited(&mut self, file: LockFile) {
+        self.table_mut(file).unlock(ORPHAN_HOLDER, ALL);
     }
 
-    /// Whether no checkpoint is running.
+    /// Whether [`Self::keep_tail`] would succeed, which it does unless a checkpoint is running.
     pub(super) fn may_keep_tail(&self) -> bool {
         self.shm.get_lock(TAIL_KEEPER, byte(locks::CKPT), LockKind::Exclusive).is_none()
     }
 
+    /// Takes the checkpoint lock to protect the *tail* of the WAL: the frames of commits that have returned to their
+    /// writers but are not in the Raft log yet.
     pub(super) fn keep_tail(&mut self) {
         let _is_free = self.take(TAIL_KEEPER, LockFile::Shm, byte(locks::CKPT));
     }
 
+    /// Takes the write lock for removing a tail that the log has refused, and returns whether that succeeded.
     pub(super) fn lock_to_undo(&mut self) -> bool {
         self.take(TAIL_KEEPER, LockFile::Shm, byte(locks::WRITE))
     }
@@ -490,11 +523,12 @@ impl FileLocks {
         self.shm.unlock(TAIL_KEEPER, ALL);
     }
 
+    /// Takes all locks of the database file for switching it to WAL mode, and returns whether that succeeded.
     pub(super) fn lock_to_convert(&mut self) -> bool {
         self.take(CONVERTER, LockFile::Database, WHOLE_DATABASE)
     }
 
-    pub(super) fn unlock_converted(&mut self) {
+    pub(super) fn unlock_converter(&mut self) {
         self.database.unlock(CONVERTER, WHOLE_DATABASE);
     }
 }

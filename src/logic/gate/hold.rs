@@ -1,34 +1,56 @@
-//! One hold of the write lock, from the answer that granted it to its release.
+//! Tracks the transaction of the application that has a database's write lock.
+//!
+//! A [`Hold`] lasts from the answer that grants the write lock to its release. It is part of the [`Gate`], the state
+//! machine that decides who may use one database on this node. The hold's [`Phase`] follows the transaction to its
+//! *commit point*, the file operation that would complete it. The daemon withholds that operation until the Raft log
+//! has given its *verdict*: committed or refused. With write-behind, the operation returns first, and the commit is
+//! *pending* until the verdict. The gate's methods in this file handle the events of those steps.
+//!
+//! An application can unlock or die while its transaction is undecided. The daemon then keeps the hold, as the owner
+//! [`ORPHAN_HOLDER`], and ends it when the verdict is known and the files are clean.
+//!
+//! # Rules
+//!
+//! - **One transaction in each hold.** The exception is an application in exclusive locking mode, which never unlocks.
+//!   There, each transaction is tracked from the previous one, each commit frame counts whatever its checksum, and no
+//!   transaction begins while the outcome of another is open. Without this, the log does not know the state on which
+//!   the second transaction is based.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::request::{HEIR, Handle, LockOwner, LockRequest, Owner};
+use litefs_py_base::Incarnation;
 use litefs_py_base::ports::LockFile;
+use super::cluster_lock::ClusterLock;
+use super::event::{Effect, Step};
+use super::request::{Handle, LockOwner, LockRequest, ORPHAN_HOLDER, Owner};
+use super::state::Gate;
 
-/// The phase of the transaction under a hold. Rule 20: a hold has at most one transaction at a time, so the log always
-/// knows its base.
+/// The phase of the transaction under a hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Phase {
+    /// The transaction has not reached its commit point.
     Writing,
-    /// The operation that completes it is withheld until the log decides.
+    /// The operation that completes the transaction is withheld until the verdict.
     Committing,
-    /// The transaction is the entry of this index. Its writer makes it visible, or the daemon if the writer has gone.
+    /// The log has committed the transaction as entry `index`. Its writer makes it visible, or the daemon does if the
+    /// writer has gone.
     Committed {
         index: u64,
     },
-    /// Nothing of it will be accepted: its writes are answered EIO, so that it cannot overwrite another node's commit
-    /// (Rule 1).
+    /// The transaction will not be accepted. Its writes fail with EIO, so that it cannot overwrite another node's
+    /// commit.
     Doomed,
-    /// Its COMMIT was answered EIO, and the log has not decided yet.
+    /// The COMMIT has failed with EIO before the verdict, so the transaction may still be committed.
     OutcomeOpen,
-    /// The operation that completes it has returned, and the log has not decided yet.
+    /// The operation that completes the transaction has returned, and there is no verdict yet.
     Pending,
-    /// It is pending, and its writer waits for the verdict in a sync, before it makes the transaction visible.
+    /// The commit is pending, and its writer waits for the verdict in a sync before it makes the transaction visible.
     Syncing,
 }
 
+/// One owner's possession of the write lock, and the state of its transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Hold {
     pub owner: LockOwner,
@@ -36,13 +58,14 @@ pub struct Hold {
     pub pid: u32,
     /// When the lock was granted, since the node's start.
     pub since: Duration,
-    /// The file whose lock it is: the wal-index, or the database with a rollback journal.
+    /// The file that has the write lock: the wal-index in WAL mode, or the database file with a rollback journal.
     pub file: LockFile,
     pub phase: Phase,
 }
 
 impl Hold {
-    pub(super) fn of(request: LockRequest, since: Duration) -> Self {
+    /// Creates the hold of an application whose request for the write lock was granted at `since`.
+    pub(super) fn from_request(request: LockRequest, since: Duration) -> Self {
         Self {
             owner: LockOwner::App(request.owner),
             handle: request.handle,
@@ -53,14 +76,14 @@ impl Hold {
         }
     }
 
-    /// A hold of the daemon, for a change that no application makes.
-    pub(super) fn of_daemon(pid: u32, since: Duration) -> Self {
+    /// Creates a hold for the daemon, for a change that no application makes.
+    pub(super) fn for_daemon(pid: u32, since: Duration) -> Self {
         let handle = Handle(0);
         let file = LockFile::Database;
-        Self { owner: HEIR, handle, pid, since, file, phase: Phase::Writing }
+        Self { owner: ORPHAN_HOLDER, handle, pid, since, file, phase: Phase::Writing }
     }
 
-    /// Whether its transaction ends with a rollback journal.
+    /// Whether the transaction uses a rollback journal.
     pub fn has_journal(&self) -> bool {
         self.file == LockFile::Database
     }
@@ -84,13 +107,155 @@ impl Hold {
         matches!(self.phase, Phase::Committed { .. } | Phase::Pending)
     }
 
-    /// Whether its transaction is the end of the WAL's tail.
+    /// Whether the transaction is a pending commit, and so the last one in the WAL.
     pub fn has_pending_commit(&self) -> bool {
         matches!(self.phase, Phase::Pending | Phase::Syncing)
     }
 
-    /// Whether the daemon keeps the lock when its owner goes: the transaction may still be committed.
+    /// Whether the writer has not been told of success, although the transaction may still be committed. The daemon
+    /// then keeps the lock if the writer goes.
     pub fn is_undecided(&self) -> bool {
         matches!(self.phase, Phase::Committing | Phase::OutcomeOpen | Phase::Syncing)
+    }
+}
+
+impl Gate {
+    /// Records that the writer has reached its commit point, and waits for the verdict.
+    pub(super) fn commit_point(&mut self) {
+        if let Some(hold) = &mut self.hold {
+            hold.phase = Phase::Committing;
+        }
+    }
+
+    /// Records that the log has committed the writer's transaction as entry `index`.
+    pub(super) fn committed(&mut self, incarnation: Incarnation, index: u64, step: &mut Step<'_>) {
+        self.incarnation = Some(incarnation);
+        if let Some(hold) = &mut self.hold {
+            hold.phase = Phase::Committed { index };
+            self.continue_turn(step);
+            self.wrote_here = true;
+            self.end_if_orphaned(step);
+        }
+    }
+
+    /// Decides after a commit how long this node may keep the cluster-wide lock from other nodes. It stays reserved
+    /// only for programs that write without a pause.
+    pub(super) fn continue_turn(&mut self, step: &Step<'_>) {
+        if let ClusterLock::Held(held) = &mut self.cluster {
+            held.reserved_until = self.turn.note_commit(step.conditions.now, step.conditions.turn);
+        }
+    }
+
+    /// Records that the transaction has ended without a commit. `phase` is `Writing` if it changed nothing, so that the
+    /// writer may go on, and `Doomed` if it was refused.
+    pub(super) fn not_committed(&mut self, phase: Phase, step: &mut Step<'_>) {
+        // An application with exclusive use writes its next transaction over the refused one, without unlocking. Only
+        // another node's commit dooms it permanently.
+        let goes_on =
+            self.queue.is_empty() && self.hold.is_some_and(|hold| self.writes_alone(&hold));
+        if let Some(hold) = &mut self.hold {
+            hold.phase = if goes_on { Phase::Writing } else { phase };
+            self.end_if_orphaned(step);
+        }
+    }
+
+    /// Records that the COMMIT has failed before its verdict. The hold stays until the log has decided.
+    pub(super) fn outcome_open(&mut self, step: &mut Step<'_>) {
+        if let Some(hold) = &mut self.hold {
+            hold.phase = Phase::OutcomeOpen;
+            if hold.owner == ORPHAN_HOLDER && hold.has_journal() {
+                step.effects.push(Effect::HideChanges);
+            }
+        }
+    }
+
+    /// Makes the writer's transaction fail in any phase. The caller does this if it cannot capture what is written.
+    pub fn doom_writer(&mut self) {
+        if let Some(hold) = &mut self.hold {
+            hold.phase = Phase::Doomed;
+        }
+    }
+
+    /// Makes a transaction fail that has not reached its commit point, because the state that it builds on is outdated.
+    pub(super) fn doom(&mut self, step: &mut Step<'_>) {
+        if let Some(hold) = &mut self.hold
+            && hold.phase == Phase::Writing
+        {
+            hold.phase = Phase::Doomed;
+            step.effects.push(Effect::Doomed { pid: hold.pid });
+        }
+    }
+
+    /// Ends the hold, because the write lock is being released. Returns true if the daemon has to take the lock over
+    /// instead, because the transaction is undecided or the files have to be cleaned first.
+    pub(super) fn end_hold(&mut self, step: &mut Step<'_>) -> bool {
+        let Some(hold) = &mut self.hold else { return false };
+        if hold.is_undecided() {
+            hold.owner = ORPHAN_HOLDER;
+            if hold.phase == Phase::OutcomeOpen && hold.has_journal() {
+                step.effects.push(Effect::HideChanges);
+            }
+            return true;
+        }
+        if let Phase::Committed { index } = hold.phase {
+            self.visible = index;
+        }
+        let committed = hold.has_committed();
+        if hold.has_journal() && !committed && step.conditions.has_leftovers {
+            // The writer was killed, was refused or has rolled back half-way. Its journal must go before a reader can
+            // play it back over a later commit.
+            hold.owner = ORPHAN_HOLDER;
+            hold.phase = Phase::OutcomeOpen;
+            step.effects.push(Effect::RemoveChanges);
+            return true;
+        }
+        step.effects.push(Effect::EndWrite { pid: hold.pid, committed });
+        self.hold = None;
+        false
+    }
+
+    /// Begins a new hold for a writer that has kept its lock after a commit. Otherwise its next transaction would be
+    /// taken for a part of the previous one.
+    pub(super) fn write_again(&mut self, step: &mut Step<'_>) {
+        let Some(hold) = self.hold.filter(Hold::has_committed) else { return };
+        cov_mark::hit!(kept_lock_begins_a_new_hold);
+        self.end_hold(step);
+        let is_outdated = !self.queue.is_empty() || self.tail.is_refused();
+        let phase = if is_outdated { Phase::Doomed } else { Phase::Writing };
+        self.hold = Some(Hold { phase, since: step.conditions.now, ..hold });
+        step.effects.push(Effect::Changed);
+    }
+
+    /// Ends a hold that the daemon has taken over from an application, if it can be ended now.
+    pub(super) fn end_if_orphaned(&mut self, step: &mut Step<'_>) {
+        let Some(Hold { owner: ORPHAN_HOLDER, file, .. }) = self.hold else { return };
+        if !self.end_hold(step) {
+            self.locks.unlock_inherited(file);
+            self.after_release(step);
+        }
+    }
+
+    /// Whether a writer with a rollback journal has gone, and its changes are neither committed nor removed yet.
+    pub fn has_hidden_changes(&self) -> bool {
+        self.hold.as_ref().is_some_and(|hold| {
+            hold.owner == ORPHAN_HOLDER
+                && hold.has_journal()
+                && matches!(hold.phase, Phase::OutcomeOpen | Phase::Doomed)
+        })
+    }
+
+    /// Lets readers in after the changes of a departed writer have been hidden. Writers still wait for the verdict.
+    pub(super) fn changes_hidden(&mut self, step: &mut Step<'_>) {
+        if self.has_hidden_changes() {
+            self.locks.let_readers_past_inherited();
+            self.serve_waiting(step);
+        }
+    }
+
+    /// Ends the hold after the changes of a departed writer have been removed.
+    pub(super) fn changes_removed(&mut self, step: &mut Step<'_>) {
+        self.hold = None;
+        self.locks.unlock_inherited(LockFile::Database);
+        self.after_release(step);
     }
 }

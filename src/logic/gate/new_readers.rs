@@ -1,10 +1,11 @@
-//! How long an application waits before it may read a new database.
+//! Limits how long an application is kept from reading a new database.
 //!
 //! Many programs and nodes may start to use a new database at once. It still has a rollback journal, and the first
 //! statement of most programs is `PRAGMA journal_mode = wal`. SQLite runs that in a read transaction which becomes a
 //! write transaction (`sqlite3BtreeSetVersion`, btree.c). If RESERVED is refused, the statement fails at once, whatever
 //! the busy timeout is. If SHARED is refused, SQLite retries until the timeout. So a reader of a new database first
-//! waits for everything that a writer needs: no other users, the cluster's lock, and an empty queue.
+//! waits for everything that a writer needs: no other users, the leader's permission to write, and the transactions of
+//! other nodes. [`super::requests`] does that waiting, and asks [`NewReaders`] when to stop.
 
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ const WAIT_MAX: Duration = Duration::from_secs(2);
 /// After that, the program is not delayed again for this long.
 const PAUSE: Duration = Duration::from_secs(10);
 
-/// The programs that wait to read, and since when (since the node's start).
+/// The programs that wait to read a new database, each with the time at which it began, counted from the node's start.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct NewReaders(Vec<(Owner, Duration)>);
 
@@ -26,15 +27,16 @@ impl NewReaders {
     /// Whether this program may be kept waiting. The first call starts its time.
     pub fn may_wait(&mut self, owner: Owner, now: Duration) -> bool {
         self.0.retain(|(_, since)| now.saturating_sub(*since) < WAIT_MAX + PAUSE);
-        let waits = self.0.iter().find(|(waits, _)| *waits == owner).copied();
-        if waits.is_none() {
-            self.0.push((owner, now));
+        if let Some(&(_, since)) = self.0.iter().find(|(waiter, _)| *waiter == owner) {
+            return now.saturating_sub(since) < WAIT_MAX;
         }
-        waits.is_none_or(|(_, since)| now.saturating_sub(since) < WAIT_MAX)
+        self.0.push((owner, now));
+        true
     }
 
+    /// Forgets a program that has got its read lock.
     pub fn let_in(&mut self, owner: Owner) {
-        self.0.retain(|(waits, _)| *waits != owner);
+        self.0.retain(|(waiter, _)| *waiter != owner);
     }
 }
 

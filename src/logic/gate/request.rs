@@ -1,4 +1,8 @@
-//! Lock requests, and who makes them.
+//! A request for a byte-range lock on a database or its wal-index, and the owners that can hold such locks.
+//!
+//! The FUSE mount turns each `fcntl` lock call of an application into a [`LockRequest`], whose methods tell what SQLite
+//! means by it. The daemon takes locks in the same tables. Each of its jobs has an owner of its own, so the
+//! [gate](super::Gate), which decides on the requests, can see from a conflict what it would be waiting for.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,7 +17,7 @@ pub struct Owner(pub u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Handle(pub u64);
 
-/// Identifies a request until it is answered. The gate's owner assigns it.
+/// Identifies a request until it is answered. The gate's caller assigns it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RequestId(pub u64);
 
@@ -27,11 +31,11 @@ pub struct LockRequest {
     pub file: LockFile,
     pub range: ByteRange,
     pub kind: LockKind,
-    /// `F_SETLKW`: wait for it (for a limited time).
+    /// Whether the request is `F_SETLKW`, and so waits for the lock (for a limited time).
     pub wait: bool,
 }
 
-/// The lock that stands in the way of one asked for (`F_GETLK`).
+/// The answer to `F_GETLK`: a held lock that conflicts with the requested one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Conflict {
     pub range: ByteRange,
@@ -47,24 +51,24 @@ pub enum LockOwner {
     Daemon(u64),
 }
 
-/// Keeps the WAL and the wal-index alive when the last application leaves (Rule 3).
+/// Keeps the WAL and the wal-index alive when the last application leaves.
 pub(super) const WAL_HOLDER: LockOwner = LockOwner::Daemon(u64::MAX);
 /// Applies what other nodes committed.
 pub(super) const APPLIER: LockOwner = LockOwner::Daemon(u64::MAX - 1);
-/// Holds the write lock in place of an application that let go of it before its transaction was decided.
-pub(super) const HEIR: LockOwner = LockOwner::Daemon(u64::MAX - 2);
-/// Turns a new database to WAL.
+/// Holds the write lock in place of an application that released it before its transaction was decided.
+pub(super) const ORPHAN_HOLDER: LockOwner = LockOwner::Daemon(u64::MAX - 2);
+/// Switches a new database to WAL mode.
 pub(super) const CONVERTER: LockOwner = LockOwner::Daemon(u64::MAX - 3);
 /// Copies pages from the WAL into the database file. A database has one checkpoint at a time.
 pub(super) const CHECKPOINTER: LockOwner = LockOwner::Daemon(CHECKPOINT_SLOT);
 
-/// Keeps the pending commits in the WAL (Rule 203), and undoes the refused ones.
+/// Keeps checkpoints away from commits that are in the WAL but not yet in the Raft log, and undoes refused ones.
 pub(super) const TAIL_KEEPER: LockOwner = LockOwner::Daemon(u64::MAX - 5);
 
 /// The number under which the daemon's checkpoints take their locks.
 pub const CHECKPOINT_SLOT: u64 = u64::MAX - 4;
 
-/// The byte that is the write lock, by file.
+/// Returns the byte of `file` that SQLite uses as its write lock.
 pub fn write_byte(file: LockFile) -> u64 {
     match file {
         LockFile::Database => locks::RESERVED,
@@ -77,7 +81,7 @@ pub fn covers(range: ByteRange, byte: u64) -> bool {
 }
 
 impl LockRequest {
-    /// An unlock that the daemon makes for an application.
+    /// Creates an unlock request that the daemon makes on behalf of an application.
     pub fn unlock(handle: Handle, owner: Owner, file: LockFile, range: ByteRange) -> Self {
         Self { handle, owner, pid: 0, file, range, kind: LockKind::Unlock, wait: false }
     }

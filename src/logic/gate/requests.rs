@@ -1,37 +1,44 @@
-//! Lock requests of applications.
+//! Decides on the lock requests that applications make on one database.
 //!
-//! Most locks are granted or refused at once. A request that conflicts with one of the daemon's own locks waits,
-//! because the daemon holds them only briefly. The write lock needs the cluster's lock as well. Rule 15: the local lock
-//! comes first, then the cluster's, so that the node does not take the latter for a program that cannot write. The
-//! kernel's request waits for `lock_wait` at most. Then it is answered EAGAIN, while the leader keeps the node's place,
-//! and SQLite's busy timeout does the waiting (bounded-answer).
+//! These methods of the [`Gate`] handle [`Event::Lock`], [`Event::Unlock`] and their timers. They do no I/O, but push
+//! answers and other [`Effect`]s onto the current [`Step`]. A request takes one of three paths:
+//!
+//! - It is granted or refused at once, as most are. A conflict with another application is always a refusal.
+//! - It conflicts with one of the daemon's own locks, which are brief, and waits in `Gate::waiting`.
+//! - It is for the write lock, which also needs the *cluster lock*: the leader's permission for this node to write.
+//!   The request waits in `Gate::asking` until the node has that lock and the files have caught up with the Raft log.
+//!   The application then gets a [`Hold`], the record of its write transaction. Local conflicts are checked first, so
+//!   the node does not take the cluster lock for a program that cannot write anyway.
+//!
+//! No request may hang (bounded-answer), so a wait normally ends after `lock_wait` with EAGAIN. The leader keeps the
+//! node's place in its queue, and SQLite's busy handler does the rest of the waiting.
 
 use std::time::Duration;
 
 use super::cluster_lock::{ClusterLock, RESERVATION};
-use super::event::{Answer, Effect, Event, Mode};
+use super::event::{Answer, Effect, Event, Mode, Step};
 use super::exclusive_use::is_for_exclusive_use;
 use super::hold::Hold;
 use super::request::{LockOwner, LockRequest, RequestId, TAIL_KEEPER, covers, write_byte};
-use super::state::{Gate, Life, Waiting};
-use super::step::Step;
+use super::state::{Gate, Life, WaitingRequest};
 use crate::sqlite::locks;
 use litefs_py_base::ports::{LockFile, LockKind};
 
 impl Gate {
+    /// Handles a lock request according to what SQLite means by it.
     pub(super) fn lock(&mut self, id: RequestId, request: LockRequest, step: &mut Step<'_>) {
         if request.is_to_write() {
             self.ask_to_write(id, request, step);
-        } else if is_for_exclusive_use(request, step.at.mode) {
+        } else if is_for_exclusive_use(request, step.conditions.mode) {
             self.ask_for_exclusive_use(id, request, step);
         } else if self.shares_again(request) {
             self.share_again(id, request, step);
         } else if request.is_for_shm(locks::CKPT) {
             self.ask_to_checkpoint(id, request, step);
         } else if request.is_for_shm(locks::RECOVER) {
-            // Rule 3: the daemon alone repairs a wal-index, when its writer's lock is released.
+            // Only the daemon repairs a wal-index. It does so when the lock of the dead writer is released.
             step.answer(id, Answer::Busy);
-        } else if begins_to_read_new(request, step.at.mode) {
+        } else if begins_to_read_new(request, step.conditions.mode) {
             self.ask_to_read_new(id, request, step);
         } else if request.is_for_read_mark() {
             self.ask_to_read(id, request, step);
@@ -40,7 +47,7 @@ impl Gate {
         }
     }
 
-    /// A lock with no side effects.
+    /// Handles a request that needs nothing but the lock tables. It waits only if the daemon holds the conflicting lock.
     pub(super) fn try_or_wait(&mut self, id: RequestId, request: LockRequest, step: &mut Step<'_>) {
         if self.locks.restarts_beneath_a_checkpoint(request) {
             return step.answer(id, Answer::Busy);
@@ -51,7 +58,7 @@ impl Gate {
                 step.answer(id, Answer::Taken);
             }
             Err(LockOwner::App(_)) => step.answer(id, Answer::Busy),
-            // The daemon keeps the wal-index, so no application may rebuild it (Rule 3).
+            // Only the daemon initialises the wal-index, so no application gets the lock with which it would reset it.
             Err(LockOwner::Daemon(_)) if request.is_for_shm(locks::DMS) => {
                 step.answer(id, Answer::Busy);
             }
@@ -59,8 +66,9 @@ impl Gate {
         }
     }
 
+    /// Queues a request behind a lock of the daemon, for the usual time.
     pub(super) fn wait(&mut self, id: RequestId, request: LockRequest, step: &mut Step<'_>) {
-        self.wait_up_to(step.at.lock_wait, id, request, step);
+        self.wait_up_to(step.conditions.lock_wait, id, request, step);
     }
 
     pub(super) fn wait_up_to(
@@ -70,15 +78,15 @@ impl Gate {
         request: LockRequest,
         step: &mut Step<'_>,
     ) {
-        self.waiting.push(Waiting { id, request, deadline: step.at.now + time });
+        self.waiting.push(WaitingRequest { id, request, deadline: step.conditions.now + time });
         step.effects.push(Effect::After { time, event: Event::TimeIsUp { id } });
     }
 
-    /// Serves those that wait, first come first served.
+    /// Retries the requests that wait for a lock of the daemon, in the order of their arrival.
     pub(super) fn serve_waiting(&mut self, step: &mut Step<'_>) {
         for waiting in std::mem::take(&mut self.waiting) {
-            if let Some(LockOwner::Daemon(_)) = self.in_the_way(waiting.request, step.at.mode) {
-                // It keeps its place and its deadline.
+            if let Some(LockOwner::Daemon(_)) = self.blocker(waiting.request, step.conditions.mode) {
+                // The request keeps its place and its deadline.
                 self.waiting.push(waiting);
             } else {
                 self.lock(waiting.id, waiting.request, step);
@@ -86,16 +94,17 @@ impl Gate {
         }
     }
 
-    /// The owner that would stand in the way.
-    fn in_the_way(&self, request: LockRequest, mode: Mode) -> Option<LockOwner> {
+    /// Returns the owner of a lock that conflicts with the request, or `None` if it could be granted.
+    fn blocker(&self, request: LockRequest, mode: Mode) -> Option<LockOwner> {
         if is_for_exclusive_use(request, mode) {
-            self.locks.in_the_way_of_exclusive_use(request)
+            self.locks.blocker_of_exclusive_use(request)
         } else {
-            self.locks.in_the_way(request)
+            self.locks.blocker(request)
         }
     }
 
-    /// The write lock: byte 120 of the wal-index, or RESERVED, or all of them.
+    /// Handles a request for the write lock: byte 120 of the wal-index, RESERVED with a rollback journal, or all lock
+    /// bytes with `locking_mode=EXCLUSIVE`.
     pub(super) fn ask_to_write(
         &mut self,
         id: RequestId,
@@ -107,87 +116,92 @@ impl Gate {
         }
         let own = self.hold.filter(|hold| hold.owner == LockOwner::App(request.owner));
         if own.is_some_and(|hold| hold.has_journal() && request.file == LockFile::Shm)
-            && !step.at.has_leftovers
+            && !step.conditions.has_leftovers
         {
-            // One connection wants to write with a journal, and waits for the other that has opened the WAL.
+            // Two connections of one process: the one that holds RESERVED has changed nothing yet, and waits for the
+            // other, which has opened the WAL. So the first one's hold ends.
             self.end_hold(step);
         } else if own.is_some() {
             let answer = self.locks.try_lock(request).map_or(Answer::Busy, |()| Answer::Granted);
             return step.answer(id, answer);
         }
-        self.deferred_transactions.note_write_request(request.owner, step.at.now);
-        // The reader of a new database has had its turn before it was let in.
-        let may_go = step.at.mode.is_new() || self.fairness.may_go(request.owner, step.at.now);
-        if self.is_written() || !may_go {
-            self.fairness.refuse(request.owner, step.at.now);
+        self.deferred_transactions.note_write_request(request.owner, step.conditions.now);
+        // Fairness does not apply in a new database, where the program has already waited before it could read.
+        let may_take_lock = step.conditions.mode.is_new() || self.fairness.may_take_lock(request.owner, step.conditions.now);
+        if self.is_written() || !may_take_lock {
+            self.fairness.refuse(request.owner, step.conditions.now);
             if request.file == LockFile::Shm {
-                self.deferred_transactions.note_refusal(request.owner, step.at.now);
+                self.deferred_transactions.note_refusal(request.owner, step.conditions.now);
             }
             return step.answer(id, Answer::Taken);
         }
-        if step.at.closed || self.tail.is_refused() {
+        if step.conditions.closed || self.tail.is_refused() {
             return step.answer(id, Answer::Busy);
         }
-        match self.in_the_way(request, step.at.mode) {
+        match self.blocker(request, step.conditions.mode) {
             Some(LockOwner::Daemon(_)) => return self.wait(id, request, step),
             Some(LockOwner::App(_)) => return step.answer(id, Answer::Busy),
-            None if self.locks.another_checkpoints(request) => {
+            None if self.locks.is_another_checkpointing(request) => {
                 return step.answer(id, Answer::Busy);
             }
             None => {}
         }
-        self.ask_with_cluster(id, request, step);
+        self.wait_for_cluster_lock(id, request, step);
     }
 
-    /// Handles a request to read a new database ([`super::new_readers`]).
+    /// Handles a request to read a new database. The reader first waits for all that a writer needs, because its next
+    /// statement is usually `PRAGMA journal_mode = wal`, which cannot wait ([`super::new_readers`]).
     fn ask_to_read_new(&mut self, id: RequestId, request: LockRequest, step: &mut Step<'_>) {
-        let at = step.at;
-        let nobody_writes = self.life == Life::Deleted || at.closed || !at.in_touch;
-        if nobody_writes || !self.new_readers.may_wait(request.owner, at.now) {
+        let conditions = step.conditions;
+        let nobody_writes = self.life == Life::Deleted || conditions.closed || !conditions.in_touch;
+        if nobody_writes || !self.new_readers.may_wait(request.owner, conditions.now) {
             self.try_or_wait(id, request, step);
         } else if self.locks.others_use_database(request.owner) || self.is_written() {
             self.wait(id, request, step);
         } else {
-            self.ask_with_cluster(id, request, step);
+            self.wait_for_cluster_lock(id, request, step);
         }
     }
 
-    /// Grants the lock when this node has the cluster's, and the database is as far as the log was then.
-    fn ask_with_cluster(&mut self, id: RequestId, request: LockRequest, step: &mut Step<'_>) {
-        let now = step.at.now;
-        let time = step.at.lock_wait;
+    /// Makes this the request that waits for the cluster lock. It is answered at once if that is possible, and
+    /// otherwise the leader is asked.
+    fn wait_for_cluster_lock(&mut self, id: RequestId, request: LockRequest, step: &mut Step<'_>) {
+        let now = step.conditions.now;
+        let time = step.conditions.lock_wait;
         self.wanted = Some(now);
-        self.turn.ask(now);
-        self.asking = Some(Waiting { id, request, deadline: now + time });
-        if self.advance(step) {
+        self.turn.note_request(now);
+        self.asking = Some(WaitingRequest { id, request, deadline: now + time });
+        if self.try_answer_asking(step) {
             return;
         }
-        self.advance_when_applied(step);
+        self.wake_when_log_applied(step);
         step.effects.push(Effect::After { time, event: Event::TimeIsUp { id } });
-        self.ask_cluster(step);
+        self.request_cluster_lock(step);
     }
 
-    /// Answers the request that waits for the cluster's lock, if all that it needs is there. Returns whether
-    /// none waits now.
-    pub(super) fn advance(&mut self, step: &mut Step<'_>) -> bool {
-        let at = step.at;
-        let Some(Waiting { id, request, .. }) = self.asking else { return true };
-        // A refused lock can be retried, here or on another node. A COMMIT would be indeterminate.
-        if !at.in_touch {
+    /// Answers the request that waits for the cluster lock, if the node has that lock and the files have caught up.
+    /// Returns true if no request is waiting afterwards.
+    pub(super) fn try_answer_asking(&mut self, step: &mut Step<'_>) -> bool {
+        let conditions = step.conditions;
+        let Some(WaitingRequest { id, request, .. }) = self.asking else { return true };
+        // Without a quorum the request is left to time out. A refused lock can be retried, here or on another node,
+        // whereas a COMMIT would end with an unknown outcome.
+        if !conditions.in_touch {
             return false;
         }
-        let Some(held) = self.cluster.usable(at.term, at.now) else { return false };
+        let Some(held) = self.cluster.usable(conditions.term, conditions.now) else { return false };
         // A reader must not begin under a lock that is about to go back to the leader.
-        let ends_soon = held.recalled && !held.is_reserved(at.now + RESERVATION / 2);
+        let ends_soon = held.recalled && !held.is_reserved(conditions.now + RESERVATION / 2);
         if request.kind == LockKind::Shared && ends_soon {
             return false;
         }
-        // What the log has brought is queued first: with nothing queued, the database is as far as the log.
-        let is_shown = self.queue.is_empty() && self.applying.is_none() && !self.tail.is_refused();
-        if !is_shown || self.visible.max(at.applied) < held.index {
-            // With a rollback journal, the lock of the asker itself may stand in the way of what is queued.
+        // Each applied log entry is queued here first. So with an empty queue, the files are as far as the log.
+        let is_caught_up = self.queue.is_empty() && self.applying.is_none() && !self.tail.is_refused();
+        if !is_caught_up || self.visible.max(conditions.applied) < held.index {
+            // With a rollback journal, the requester's own SHARED lock keeps the queue from being applied. It has to
+            // be refused, so that it releases that lock.
             let blocks_itself =
-                !is_shown && at.mode != Mode::Wal && self.locks.reads_database(request.owner);
+                !is_caught_up && conditions.mode != Mode::Wal && self.locks.reads_database(request.owner);
             if blocks_itself {
                 self.asking = None;
                 step.answer(id, Answer::Busy);
@@ -195,7 +209,7 @@ impl Gate {
             return blocks_itself;
         }
         self.asking = None;
-        let is_exclusive = is_for_exclusive_use(request, at.mode);
+        let is_exclusive = is_for_exclusive_use(request, conditions.mode);
         let taken = if is_exclusive {
             self.locks.use_exclusively(request)
         } else {
@@ -206,39 +220,40 @@ impl Gate {
         } else if request.kind == LockKind::Shared {
             self.let_in_to_read_new(id, request, step);
         } else {
-            self.fairness.grant(request.owner, at.now);
+            self.fairness.grant(request.owner, conditions.now);
             let file = if is_exclusive { LockFile::Shm } else { request.file };
-            self.hold = Some(Hold { file, ..Hold::of(request, at.now) });
+            self.hold = Some(Hold { file, ..Hold::from_request(request, conditions.now) });
             step.effects.push(Effect::BeginWrite { id });
         }
         true
     }
 
-    /// Lets a reader in once everything that a writer needs is there. The cluster's lock stays reserved for a moment,
-    /// so that the reader can become a writer.
+    /// Lets the reader of a new database in. The cluster lock cannot be recalled for a moment, so that the reader can
+    /// become a writer.
     fn let_in_to_read_new(&mut self, id: RequestId, request: LockRequest, step: &mut Step<'_>) {
         self.new_readers.let_in(request.owner);
-        // The node that wrote it last may not have turned it to WAL. This one does, as soon as nobody uses it.
-        self.wrote_here |= step.at.mode != Mode::Empty;
+        // The node that wrote last may not have switched the database to WAL mode. This one will, once it is unused.
+        self.wrote_here |= step.conditions.mode != Mode::Empty;
         if let ClusterLock::Held(held) = &mut self.cluster
             && !held.recalled
         {
-            held.reserved_until = step.at.now + RESERVATION;
+            held.reserved_until = step.conditions.now + RESERVATION;
         }
         step.answer(id, Answer::Granted);
     }
 
-    /// The writer does not begin after all: its capture could not begin, or the daemon is restarting.
+    /// Takes the write lock back, because the daemon could not begin to capture the writes or is restarting.
     pub(super) fn write_failed(&mut self, request: LockRequest) {
         self.hold = None;
         self.locks.unlock(request);
     }
 
+    /// Handles the timer of the request `id`, and refuses the request if it is still waiting.
     pub(super) fn time_is_up(&mut self, id: RequestId, step: &mut Step<'_>) {
-        let now = step.at.now;
+        let now = step.conditions.now;
         self.admit_waiting_readers(step);
-        // A request that began to wait anew has a later deadline.
-        let is_over = |waiting: &mut Waiting| waiting.id == id && waiting.deadline <= now;
+        // The deadline is checked because a request that has begun another wait has a later one than this timer.
+        let is_over = |waiting: &mut WaitingRequest| waiting.id == id && waiting.deadline <= now;
         if self.waiting.extract_if(.., is_over).count() > 0 {
             step.answer(id, Answer::Busy);
         } else if let Some(over) = self.asking.take_if(is_over) {
@@ -247,10 +262,10 @@ impl Gate {
         }
     }
 
-    /// The program will retry, and keeps its place. If it is known to retry late, the cluster's lock is requested
-    /// shortly before that, instead of being kept meanwhile.
+    /// Keeps the place of a program whose wait for the cluster lock has timed out, because it will retry. If it is
+    /// known to retry late, the lock is requested shortly before that, instead of being kept meanwhile.
     fn refuse_for_now(&mut self, request: LockRequest, step: &mut Step<'_>) {
-        self.fairness.refuse(request.owner, step.at.now);
+        self.fairness.refuse(request.owner, step.conditions.now);
         self.fairness.expect_at_once(request.owner);
         if let Some(pause) = self.fairness.pause(request.owner) {
             let time = pause.saturating_sub(RESERVATION);
@@ -258,20 +273,21 @@ impl Gate {
         }
     }
 
+    /// Requests the cluster lock ahead of the retry that [`Self::refuse_for_now`] expects.
     pub(super) fn ask_ahead(&mut self, step: &mut Step<'_>) {
         if !self.is_written() {
-            self.wanted = Some(step.at.now);
-            self.ask_cluster(step);
+            self.wanted = Some(step.conditions.now);
+            self.request_cluster_lock(step);
         }
     }
 
-    /// The daemon checkpoints for an application that wants to, with a SQLite that has no WAL-reset bug and after
-    /// syncing the log's mark, so that the file does not get ahead of the log (Rule 10). Then the application finds
-    /// nothing to do.
+    /// Handles a request for the checkpoint lock, by running the daemon's own checkpoint first. The application then
+    /// finds nothing to do. The daemon's SQLite is free of the WAL-reset bug, and the daemon first syncs the Raft log's
+    /// commit mark, so that the database file never gets ahead of what the log would replay.
     fn ask_to_checkpoint(&mut self, id: RequestId, request: LockRequest, step: &mut Step<'_>) {
-        // A writer in the same process also prevents it, because all threads of a process are one owner.
-        // The daemon's checkpoint first waits for the end of the tail.
-        let is_taken = self.locks.in_the_way(request).is_some_and(|owner| owner != TAIL_KEEPER);
+        // A writer in the same process also prevents a checkpoint, because all threads of a process are one owner.
+        // The lock that protects write-behind commits does not: the daemon's checkpoint waits for the log to have them.
+        let is_taken = self.locks.blocker(request).is_some_and(|owner| owner != TAIL_KEEPER);
         if is_taken || self.hold.is_some() {
             step.answer(id, Answer::Busy);
         } else {
@@ -279,6 +295,7 @@ impl Gate {
         }
     }
 
+    /// Answers the request for the checkpoint lock after the daemon's checkpoint.
     pub(super) fn checkpointed(
         &mut self,
         id: RequestId,
@@ -290,7 +307,7 @@ impl Gate {
         step.answer(id, if granted { Answer::Granted } else { Answer::Busy });
     }
 
-    /// An unlock, or what a close does (`F_UNLCK` of everything).
+    /// Handles an unlock. Closing a file arrives here too, as `F_UNLCK` of all bytes.
     pub(super) fn unlock(&mut self, request: LockRequest, step: &mut Step<'_>) {
         let is_exclusive = self.locks.is_exclusive_user(request.owner);
         let ends_hold = self.hold.as_ref().filter(|hold| {
@@ -300,17 +317,23 @@ impl Gate {
                 && file == request.file
                 && covers(request.range, byte)
         });
-        let file = ends_hold.map(|hold| hold.file);
-        // Rule 2: what the writer committed becomes visible before the byte is free.
-        let inherited = file.filter(|_| self.end_hold(step));
+        // The hold ends first, so that what the writer committed becomes visible before the lock is free. If its
+        // transaction is undecided, the daemon inherits the lock.
+        let inherited = if let Some(&Hold { file, .. }) = ends_hold
+            && self.end_hold(step)
+        {
+            Some(file)
+        } else {
+            None
+        };
         self.locks.unlock(request);
         if request.file == LockFile::Database && !self.locks.reads_database(request.owner) {
-            self.deferred_transactions.note_close(request.owner, step.at.now);
+            self.deferred_transactions.note_close(request.owner, step.conditions.now);
         }
         if let Some(file) = inherited {
             self.locks.inherit(file);
         }
-        let is_gone = |waiting: &mut Waiting| {
+        let is_gone = |waiting: &mut WaitingRequest| {
             waiting.request.owner == request.owner && request.range.end == u64::MAX
         };
         if let Some(gone) = self.asking.take_if(is_gone) {
@@ -319,8 +342,8 @@ impl Gate {
         self.after_release(step);
     }
 
-    /// How long the answer to an unlock or the refusal of a lock is delayed ([`super::retry_queue`]). Call it once,
-    /// after the step.
+    /// Returns how long to delay the answer to an unlock or the refusal of a lock, which slows down the retries of
+    /// refused programs ([`super::fairness::RetryQueue`]). Call it once for each request, after the step.
     pub fn delay_of_answer(&mut self, request: LockRequest, now: Duration) -> Duration {
         let owner = request.owner;
         let is_unlock = request.kind == LockKind::Unlock;
@@ -328,8 +351,9 @@ impl Gate {
             LockFile::Database => !self.locks.has_any(LockFile::Database, owner),
             LockFile::Shm => is_unlock,
         };
-        // A program that is refused SHARED has nothing to unlock.
-        if !has_let_go || (is_unlock && !self.fairness.lets_go(owner)) {
+        // The delay goes on the first unlock after a refusal. A program that is refused SHARED has nothing to unlock,
+        // so there the refusal itself is delayed.
+        if !has_let_go || (is_unlock && !self.fairness.note_unlock(owner)) {
             return Duration::ZERO;
         }
         let delay = self.retry_queue.join(now);
@@ -339,28 +363,28 @@ impl Gate {
 
     /// Resumes everything that can go on after a lock was released or an entry was applied.
     pub(super) fn after_release(&mut self, step: &mut Step<'_>) {
-        self.keep_wal(step.at.mode);
+        self.keep_wal(step.conditions.mode);
         self.undo_if_free(step);
         // This comes before the waiting requests, which are served only one at a time while the database has a journal.
         self.convert_if_unused(step);
         self.admit_waiting_readers(step);
         self.serve_waiting(step);
         if self.hold.is_none() && !self.converting {
-            self.give_back_if_recalled(step);
+            self.release_if_recalled(step);
             if !self.queue.is_empty() && self.applying.is_none() {
                 step.effects.push(Effect::Apply);
             }
-            self.advance(step);
+            self.try_answer_asking(step);
             if self.asking.is_some() && self.cluster == ClusterLock::None {
-                self.ask_cluster(step);
+                self.request_cluster_lock(step);
             }
         }
         step.effects.push(Effect::Changed);
     }
 }
 
-/// SQLite takes PENDING before SHARED, for a moment (`unixLock`, `os_unix.c`). Until then it holds
-/// nothing that keeps the database from catching up.
+/// Whether this is the first lock of a reader of a new database. SQLite takes PENDING for a moment before SHARED
+/// (`unixLock`, `os_unix.c`). Until then it holds nothing that keeps the database from catching up.
 fn begins_to_read_new(request: LockRequest, mode: Mode) -> bool {
     request.file == LockFile::Database
         && request.kind == LockKind::Shared

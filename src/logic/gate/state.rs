@@ -1,27 +1,37 @@
-//! The state of the gate, and the queries on it.
+//! The state of the [`Gate`], which decides who may use one database on this node, and the queries on that state.
+//!
+//! Two kinds of writers compete for the database's files: local applications, whose SQLite locks arrive through the
+//! FUSE mount, and the daemon, which applies the transactions that other nodes have committed to the Raft log. The
+//! gate is a pure state machine, and the sibling modules have its transitions. These terms recur:
+//!
+//! - A *hold* is the time for which one application has the local write lock. It is *doomed* if its transaction must
+//!   fail.
+//! - The *cluster lock* is the leader's permission for this node to write the database.
+//! - A *pending* commit has returned to its writer before the log has accepted it (write-behind).
+//! - An *incarnation* is one life of a database name, from its creation to its deletion.
+//! - A *barrier* is a call that waits until readers on this node see everything that was committed before it.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::cluster_lock::ClusterLock;
+use super::cluster_lock::{ClusterLock, Turn};
 use super::deferred_transactions::DeferredTransactions;
-use super::fairness::Fairness;
+use super::fairness::{Fairness, RetryQueue};
 use super::file_locks::FileLocks;
 use super::hold::Hold;
 use super::new_readers::NewReaders;
 use super::request::{LockRequest, Owner, RequestId};
-use super::retry_queue::RetryQueue;
-use super::turn::Turn;
 use crate::cluster::{Payload, Ticket};
 use litefs_py_base::{EntryId, Incarnation, Position};
 
-/// What the WAL has beyond its last committed frame.
+/// The state of the pending commits, whose frames follow the last committed one in the WAL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Tail {
+    /// There are no pending commits.
     Empty,
-    /// The commits up to this frame wait for their verdict.
+    /// The commits up to this frame wait for the log to accept or refuse them.
     Pending {
         last_frame: u32,
     },
@@ -37,18 +47,19 @@ impl Tail {
     }
 }
 
-/// The stages of a database on this node.
+/// The stage of a database's life cycle on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+// RENAME Life -> LifeStage
 pub enum Life {
     /// The log is being replayed into the files, and no application may open them. Once the node wants to serve, only
     /// the entries up to `until` are replayed. Later ones are applied beneath the applications.
     Replaying {
         until: Option<u64>,
     },
-    /// Applications may open it.
+    /// Applications may open the database.
     Serving,
-    /// The files were damaged, and are not fetched yet. Nobody is served a damaged page meanwhile (Rule 13). `bytes` is
-    /// their former size.
+    /// The files were damaged, and have not been fetched from another node yet. Nobody can read them meanwhile, so no
+    /// damaged page is served. `bytes` is their former size.
     Lost {
         bytes: u64,
     },
@@ -60,24 +71,26 @@ pub enum Life {
 pub struct Queued {
     pub entry: EntryId,
     pub incarnation: Incarnation,
+    /// The transaction number and checksum of the database after this transaction.
     pub new: Position,
     /// The page size in bytes.
     pub page_size: u32,
+    /// The changed pages, or a reference to them.
     pub payload: Payload,
-    /// When the log had applied it, since the node's start.
+    /// When this node applied the log entry, counted from the node's start.
     pub since: Duration,
 }
 
 /// A lock request that waits for its answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub(super) struct Waiting {
+pub(super) struct WaitingRequest {
     pub id: RequestId,
     pub request: LockRequest,
-    /// Since the node's start.
+    /// When the request times out, counted from the node's start.
     pub deadline: Duration,
 }
 
-/// The daemon changes the files.
+/// The change that the daemon is making to the files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(super) enum Applying {
     /// The entry `index`, which the log applied at `since`, counted from the node's start.
@@ -93,7 +106,7 @@ pub enum SnapshotLock {
     Taken { serving: bool },
     /// An application holds the write lock, or the daemon is at work.
     Busy { pid: Option<u32> },
-    /// The database was deleted, or the queue has begun another incarnation.
+    /// The database was deleted, or the queued transactions have begun another incarnation.
     Gone,
 }
 
@@ -104,20 +117,20 @@ pub enum SnapshotLock {
 ///
 /// # Life cycle
 ///
-/// 1. A new gate is [`Life::Replaying`]. Entries pass through its queue, and no application may open the database.
-/// 2. [`Self::serve`] makes it [`Life::Serving`], and so does [`Self::resume`] with the locks of the previous daemon.
-///    From then on, holds of local writers alternate with the application of queued entries.
-/// 3. During the replay, [`Self::lose`] makes it [`Life::Lost`] if the files are damaged. An installed snapshot leads back
-///    to the replay.
-/// 4. [`Life::Deleted`] is the end. Applications keep their open files, but none gets the write lock again.
+/// 1. A new gate is [`LifeStage::Replaying`]. Entries pass through its queue, and no application may open the database.
+/// 2. [`Self::serve`] makes it [`LifeStage::Serving`], and so does [`Self::resume`] with the locks of the previous
+///    daemon. From then on, holds of local writers alternate with the application of queued entries.
+/// 3. During the replay, [`Self::mark_lost`] makes it [`LifeStage::Lost`] if the files are damaged. An installed
+///    snapshot leads back to the replay.
+/// 4. [`LifeStage::Deleted`] is the end. Applications keep their open files, but none gets the write lock again.
 ///
 /// # Invariants
 ///
 /// - There is at most one hold, and at most one request that waits for the cluster's lock.
 /// - An application gets a hold only while the node has the cluster's lock in the present term, nothing is queued, and
 ///   the files have every entry from before that lock was granted.
-/// - The daemon begins to apply an entry only while there is no hold and no tail. An entry that arrives earlier dooms a
-///   writer that has not reached its commit point.
+/// - The daemon begins to apply an entry only while there is no hold and no pending commit. An entry that arrives
+///   earlier dooms a writer that has not begun to commit.
 /// - A hold whose transaction is undecided outlives its application. The daemon keeps it until the log has decided.
 /// - The queue is in the order of the log.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -125,19 +138,19 @@ pub struct Gate {
     pub life: Life,
     /// The incarnation of the last commit. It is `None` while the database is only a file on this node.
     pub incarnation: Option<Incarnation>,
-    /// The last entry of this database that a new reader sees. Only that counts as applied, so that no read after a
-    /// barrier is stale (Rule 18).
+    /// The index of the last log entry of this database that a new reader sees. Only that counts as applied, so that no
+    /// read after a barrier is stale.
     pub visible: u64,
     pub hold: Option<Hold>,
     pub tail: Tail,
     pub cluster: ClusterLock,
-    /// Committed by other nodes, and not in the files yet.
+    /// The transactions that other nodes have committed, and that are not in the files yet.
     pub queue: VecDeque<Queued>,
     pub(super) locks: FileLocks,
     /// Requests that wait for the daemon to release something, in the order in which they came.
-    pub(super) waiting: Vec<Waiting>,
-    /// The one request that waits for the cluster's lock.
-    pub(super) asking: Option<Waiting>,
+    pub(super) waiting: Vec<WaitingRequest>,
+    /// The one request that waits for the cluster lock, or for the files to catch up with the log.
+    pub(super) asking: Option<WaitingRequest>,
     pub(super) fairness: Fairness,
     pub(super) retry_queue: RetryQueue,
     pub(super) turn: Turn,
@@ -145,19 +158,20 @@ pub struct Gate {
     pub(super) deferred_transactions: DeferredTransactions,
     /// When an application last asked for the write lock, since the node's start.
     pub(super) wanted: Option<Duration>,
-    /// A recall that overtook the grant it is about.
+    /// The ticket of a request for the cluster lock whose recall has arrived before the lock itself.
     pub(super) recalled_early: Option<Ticket>,
     pub(super) applying: Option<Applying>,
-    /// The daemon is switching the database to WAL mode.
+    /// Whether the daemon is switching the database to WAL mode.
     pub(super) converting: bool,
-    /// The last transaction was made on this node, so this node switches the database to WAL mode.
+    /// Whether the last transaction was made on this node, which is then the one to switch a new database to WAL mode.
     pub(super) wrote_here: bool,
-    /// The daemon has its own locks of the WAL, so no application is the last one and removes the wal-index (Rule 3).
+    /// Whether the daemon has its permanent lock on the wal-index, with which no application is the last user and
+    /// removes it.
     pub(super) keeps_wal: bool,
 }
 
 impl Gate {
-    /// `visible` is the last entry that the files hold.
+    /// Creates the gate of a database whose files hold the log up to the entry `visible`.
     pub fn new(incarnation: Option<Incarnation>, visible: u64) -> Self {
         Self {
             life: Life::Replaying { until: None },
@@ -188,17 +202,18 @@ impl Gate {
         &self.locks
     }
 
-    /// The applications whose locks have changed since the last call.
+    /// Returns the applications whose locks have changed since the last call.
     pub fn take_changed_owners(&mut self) -> BTreeSet<Owner> {
         self.locks.take_changed_owners()
     }
 
-    /// The daemon changes the files just now.
+    /// Whether the daemon is changing the files.
     pub fn is_applying(&self) -> bool {
         self.applying.is_some()
     }
 
-    /// Whether an application writes, or is about to.
+    /// Whether there is a hold, or a request that waits for the cluster lock.
+    // RENAME is_written -> has_writer
     pub fn is_written(&self) -> bool {
         self.hold.is_some() || self.asking.is_some()
     }
@@ -220,6 +235,7 @@ impl Gate {
     }
 
     /// Whether this is an empty file that this node created, with no commit finished or in progress.
+    // RENAME is_only_here -> is_local_only
     pub fn is_only_here(&self) -> bool {
         self.incarnation.is_none()
             && self.queue.is_empty()
@@ -227,14 +243,16 @@ impl Gate {
             && !self.hold.as_ref().is_some_and(Hold::is_undecided)
     }
 
-    /// Whether a new reader sees everything up to the entry of this index, so that a barrier may return (Rule 18). A
-    /// lost database is shown to nobody until it is whole.
+    /// Whether a new reader sees everything up to the entry `index`, so that a barrier may return. That is always true
+    /// of a deleted or lost database, which no new reader can open.
+    // RENAME shows -> is_visible_up_to
     pub fn shows(&self, index: u64) -> bool {
         if matches!(self.life, Life::Deleted | Life::Lost { .. }) {
             return true;
         }
         let is_queued = self.queue.front().is_some_and(|next| next.entry.index <= index);
-        // Nobody else can read a database that one application has to itself.
+        // A commit is invisible until its writer unlocks. That does not matter if the writer has the database to
+        // itself, because nobody else can read it.
         let is_unpublished = self.hold.as_ref().is_some_and(|hold| {
             matches!(hold.phase, super::hold::Phase::Committed { index: at } if at <= index)
                 && !self.writes_alone(hold)
@@ -247,7 +265,8 @@ impl Gate {
         !is_queued && !is_unpublished && !is_applied_now && !self.tail.is_refused()
     }
 
-    /// When the log applied the oldest entry that is not shown yet, counted from the node's start.
+    /// Returns when this node applied the oldest log entry that the files still lack, counted from the node's start, or
+    /// `None` if they lack none.
     pub fn behind_since(&self) -> Option<Duration> {
         match self.applying {
             Some(Applying::Entry { since, .. }) => Some(since),

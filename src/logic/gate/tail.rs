@@ -1,15 +1,17 @@
-//! Commits that have returned before the log has them. Their frames are the *tail* of the WAL.
+//! The [`Gate`]'s handling of *pending* commits, which have returned to their writers before the Raft log has them
+//! (write-behind). Their frames are the *tail* of the WAL.
 //!
-//! Rule 203: the daemon holds the checkpoint lock for as long as there is a tail. So the database file gets only committed
-//! frames, the WAL is not restarted, and no program gets the database to itself.
+//! The daemon holds the checkpoint lock for as long as there is a tail. So the database file gets only committed
+//! frames, the WAL is not restarted, and no program gets the database to itself. Otherwise the file could get ahead of
+//! the log, or a pending frame could be overwritten before it is sent.
 
-use super::event::Effect;
+use super::event::{Effect, Step};
 use super::hold::Phase;
 use super::state::{Gate, Life, Tail};
-use super::step::Step;
 
 impl Gate {
     /// Whether the writer's transaction may become pending, as far as this database is concerned.
+    // RENAME may_pend -> may_become_pending
     pub fn may_pend(&self) -> bool {
         let shares_wal = self.hold.is_some_and(|hold| {
             hold.phase == Phase::Writing && !hold.has_journal() && !self.writes_alone(&hold)
@@ -21,7 +23,8 @@ impl Gate {
             && self.locks.may_keep_tail()
     }
 
-    pub(super) fn pend(&mut self, last_frame: u32, step: &Step<'_>) {
+    /// Adds the writer's transaction, which ends with `last_frame`, to the tail.
+    pub(super) fn add_pending_commit(&mut self, last_frame: u32, step: &Step<'_>) {
         self.keep_tail(last_frame);
         self.continue_turn(step);
         if let Some(hold) = &mut self.hold {
@@ -41,6 +44,8 @@ impl Gate {
         }
     }
 
+    /// Records that the entry `index` has committed the tail up to `last_frame`. If that includes the transaction of
+    /// the present writer, it becomes visible only when that writer unlocks.
     pub(super) fn tail_committed(&mut self, last_frame: u32, index: u64, step: &mut Step<'_>) {
         let is_whole = self.tail == Tail::Pending { last_frame };
         match self.hold.as_mut().filter(|hold| is_whole && hold.has_pending_commit()) {
@@ -54,7 +59,7 @@ impl Gate {
         self.after_release(step);
     }
 
-    /// Rule 205: nothing may build on the tail, and a COMMIT that has not returned fails.
+    /// Records that the log has refused the tail. Nothing may build on it, so a COMMIT that has not returned fails.
     pub(super) fn tail_refused(&mut self, step: &mut Step<'_>) {
         cov_mark::hit!(tail_is_refused);
         self.tail = Tail::Refused;
@@ -66,6 +71,7 @@ impl Gate {
         self.after_release(step);
     }
 
+    /// Starts to undo a refused tail if nobody is writing.
     pub(super) fn undo_if_free(&mut self, step: &mut Step<'_>) {
         let is_due = self.tail == Tail::Refused && self.hold.is_none() && self.applying.is_none();
         if is_due && self.life != Life::Deleted && self.locks.lock_to_undo() {

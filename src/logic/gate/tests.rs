@@ -1,4 +1,4 @@
-//! Single steps. All their orders are searched by `tests/model`.
+//! Tests of single steps of the gate. `tests/model` searches all their orders.
 
 use std::time::Duration;
 
@@ -115,7 +115,7 @@ fn the_lock_of_a_killed_application_is_free_when_its_transaction_is_refused() {
     }
 }
 
-/// Rule 1, Rule 8: with a rollback journal the files are cleaned before anybody writes again.
+/// With a rollback journal, the files are cleaned before anybody writes again.
 #[test]
 fn what_a_killed_writer_left_is_removed_first() {
     let mode = Mode::Rollback;
@@ -130,7 +130,7 @@ fn what_a_killed_writer_left_is_removed_first() {
     assert_eq!(gate.hold, None);
 }
 
-/// Rule 1: a writer with a stale cache must not overwrite another node's commit.
+/// A writer with a stale cache must not overwrite another node's commit.
 #[test]
 fn a_writer_is_doomed_by_another_nodes_commit_and_nothing_is_applied_beneath_it() {
     let mut gate = written(Mode::Wal);
@@ -146,7 +146,7 @@ fn a_writer_is_doomed_by_another_nodes_commit_and_nothing_is_applied_beneath_it(
     assert!(gate.shows(2) && gate.visible == 2);
 }
 
-/// Rule 15: two busy nodes must not take the lock from each other before either has written.
+/// Two busy nodes must not take the lock from each other before either has written.
 #[test]
 fn a_recalled_lock_goes_back_after_its_reservation() {
     let mut gate = written(Mode::Wal);
@@ -165,7 +165,7 @@ fn only_a_writer_without_a_pause_keeps_a_recalled_lock_and_only_for_its_turn() {
     let keeps = |asks_us, commits_us| {
         let us = Duration::from_micros;
         let length = Duration::from_millis(16);
-        let mut turn = super::turn::Turn::default();
+        let mut turn = super::cluster_lock::Turn::default();
         turn.begin(us(0), length);
         turn.commit(us(1000), length);
         turn.ask(us(asks_us));
@@ -236,7 +236,7 @@ fn opened(bytes: &[u64]) -> Gate {
     gate
 }
 
-/// Rule 21: `locking_mode=EXCLUSIVE` writes as byte 120 does, and SQLite gives its read lock back at once.
+/// `locking_mode=EXCLUSIVE` writes as byte 120 does, and SQLite gives its read lock back at once.
 #[test]
 fn exclusive_use_keeps_the_clusters_lock_until_it_ends() {
     for bytes in [&[][..], &[locks::DMS, locks::READ0 + 1]] {
@@ -260,7 +260,7 @@ fn exclusive_use_keeps_the_clusters_lock_until_it_ends() {
     }
 }
 
-/// Rule 21: between the end of the WAL and the last lock nothing is appended to it.
+/// Between the end of the WAL and the last lock, nothing is appended to it.
 #[test]
 fn nothing_is_applied_while_an_application_ends_the_wal() {
     let mut gate = opened(&[locks::DMS]);
@@ -303,7 +303,7 @@ fn ending_the_wal_does_not_wait_for_a_reader_of_the_daemon() {
     assert_eq!(answers(&refused), [Answer::Busy]);
 }
 
-/// Rule 1, for an application that does not unlock between its transactions.
+/// An application that does not unlock between its transactions has a stale cache too.
 #[test]
 fn exclusive_use_is_doomed_by_another_nodes_commit_between_two_transactions() {
     let mut gate = written_alone();
@@ -341,7 +341,7 @@ fn a_checkpoint_of_the_daemon_does_not_read_beside_exclusive_use() {
     assert!(gate.locks().is_read_beside());
 }
 
-/// Rule 20: the holder empties or ends its WAL meanwhile.
+/// The log would not know the base of the next transaction. The holder empties or ends its WAL meanwhile.
 #[test]
 fn no_transaction_follows_one_whose_outcome_is_open() {
     let mut gate = written_alone();
@@ -478,7 +478,7 @@ fn lock_to_checkpoint(gate: &mut Gate) -> bool {
 }
 
 #[test]
-fn rule_203_a_checkpoint_and_a_tail_exclude_each_other() {
+fn a_checkpoint_and_a_tail_exclude_each_other() {
     let mut gate = with_tail();
     unlock_writer(&mut gate);
     gate.step(&at(Mode::Wal), Event::TailCommitted { last_frame: 2, index: 2 });
@@ -491,7 +491,7 @@ fn rule_203_a_checkpoint_and_a_tail_exclude_each_other() {
 }
 
 #[test]
-fn rule_205_a_refused_tail_is_undone_before_anything_else_is_applied() {
+fn a_refused_tail_is_undone_before_anything_else_is_applied() {
     cov_mark::check!(tail_is_refused);
     let mut gate = with_tail();
     gate.step(&at(Mode::Wal), queued(2));
@@ -503,7 +503,7 @@ fn rule_205_a_refused_tail_is_undone_before_anything_else_is_applied() {
 }
 
 #[test]
-fn rule_205_nothing_is_applied_on_top_of_a_pending_commit() {
+fn nothing_is_applied_on_top_of_a_pending_commit() {
     let mut gate = with_tail();
     unlock_writer(&mut gate);
     gate.step(&at(Mode::Wal), queued(2));
@@ -511,7 +511,7 @@ fn rule_205_nothing_is_applied_on_top_of_a_pending_commit() {
 }
 
 #[test]
-fn rule_210_the_commit_of_a_writer_that_dies_in_its_sync_stays_invisible_until_the_verdict() {
+fn the_commit_of_a_writer_that_dies_in_its_sync_stays_invisible_until_the_verdict() {
     let accepted = Event::TailCommitted { last_frame: 3, index: 2 };
     for (verdict, committed) in [(accepted, true), (Event::TailRefused, false)] {
         let mut gate = with_tail();
@@ -524,7 +524,7 @@ fn rule_210_the_commit_of_a_writer_that_dies_in_its_sync_stays_invisible_until_t
 }
 
 #[test]
-fn rule_209_the_next_transaction_under_a_kept_lock_ends_the_last_one() {
+fn the_next_transaction_under_a_kept_lock_ends_the_last_one() {
     cov_mark::check!(kept_lock_begins_a_new_hold);
     let mut gate = written(Mode::Wal);
     gate.step(&at(Mode::Wal), Event::Committed { incarnation: LIFE, index: 2 });

@@ -58,9 +58,9 @@ fn each_end_of_a_journal_is_the_commit_point() {
         // VACUUM truncates the database after the commit point, and the journal's size limit is applied after it too.
         assert_eq!(capture.db_truncate(2048), JournalEvent::Pass);
         assert_eq!(capture.journal_truncate(100), JournalEvent::Pass);
-        // Rule 20: the log would not know the base of a second transaction.
+        // The log would not know the base of a second transaction.
         assert_eq!(capture.db_write(0, &[1]), JournalEvent::Refuse(Refusal::SecondTransaction));
-        // Rule 8: a journal without a changed page must not become a transaction.
+        // A journal without a changed page must not become a transaction.
         assert_eq!(end(&mut live()), JournalEvent::Empty);
     }
     assert_eq!(begin().journal_unlink(), JournalEvent::Empty);

@@ -97,7 +97,7 @@ fn the_last_frame_of_each_page_counts() {
 
 type Act = fn(&mut Hold) -> Result<WalEvent, CaptureError>;
 
-/// Rule 20: the log would not know the base of a second transaction in the same hold.
+/// The log would not know the base of a second transaction in the same hold.
 #[test]
 fn after_the_commit_only_the_commit_frame_may_come_again() {
     cov_mark::check!(second_transaction_is_refused);

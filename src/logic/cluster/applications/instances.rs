@@ -1,10 +1,17 @@
-//! The instances of an application that runs on every machine, and the entries of the log that change them.
+//! The replicated state of an application that runs on every machine, and the log entries that change it.
 //!
-//! Each machine has a grant of its own, with an epoch and a lease. No grant keeps another node from writing, but a node
-//! whose grant has expired is fenced until its guard reports that the instance is gone.
+//! An *instance* is the application's processes on one machine. The *guard*, which supervises them there, may run them
+//! only while it has a [`Grant`] from the leader, and has to keep renewing that. Here each machine has a grant of its
+//! own, and all of them may write. But a node whose grant has expired is *fenced*: its writes are refused until its
+//! guard reports that the instance is gone.
 //!
-//! One instance is the *active* one. It has the floating address, and the services that run once. It stays so until its
-//! grant ends, so the lease that keeps one instance from outliving its grant also keeps two from being active.
+//! One instance is the *active* one. It has the floating IP address, and the services that run only once. It stays
+//! active until its grant ends, so the lease that keeps an instance from outliving its grant also keeps two from being
+//! active.
+//!
+//! A *definition* describes what the machines run, and a *release* is one change of it. A release may have a *release
+//! command*, such as a migration, which only its first instance runs. The leader's scheduler proposes each
+//! [`InstanceStep`], and every node applies it here.
 //!
 //! The order of all fields and variants in this file is part of the formats of the log and of the state.
 
@@ -21,9 +28,10 @@ use litefs_py_base::{NodeId, TransactionId};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum InstanceGoal {
     Run,
-    /// It has to answer its open requests, and release its grant.
+    /// The instance has to answer its open requests, and release its grant.
     Stop,
-    /// Its release was taken back during its trial, so it has to release its grant without getting a client.
+    /// The instance's definition has been replaced for all machines at once, as when a release fails its first check.
+    /// It has to release its grant without getting another client.
     Reject,
 }
 
@@ -40,8 +48,9 @@ pub struct Instance {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Instances {
     pub by_node: BTreeMap<NodeId, Instance>,
+    /// The node of the active instance.
     pub active: Option<NodeId>,
-    /// The node whose turn it is to replace its instance by one of the present definition.
+    /// The node that is replacing its instance by one of the present definition. One node does so at a time.
     pub turn: Option<NodeId>,
     /// The number of the last release of which an instance has been ready.
     pub(super) proven_release: u64,
@@ -50,7 +59,7 @@ pub struct Instances {
 /// A change that concerns the instance of one node.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum InstanceStep {
-    /// Lets the node start an instance, which writes from this transaction on.
+    /// Lets the node start an instance, whose writes are accepted from the transaction `first` on.
     Grant {
         first: TransactionId,
         definition: Option<String>,
@@ -58,12 +67,16 @@ pub enum InstanceStep {
     },
     /// The guard has stopped its instance, and starts one of this definition under the same grant.
     Redefine(Option<String>),
-    /// The instance serves clients. It proves this release, which is 0 for an outdated instance.
+    /// The instance serves clients. That shows that the release with this number works. It is 0 if the instance is
+    /// outdated, or the release needs no such proof.
     Ready {
         release: u64,
     },
+    /// The instance no longer passes its check.
     Unready,
+    /// The instance becomes the active one.
     Activate,
+    /// The instance has to stop.
     Stop,
     /// The instance's processes and the floating address are gone.
     Release {
@@ -71,15 +84,17 @@ pub enum InstanceStep {
     },
     /// The guard has not renewed its grant. Its instance may still exist.
     Expire,
+    /// The node may replace its outdated instance.
     BeginTurn,
+    /// The node has finished or given up that replacement.
     EndTurn,
 }
 
 impl Instances {
-    /// The nodes whose instances serve clients, and are not told to stop.
+    /// Returns the nodes whose instances serve clients, and have not been told to stop.
     pub fn ready(&self) -> impl Iterator<Item = NodeId> {
-        let is_ready = |one: &Instance| one.grant.is_ready && one.goal == InstanceGoal::Run;
-        self.by_node.iter().filter(move |(_, one)| is_ready(one)).map(|(node, _)| *node)
+        let is_ready = |instance: &Instance| instance.grant.is_ready && instance.goal == InstanceGoal::Run;
+        self.by_node.iter().filter(move |(_, instance)| is_ready(instance)).map(|(node, _)| *node)
     }
 
     fn change(&mut self, node: NodeId, change: impl FnOnce(&mut Instance)) {
@@ -93,8 +108,8 @@ impl Instances {
 }
 
 impl Application {
-    /// Applies the entry `index`. It does nothing unless the application runs on every machine.
-    pub(super) fn take_instance_step(&mut self, node: NodeId, step: &InstanceStep, index: u64) {
+    /// Applies the log entry `index`. It does nothing unless the application runs on every machine.
+    pub(super) fn apply_instance_step(&mut self, node: NodeId, step: &InstanceStep, index: u64) {
         let Some(mut instances) = self.instances.take() else { return };
         let mut activates = false;
         match step {
@@ -108,19 +123,19 @@ impl Application {
                 activates = *is_active;
             }
             InstanceStep::Redefine(definition) => {
-                instances.change(node, |one| {
-                    one.definition.clone_from(definition);
-                    one.grant.is_ready = false;
+                instances.change(node, |instance| {
+                    instance.definition.clone_from(definition);
+                    instance.grant.is_ready = false;
                 });
                 self.note_version_of(node);
             }
             InstanceStep::Ready { release } => {
-                instances.change(node, |one| one.grant.is_ready = true);
+                instances.change(node, |instance| instance.grant.is_ready = true);
                 instances.proven_release = instances.proven_release.max(*release);
             }
-            InstanceStep::Unready => instances.change(node, |one| one.grant.is_ready = false),
+            InstanceStep::Unready => instances.change(node, |instance| instance.grant.is_ready = false),
             InstanceStep::Activate => activates = true,
-            InstanceStep::Stop => instances.change(node, |one| one.goal = InstanceGoal::Stop),
+            InstanceStep::Stop => instances.change(node, |instance| instance.goal = InstanceGoal::Stop),
             InstanceStep::Release { failure } => {
                 instances.remove(node);
                 if let Some(why) = failure {
@@ -136,26 +151,27 @@ impl Application {
         }
         if activates {
             let is_pinned = self.end_move_on(node);
-            instances.change(node, |one| one.grant.is_pinned = is_pinned);
+            instances.change(node, |instance| instance.grant.is_pinned = is_pinned);
             instances.active = Some(node);
         }
         self.instances = Some(instances);
     }
 
-    /// The instance of this node, if the application runs on every machine.
+    /// Returns the instance of this node, if the application runs on every machine.
     pub fn instance_on(&self, node: NodeId) -> Option<&Instance> {
         self.instances.as_ref()?.by_node.get(&node)
     }
 }
 
 impl Applications {
-    /// Whether this is the definition that all instances are meant to have.
+    /// Whether this is the definition that all instances are meant to have. Any is, unless a release has named one.
     pub(super) fn is_present_definition(&self, name: &str, definition: Option<&String>) -> bool {
         let release = self.history(name).and_then(|history| history.in_effect());
-        release.and_then(|it| it.definition.as_ref()).is_none_or(|it| Some(it) == definition)
+        let present = release.and_then(|release| release.definition.as_ref());
+        present.is_none_or(|present| Some(present) == definition)
     }
 
-    /// The release in effect, if no instance of it has been ready yet. Only one may start then, and runs its release command.
+    /// Returns the release in effect, if no instance of it has been ready yet. Only one instance may start then.
     pub(super) fn unproven_release(&self, name: &str) -> Option<&Release> {
         let proven = self.get(name)?.instances.as_ref()?.proven_release;
         let release = self.history(name)?.in_effect()?;
@@ -168,7 +184,7 @@ impl Applications {
         self.unproven_release(name).is_some_and(|release| release.kind != ReleaseKind::Rollback)
     }
 
-    /// What each machine does for an application. Returns `None` unless that runs on every machine.
+    /// Returns the status of each machine's instance, for display, or `None` unless the application runs on every machine.
     pub fn instance_statuses(&self, name: &str) -> Option<BTreeMap<NodeId, InstanceStatus>> {
         let application = self.get(name)?;
         let instances = application.instances.as_ref()?;
@@ -176,7 +192,7 @@ impl Applications {
             let instance = instances.by_node.get(node);
             let state = match instance {
                 Some(_) if application.is_ending_on(*node) => ApplicationState::Stopping,
-                Some(one) if one.grant.is_ready => ApplicationState::Running,
+                Some(instance) if instance.grant.is_ready => ApplicationState::Running,
                 _ if application.goal != Goal::Run => ApplicationState::Stopped,
                 _ if application.failures_on(*node) > 0 => ApplicationState::Failed,
                 Some(_) => ApplicationState::Starting,
@@ -184,10 +200,10 @@ impl Applications {
                 None => ApplicationState::Waiting,
             };
             let is_outdated = instance
-                .is_some_and(|one| !self.is_present_definition(name, one.definition.as_ref()));
+                .is_some_and(|instance| !self.is_present_definition(name, instance.definition.as_ref()));
             (
                 *node,
-                InstanceStatus { state, epoch: instance.map(|one| one.grant.epoch), is_outdated },
+                InstanceStatus { state, epoch: instance.map(|instance| instance.grant.epoch), is_outdated },
             )
         };
         let nodes =
@@ -195,11 +211,12 @@ impl Applications {
         Some(nodes.map(status).collect())
     }
 
-    /// The instances of all applications that run on every machine.
+    /// Returns the instances of all applications that run on every machine, for encoding the state.
     pub(in crate::cluster) fn all_instances(&self) -> BTreeMap<&String, &Instances> {
-        self.all().filter_map(|(name, one)| Some((name, one.instances.as_ref()?))).collect()
+        self.all().filter_map(|(name, app)| Some((name, app.instances.as_ref()?))).collect()
     }
 
+    /// Restores the result of [`Self::all_instances`] when the state is decoded.
     pub(in crate::cluster) fn set_instances(&mut self, mut all: BTreeMap<String, Instances>) {
         for (name, application) in &mut self.by_name {
             application.instances = all.remove(name);

@@ -1,30 +1,32 @@
-//! Applications that run on one machine at a time (one-instance), or on every machine at once.
+//! Decides where applications run, so that a failover never leaves two instances writing the same data.
 //!
-//! The log *grants* an application's directory to one node, under an *epoch* ([`table`]). A *guard* is the process that
-//! runs the application on a machine. The leader decides from the guards' reports who gets a grant, and when a grant
-//! ends ([`scheduler`]). Only those decisions depend on time. What keeps two instances from writing does not.
+//! A *guard* is the process that supervises an application on one machine. It may start the application only while the
+//! Raft log *grants* the application's directory to its node. The grant's *epoch* is the index of that log entry. The
+//! leader decides from the guards' reports who gets a grant, and when a grant ends. Only those decisions depend on
+//! time. What keeps two instances from writing does not: the state machine refuses transactions from any other node or
+//! epoch.
 //!
-//! An application that runs on every machine has a grant for each of its [`instances`] instead, and all of them write.
-//!
-//! An [`operation`] changes an application's definition or its data, in [`steps`], and makes a release in its [`history`]. The leader
-//! judges its [`trials`], and a [`rollback`] brings an earlier release back.
+//! | Type | Part |
+//! |---|---|
+//! | [`Applications`], [`Application`] | The replicated state, which each [`ApplicationChange`] in the log advances |
+//! | [`Scheduler`] | The leader's memory and decisions. It turns each guard's [`Report`] into a [`Decision`]. |
+//! | [`Instances`] | One grant for each machine, for an application that runs on all of them at once |
+//! | [`Operation`] | An addition, update, rollback or restore that is under way, with [`steps`] as its transitions |
+//! | [`History`] | The releases that operations have made, to which a [`Rollback`] can return |
 
 mod history;
 mod instances;
 mod operation;
-mod rollback;
 mod scheduler;
 mod steps;
 mod table;
 #[cfg(test)]
 mod tests;
-mod ties;
 mod trials;
 
-pub use history::History;
+pub use history::{History, Destination, NoRollback, Rollback, oldest_kept};
 pub use instances::{Instance, InstanceGoal, InstanceStep, Instances};
 pub use operation::{Operation, OperationStep, Worker};
-pub use rollback::{Destination, NoRollback, Rollback, oldest_kept};
 pub use scheduler::{Decision, Fenced, Report, Scheduler};
 pub use steps::OperationConflict;
 pub(super) use table::with_histories;

@@ -1,7 +1,16 @@
-//! The steps by which an [`Operation`] makes a release.
+//! The state machine of an [`Operation`]: an addition, update, rollback or restore of an application.
 //!
-//! Rule 159: each step is one entry of the log, which changes the operation, the application and its approval together. So
-//! whoever finds an operation without its worker knows how to end it.
+//! An operation makes a *release*, which is a new definition (what the machines run), other data, or both. Its *worker*,
+//! usually the user's command, requests most steps. The leader adds those that judge the *trial*, in which the new
+//! release starts while clients wait, and ends the role of a silent worker. Every node applies each [`OperationStep`]
+//! here, from the Raft log.
+//!
+//! One log entry changes the operation, the application and its [`Approval`] together. The approval names the definition
+//! that the *guards*, which supervise the application on each machine, may run. So whoever finds an operation without
+//! its worker knows how to end it, and an interrupted one never just leaves the application stopped.
+//!
+//! These are the phases ([`OperationPhase`]). The lower path replaces the instances of an application that runs on
+//! every machine one by one, without a stop.
 //!
 //! ```text
 //! Preparing -> Paused -> (Changing) -> Trial -> (Verifying) -> passed
@@ -15,7 +24,7 @@
 
 use super::history::History;
 use super::instances::InstanceGoal;
-use super::operation::{Data, Found, Operation, OperationStep, Retreat, Worker};
+use super::operation::{DataState, StateAtPause, Operation, OperationStep, RevertScope, Worker};
 use super::table::{Application, Applications, Goal};
 use litefs_py_base::approvals::Approval;
 use litefs_py_base::releases::{
@@ -41,8 +50,8 @@ pub enum OperationConflict {
     OutOfOrder,
 }
 
-/// What one entry of the log works on.
-struct Turn<'a> {
+/// The parts of the state that one log entry of an operation may change, with that entry's index and time.
+struct Transition<'a> {
     history: &'a mut History,
     /// A new application exists only from the first report of its guard on.
     application: Option<&'a mut Application>,
@@ -54,7 +63,8 @@ struct Turn<'a> {
 type Outcome = Result<(), OperationConflict>;
 
 impl Applications {
-    /// Returns whether this step would change anything. One that repeats the last one does not.
+    /// Tries a step on a copy of the state, and returns whether it would change anything. A step that repeats the last
+    /// one does not.
     pub fn check_step(
         &self,
         name: &str,
@@ -62,19 +72,18 @@ impl Applications {
         mut approval: Option<Approval>,
     ) -> Result<bool, OperationConflict> {
         let mut after = self.clone();
-        after.operate(
-            (self.history(name).map_or(0, |it| it.index), 0),
-            name,
-            step,
-            &mut approval,
-        )?;
+        let index = self.history(name).map_or(0, |history| history.index);
+        let time_ms = 0;
+        after.apply_operation_step(index, time_ms, name, step, &mut approval)?;
         Ok(after.history(name) != self.history(name))
     }
 
-    /// Takes a step of an operation as the entry `index`. `approval` is the application's. A refused step changes nothing.
-    pub(super) fn operate(
+    /// Applies a step of an operation as the log entry `index`. `approval` is the application's. The step works on
+    /// copies, so a refused one changes nothing.
+    pub(super) fn apply_operation_step(
         &mut self,
-        (index, time_ms): (u64, i64),
+        index: u64,
+        time_ms: i64,
         name: &str,
         step: &OperationStep,
         approval: &mut Option<Approval>,
@@ -82,28 +91,30 @@ impl Applications {
         let mut history = self.history(name).cloned().unwrap_or_default();
         let mut application = self.get(name).cloned();
         let mut approved = approval.clone();
-        Turn {
+        Transition {
             history: &mut history,
             application: application.as_mut(),
             approval: &mut approved,
             index,
             time_ms,
         }
-        .take(step)?;
+        .apply(step)?;
         history.forget_saved();
         *approval = approved;
         self.histories.insert(name.to_owned(), History { index, ..history });
-        if let Some(it) = &mut application {
-            it.index = index;
+        if let Some(application) = &mut application {
+            application.index = index;
         }
-        self.by_name.extend(application.map(|it| (name.to_owned(), it)));
+        self.by_name.extend(application.map(|application| (name.to_owned(), application)));
         Ok(())
     }
 }
 
-impl Turn<'_> {
-    /// After an error, the caller has to discard what it has lent.
-    fn take(&mut self, step: &OperationStep) -> Outcome {
+impl Transition<'_> {
+    /// Applies one step. After an error, the borrowed state may be half changed, and the caller has to discard it.
+    ///
+    /// The operation is taken out of the history here. Each path either puts it back or ends it.
+    fn apply(&mut self, step: &OperationStep) -> Outcome {
         if let OperationStep::Request { worker, machine, action } = step
             && let OperationAction::Begin { kind, revision, software } = action
         {
@@ -114,12 +125,13 @@ impl Turn<'_> {
         let awaits_verdict = operation.awaits_verdict();
         match step {
             OperationStep::Request { worker, action, .. } => {
-                return self.obey(operation, *worker, action);
+                return self.apply_action(operation, *worker, action);
             }
             OperationStep::Start(exposure) if is_on_trial => {
                 operation.exposure = operation.exposure.max(*exposure);
             }
             OperationStep::Pass if awaits_verdict => {
+                // After an addition, the worker first compares the application with the original that it replaces.
                 if operation.before != Some(Before::Original) || operation.worker.is_none() {
                     self.end(operation, ReleaseOutcome::Passed);
                     return Ok(());
@@ -131,6 +143,7 @@ impl Turn<'_> {
                 return Ok(());
             }
             OperationStep::Lapse => {
+                // The leader can judge a trial or a rolling update alone, and a revert waits for another worker.
                 operation.worker = None;
                 if is_on_trial {
                     operation.phase = OperationPhase::Trial;
@@ -153,6 +166,7 @@ impl Turn<'_> {
         Ok(())
     }
 
+    /// Creates the next release, which has the present definition and software until an offer brings others.
     fn new_release(&self, kind: ReleaseKind, machine: &str, software: &str) -> Release {
         let present = self.history.present().map(|release| release.software.as_str());
         Release {
@@ -170,6 +184,8 @@ impl Turn<'_> {
         }
     }
 
+    /// Begins an operation. `revision` is that of the approval on which the worker has based its plan. Only a restore may
+    /// displace another operation, and only one that is stuck with half-changed data.
     fn begin(&mut self, worker: Worker, mut release: Release, revision: Option<u64>) -> Outcome {
         let kind = release.kind;
         let approved = self.approval.as_ref().map_or(0, |approval| approval.revision);
@@ -187,6 +203,7 @@ impl Turn<'_> {
         } else if kind != ReleaseKind::Restore && revision != Some(approved) {
             return Err(OperationConflict::Outdated);
         }
+        // The application was running before its history began. Record that as a release, so that it can come back.
         if kind != ReleaseKind::Add && self.history.present().is_none() && stuck.is_none() {
             self.history.record(Release {
                 kind: ReleaseKind::Found,
@@ -198,9 +215,10 @@ impl Turn<'_> {
             release.number += 1;
         }
         let mut operation = Operation::new(release, worker);
+        // The restore takes over the stopped application, and what the stuck operation has saved.
         if let Some(stuck) = stuck {
             operation.phase = OperationPhase::Paused;
-            operation.data = Data::Inherited;
+            operation.data = DataState::Inherited;
             operation.found = stuck.found;
             operation.before = stuck.before.filter(|before| *before != Before::Copy);
             operation.release.data_before_ms = stuck.release.data_before_ms;
@@ -213,8 +231,9 @@ impl Turn<'_> {
         Ok(())
     }
 
-    /// A request may arrive twice, so each action is accepted in the phase that it leads to.
-    fn obey(
+    /// Applies the request of a process. A request may arrive twice, so each action is also accepted in the phase that it
+    /// leads to.
+    fn apply_action(
         &mut self,
         mut operation: Operation,
         worker: Worker,
@@ -229,6 +248,7 @@ impl Turn<'_> {
                 operation.worker = Some(worker);
             }
             _ if operation.worker != Some(worker) => return Err(OperationConflict::NotWorker),
+            // Renewals and repeated requests change nothing.
             (Action::Renew | Action::Claim, _)
             | (Action::Pause, Paused | Reverting)
             | (Action::Try, Trial | Verifying)
@@ -253,8 +273,9 @@ impl Turn<'_> {
             ) if is_granted => {
                 return Err(OperationConflict::NotStopped);
             }
+            // Half-changed data are not worth saving. What the earlier operation saved stays.
             (Action::Save(_) | Action::SaveState { .. }, Paused)
-                if operation.data == Data::Inherited => {}
+                if operation.data == DataState::Inherited => {}
             (Action::Save(before), Paused) => self.save(&mut operation, Some(*before), None),
             (Action::SaveState { before, state }, Paused) => {
                 self.save(&mut operation, Some(*before), Some(state));
@@ -263,12 +284,12 @@ impl Turn<'_> {
                 self.leave_saved_state(&operation);
                 operation.phase = Changing;
                 operation.release.data_from_ms = *from_ms;
-                if operation.data == Data::Untouched {
-                    operation.data = Data::Changed;
+                if operation.data == DataState::Untouched {
+                    operation.data = DataState::Changed;
                 }
             }
             (Action::Try, Paused | Changing) => {
-                self.try_out(operation);
+                self.begin_trial(operation);
                 return Ok(());
             }
             (Action::Confirm, Verifying) => {
@@ -276,8 +297,9 @@ impl Turn<'_> {
                 return Ok(());
             }
             (Action::Cancel { why }, Preparing | Paused | Changing) => {
-                if operation.data == Data::Changed {
-                    operation.data = Data::Untouched;
+                // By cancelling, the worker states that it has not touched the data after all.
+                if operation.data == DataState::Changed {
+                    operation.data = DataState::Untouched;
                 }
                 self.fail(operation, why);
                 return Ok(());
@@ -301,7 +323,7 @@ impl Turn<'_> {
         Ok(())
     }
 
-    /// Notes where the data from before the operation are.
+    /// Records where the data from before the operation were saved.
     fn save(
         &mut self,
         operation: &mut Operation,
@@ -333,6 +355,7 @@ impl Turn<'_> {
         Ok(())
     }
 
+    /// Stops the application, and records what it was doing, so that the operation can return it to that.
     fn pause(&mut self, operation: &mut Operation) {
         operation.phase = OperationPhase::Paused;
         operation.release.began_ms = self.time_ms;
@@ -341,35 +364,37 @@ impl Turn<'_> {
             self.history.present().is_some_and(|it| it.outcome == ReleaseOutcome::Failed);
         let is_ready = application.all_grants().any(|grant| grant.is_ready);
         operation.found = if application.goal == Goal::Stop {
-            Found::Stopped
+            StateAtPause::Stopped
         } else if application.goal == Goal::Halt {
-            Found::Halted
+            StateAtPause::Halted
         } else if !is_ready && (has_failed || application.keeps_failing()) {
-            Found::Broken
+            StateAtPause::Broken
         } else {
-            Found::Working
+            StateAtPause::Working
         };
         operation.earlier_version.clone_from(&application.version);
-        if operation.found != Found::Stopped {
+        if operation.found != StateAtPause::Stopped {
             application.halt(Goal::Pause);
         }
     }
 
-    fn try_out(&mut self, mut operation: Operation) {
+    /// Puts the new release into effect, and begins its trial. If nothing will start it, it ends as untested instead.
+    fn begin_trial(&mut self, mut operation: Operation) {
         let has_guards = self.application.as_ref().is_some_and(|it| !it.guards.is_empty());
         if operation.offer.is_some() {
             self.replace_guards(operation.release.definition.clone());
-            if operation.found == Found::Halted {
-                operation.found = Found::Broken;
+            if operation.found == StateAtPause::Halted {
+                operation.found = StateAtPause::Broken;
             }
         }
         self.leave_saved_state(&operation);
         self.resume(&operation);
         if let Some(application) = &mut self.application {
             operation.earlier_grants = application.grants;
+            // A rollback goes to an older version on purpose, so the version that has already run must not bar it.
             application.version.take_if(|_| operation.release.kind == ReleaseKind::Rollback);
         }
-        if matches!(operation.found, Found::Stopped | Found::Halted)
+        if matches!(operation.found, StateAtPause::Stopped | StateAtPause::Halted)
             || (operation.offer.is_none() && !has_guards)
         {
             self.end(operation, ReleaseOutcome::Untested);
@@ -379,6 +404,8 @@ impl Turn<'_> {
         }
     }
 
+    /// Handles the failure of an operation, and undoes as much of it as is safe. One that was only being prepared leaves
+    /// no trace.
     fn fail(&mut self, mut operation: Operation, why: &str) {
         if operation.phase == OperationPhase::Preparing {
             return;
@@ -390,8 +417,8 @@ impl Turn<'_> {
             self.resume(&operation);
             return self.end(operation, ReleaseOutcome::TakenBack);
         }
-        let retreat = operation.retreat();
-        if retreat == Retreat::Nothing {
+        let scope = operation.revert_scope();
+        if scope == RevertScope::Nothing {
             return self.end(operation, ReleaseOutcome::Failed);
         }
         if operation.is_on_trial() {
@@ -402,7 +429,7 @@ impl Turn<'_> {
                 application.version.clone_from(&operation.earlier_version);
             }
         }
-        if retreat == Retreat::Definition {
+        if scope == RevertScope::Definition {
             if operation.is_on_trial() {
                 self.resume_after_failure(&operation);
             } else {
@@ -420,25 +447,26 @@ impl Turn<'_> {
         self.history.operation = Some(operation);
     }
 
-    /// Rule 80: the definition is one that root has offered, or the one that was approved before.
+    /// Approves a definition under the next revision. Guards run it as root, so it must be one that root has offered, or
+    /// the one that was approved before.
     fn approve(&mut self, definition: Option<String>) {
         let revision = self.approval.as_ref().map_or(1, |last| last.revision.saturating_add(1));
         *self.approval = Some(Approval { revision, definition });
         self.history.revision = revision;
     }
 
-    /// Approves a definition that all guards have to install at once.
+    /// Approves a definition that all guards have to install at once. They are listed again when they have done so.
     fn replace_guards(&mut self, definition: Option<String>) {
         self.approve(definition);
         let Some(application) = &mut self.application else { return };
         application.guards.clear();
         if let Some(instances) = &mut application.instances {
             instances.turn = None;
-            instances.by_node.values_mut().for_each(|one| one.goal = InstanceGoal::Reject);
+            instances.by_node.values_mut().for_each(|instance| instance.goal = InstanceGoal::Reject);
         }
     }
 
-    /// Notes the entry from which on the data may differ from their saved state.
+    /// Records this entry as the first from which the data may differ from their saved state.
     fn leave_saved_state(&mut self, operation: &Operation) {
         if let Some(state) = self.history.saved.get_mut(&operation.release.number) {
             state.until_entry.get_or_insert(self.index);
@@ -448,9 +476,9 @@ impl Turn<'_> {
     /// Gives the application the goal that it had before the operation.
     fn resume(&mut self, operation: &Operation) {
         match (&mut self.application, operation.found) {
-            (Some(application), Found::Working | Found::Broken) => application.start(),
-            (Some(application), Found::Halted) => application.halt(Goal::Halt),
-            (None, _) | (_, Found::Stopped) => {}
+            (Some(application), StateAtPause::Working | StateAtPause::Broken) => application.start(),
+            (Some(application), StateAtPause::Halted) => application.halt(Goal::Halt),
+            (None, _) | (_, StateAtPause::Stopped) => {}
         }
     }
 
@@ -458,13 +486,14 @@ impl Turn<'_> {
     fn resume_after_failure(&mut self, operation: &Operation) {
         let saved = self.history.saved.get(&operation.release.number);
         let halts =
-            operation.found != Found::Stopped && saved.is_some_and(|it| it.is_code_replaced);
+            operation.found != StateAtPause::Stopped && saved.is_some_and(|it| it.is_code_replaced);
         match &mut self.application {
             Some(application) if halts => application.halt(Goal::Halt),
             _ => self.resume(operation),
         }
     }
 
+    /// Ends the operation, and adds its release to the history.
     fn end(&mut self, operation: Operation, outcome: ReleaseOutcome) {
         self.history.record(Release { outcome, ended_ms: Some(self.time_ms), ..operation.release });
     }

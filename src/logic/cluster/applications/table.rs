@@ -1,4 +1,21 @@
-//! The applications in the replicated state, and the entries of the log that change them.
+//! The applications in the replicated state, and the Raft log entries that change them.
+//!
+//! Each application owns a directory of the mount. On each machine, a *guard* process supervises it, and may start an
+//! *instance* only while its node has the [`Grant`]. The leader's [scheduler](super::Scheduler) proposes each
+//! [`ApplicationChange`], and every node applies it to its [`Applications`], without a clock. The state machine then
+//! asks [`Applications::admits`] whether a transaction may change a database.
+//!
+//! A node whose grant has expired is *fenced*: its instance may still be running, so its writes to the directory are
+//! refused until its guard confirms that the instance is gone. An [`Operation`] is an update, rollback or restore that
+//! is under way. It makes a *release*, and may approve a new *definition* of what the guards run.
+//!
+//! # Rules
+//!
+//! - **Only the present grant writes.** A transaction in an application's directory is accepted only from the node that
+//!   has the grant, and only if it was made under that grant. Without this, a machine that was paused wakes up, and
+//!   commits what its instance has computed from old data.
+//! - **No older version after a newer one.** A machine whose version of the application is older than the last one that
+//!   ran gets no grant. Without this, a failover runs old code on a migrated schema.
 //!
 //! The order of all fields and variants in this file is part of the formats of the log and of the state.
 
@@ -18,116 +35,136 @@ use litefs_py_base::approvals::Approval;
 use litefs_py_base::releases::{OperationPhase, Release, ReleaseKind, SavedState};
 use litefs_py_base::{NodeId, TransactionId};
 
-/// Rule 61: an application counts as failed after this many failures for each machine that has tried it, so that it
-/// does not circle unreported.
+/// An application counts as failed after this many failures for each machine that has tried it, so that it does not
+/// circle through the cluster unreported.
 pub(super) const FAILURES_MAX: u32 = 2;
 
+/// Whether the cluster wants an application to run, and if not, why.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Goal {
     Run,
-    /// An operator has stopped it.
+    /// An operator has stopped the application.
     Stop,
-    /// A leader of version 0.2 has given it up. A later one starts it again.
+    /// A leader of litefs-py 0.2 has given the application up. A later leader starts it again.
     GiveUp,
-    /// An operation has stopped it, and will start it again.
+    /// An operation has stopped the application, and will start it again.
     Pause,
     /// A failed release was taken back, but its code may still be where the earlier one runs from. An operator has to
     /// start the application.
     Halt,
 }
 
+/// What the log knows about a guard that is ready to run the application.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Guard {
     /// The version of the application on its machine.
     pub version: Option<String>,
+    /// Whether the application should run on this machine when it can.
     pub is_preferred: bool,
 }
 
+/// The right of one node to run an application.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Grant {
     pub node: NodeId,
-    /// The index of the entry that made it.
+    /// The index of the log entry that made the grant, which is therefore higher for each later one.
     pub epoch: u64,
+    /// Whether the instance passes its health check, and may get clients.
     pub is_ready: bool,
-    /// The application does not return to the preferred node, because an operator chose this one or because it failed
-    /// there.
+    /// Whether the application stays here instead of returning to its preferred node, because an operator chose this one
+    /// or because it has failed elsewhere.
     pub is_pinned: bool,
 }
 
+/// A planned move of an application to another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Move {
     pub to: NodeId,
-    /// An operator asked for it.
+    /// Whether an operator asked for the move.
     pub is_requested: bool,
 }
 
+/// The replicated state of one application.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Application {
     pub options: ApplicationOptions,
     pub goal: Goal,
+    /// The guards that are listed as able to run the application.
     pub guards: BTreeMap<NodeId, Guard>,
     /// The grant that lets one node alone write the directory. An application that runs on every machine never has one.
     pub grant: Option<Grant>,
-    /// The move stays planned until a machine next becomes the active one.
+    /// The holder of the grant has to release it while a move is planned. The move ends with the next grant.
     pub planned_move: Option<Move>,
-    /// How often it has failed on each node since it last ran well, and the last failure.
+    /// How often the application has failed on each node since it last ran well.
     pub failures: BTreeMap<NodeId, u32>,
+    /// The node and the reason of the last failure.
     pub last_failure: Option<(NodeId, String)>,
     /// The highest version that has had a grant.
     pub version: Option<String>,
-    /// Rule 53: the first transaction of each node that cannot stem from an earlier epoch. It is `None` while the
-    /// node's last instance may still exist.
+    /// For each node that has had a grant, the first of its transactions that cannot stem from an earlier grant. It is
+    /// `None` while the node is fenced.
     first_transactions: BTreeMap<NodeId, Option<TransactionId>>,
+    /// The number of grants so far.
     pub grants: u64,
-    /// The last entry that changed it.
+    /// The index of the last log entry that changed the application.
     pub index: u64,
-    /// Only an application that runs on every machine has these. The state stores them at its end.
+    /// The grants of an application that runs on every machine, and `None` for any other. The encoded state has them at
+    /// its end.
     #[serde(skip)]
     pub instances: Option<Instances>,
 }
 
+/// A change of one application.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Step {
     /// Creates the application, or replaces its options.
     Configure(ApplicationOptions),
+    /// Lists the guard of this node, or updates what is known about it.
     Join(NodeId, Guard),
+    /// Removes the guard of this node from the list.
     Leave(NodeId),
     /// Grants the directory to the node of this transaction, from this transaction on.
     Grant(TransactionId),
-    /// The expired instance on the node of this transaction is gone.
+    /// The expired instance on the node of this transaction is gone, so that node may write from this transaction on.
     Unfence(TransactionId),
+    /// The holder's instance has become ready for clients, or has stopped being so.
     Ready(bool),
-    /// The holder's processes and its address are gone.
+    /// The holder gives the grant up. Its processes and the floating IP address are gone.
     Release {
         failure: Option<String>,
     },
-    /// The holder has not renewed its grant. Its instance may still exist.
+    /// The holder has not renewed its grant. Its instance may still exist, so its node is fenced.
     Expire,
     Move(Move),
     ClearFailures,
     Stop,
+    /// Lets the application run again. `reset_version` also allows versions older than the last one that ran.
     Start {
         reset_version: bool,
     },
     GiveUp,
+    /// Removes the application from the state.
     Forget,
     /// Says whether the application runs on every machine from now on. No node has a grant at that time.
     EveryMachine(bool),
+    /// Changes one instance of an application that runs on every machine.
     Instance(NodeId, InstanceStep),
 }
 
+/// A log entry about applications.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum ApplicationChange {
-    /// It is refused unless the application was last changed by the entry `base`, which is 0 for a new one.
+    /// Changes an application. It is refused unless the application was last changed by the entry `base`, which is 0 for
+    /// a new one.
     Step { name: String, base: u64, step: Step },
-    /// A drained node gets a grant only as the last resort.
+    /// Drains a node or ends that. A drained node gets a grant only as the last resort.
     Drain { node: NodeId, is_drained: bool },
-    /// It is refused unless the application's history was last changed by the entry `base`.
+    /// Advances an operation. It is refused unless the application's history was last changed by the entry `base`.
     Operation { name: String, base: u64, time_ms: i64, step: OperationStep },
 }
 
 impl ApplicationChange {
-    /// The application that it is about.
+    /// Returns the name of the application that the change is about.
     pub fn name(&self) -> Option<&String> {
         match self {
             Self::Step { name, .. } | Self::Operation { name, .. } => Some(name),
@@ -135,8 +172,9 @@ impl ApplicationChange {
         }
     }
 
-    /// Gives a step of an operation its time.
+    /// Stamps the step of an operation with the proposer's time. Other changes have no time.
     #[must_use]
+    // RENAME at -> with_time
     pub fn at(mut self, unix_ms: i64) -> Self {
         if let Self::Operation { time_ms, .. } = &mut self {
             *time_ms = unix_ms;
@@ -186,6 +224,7 @@ pub enum Conflict {
     Operation(ReleaseKind),
 }
 
+/// All applications of the cluster with their histories, and the drained nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Applications {
     pub(super) by_name: BTreeMap<String, Application>,
@@ -195,7 +234,7 @@ pub struct Applications {
     pub(super) histories: BTreeMap<String, History>,
 }
 
-/// The applications in the present format of the state.
+/// Serialises [`Applications`] together with their histories, as the present format of the state does.
 pub(in crate::cluster) mod with_histories {
     use std::sync::Arc;
 
@@ -231,6 +270,7 @@ impl Application {
         }
     }
 
+    /// Returns the state to display. With several instances, the one that is doing best counts.
     pub fn state(&self) -> ApplicationState {
         let best = self.all_grants().max_by_key(|it| (!self.is_ending_on(it.node), it.is_ready));
         match (best, self.goal) {
@@ -244,7 +284,8 @@ impl Application {
         }
     }
 
-    /// It stays true during further attempts, unless they are on a machine where it has not failed.
+    /// Whether the application has failed so often that it is reported as failed. That stays true during further
+    /// attempts, unless they are on a machine where it has not failed.
     pub(super) fn keeps_failing(&self) -> bool {
         let next = self.holder().or(self.planned_move.map(|planned| planned.to));
         self.failure_count() >= FAILURES_MAX * self.failures.len().max(1) as u32
@@ -255,7 +296,7 @@ impl Application {
         self.failures.values().copied().fold(0, u32::saturating_add)
     }
 
-    /// The grant of each machine that has one.
+    /// Returns the grant of each machine that has one.
     pub fn all_grants(&self) -> impl Iterator<Item = Grant> {
         let instances = self.instances.iter().flat_map(|all| all.by_node.values());
         self.grant.into_iter().chain(instances.map(|instance| instance.grant))
@@ -270,12 +311,13 @@ impl Application {
         self.all_grants().find(|grant| grant.node == node)
     }
 
-    /// The grant of the active machine.
+    /// Returns the grant of the active machine: the only one, or the one with the floating IP address if the application
+    /// runs on every machine.
     pub fn active_grant(&self) -> Option<Grant> {
         self.grant.or_else(|| self.grant_on(self.instances.as_ref()?.active?))
     }
 
-    /// The node of the active machine.
+    /// Returns the node of the active machine.
     pub fn holder(&self) -> Option<NodeId> {
         self.active_grant().map(|grant| grant.node)
     }
@@ -299,7 +341,8 @@ impl Application {
         self.first_transactions.get(&node).is_some_and(Option::is_none)
     }
 
-    /// While nobody has the grant, all nodes that are not fenced may write.
+    /// Whether this node may write to the application's directory. While nobody has the grant, all nodes that are not
+    /// fenced may.
     pub fn may_write(&self, node: NodeId) -> bool {
         self.grant.is_none_or(|grant| grant.node == node) && !self.is_fenced(node)
     }
@@ -312,7 +355,7 @@ impl Application {
         self.failures.get(&node).copied().unwrap_or(0)
     }
 
-    /// Rule 62: whether this node may get a grant. An older version of the application must not run on migrated data.
+    /// Checks that this node has a guard, and that its version of the application is not older than the last one that ran.
     pub(super) fn check_version(&self, node: NodeId) -> Result<(), Conflict> {
         let guard = self.guards.get(&node).ok_or(Conflict::NoGuard)?;
         match (&guard.version, &self.version) {
@@ -324,7 +367,7 @@ impl Application {
         }
     }
 
-    /// Whether this node may become the active one. If the application runs on every machine, it has to be ready there.
+    /// Checks that this node may become the active one. If the application runs on every machine, it has to be ready there.
     fn check_candidate(&self, node: NodeId) -> Result<(), Conflict> {
         match &self.instances {
             Some(instances) if instances.ready().any(|ready| ready == node) => Ok(()),
@@ -333,7 +376,7 @@ impl Application {
         }
     }
 
-    /// The nodes that may become the active one, apart from the present one.
+    /// Returns the nodes that may become the active one, apart from the present one.
     pub fn candidates(&self) -> impl Iterator<Item = NodeId> {
         let others = self.guards.keys().copied().filter(|node| Some(*node) != self.holder());
         others.filter(|node| self.check_candidate(*node).is_ok())
@@ -346,14 +389,14 @@ impl Application {
         is_requested || !self.failures.is_empty()
     }
 
-    /// Counts a new grant, under which the node of this transaction writes from this transaction on.
+    /// Counts a new grant for the node of the transaction `first`, whose writes are accepted from that transaction on.
     pub(super) fn admit(&mut self, first: TransactionId) {
         self.first_transactions.insert(first.node, Some(first));
         self.grants = self.grants.saturating_add(1);
         self.note_version_of(first.node);
     }
 
-    /// Notes the version that this node is about to start. The instance may migrate the data as soon as it starts.
+    /// Records the version that this node is about to start. The instance may migrate the data as soon as it starts.
     pub(super) fn note_version_of(&mut self, node: NodeId) {
         if let Some(version) = self.guards.get(&node).and_then(|guard| guard.version.clone()) {
             self.version = Some(version);
@@ -371,20 +414,22 @@ impl Application {
         self.guards.remove(&node);
     }
 
-    /// It starts again where it was, if it can.
+    /// Gives the application a goal that stops it, and plans to start it again on the same node.
     pub(super) fn halt(&mut self, goal: Goal) {
         let back = |grant: Grant| Move { to: grant.node, is_requested: grant.is_pinned };
         self.planned_move = self.planned_move.or(self.grant.map(back));
         self.goal = goal;
     }
 
+    /// Lets the application run, and forgets its failures.
     pub(super) fn start(&mut self) {
         self.goal = Goal::Run;
         self.failures = BTreeMap::new();
         self.last_failure = None;
     }
 
-    fn take(&mut self, step: &Step, index: u64) {
+    /// Applies the step of the log entry `index`.
+    fn apply_step(&mut self, step: &Step, index: u64) {
         match step {
             Step::Configure(options) => self.options = options.clone(),
             Step::Join(node, guard) => _ = self.guards.insert(*node, guard.clone()),
@@ -424,8 +469,8 @@ impl Application {
             }
             Step::GiveUp => self.goal = Goal::GiveUp,
             Step::Forget => {}
-            Step::EveryMachine(is_so) => self.instances = is_so.then(Instances::default),
-            Step::Instance(node, step) => self.take_instance_step(*node, step, index),
+            Step::EveryMachine(is_on) => self.instances = is_on.then(Instances::default),
+            Step::Instance(node, step) => self.apply_instance_step(*node, step, index),
         }
         self.index = index;
     }
@@ -436,7 +481,7 @@ impl Applications {
         self.by_name.get(name)
     }
 
-    /// The applications, sorted by name.
+    /// Returns the applications, sorted by name.
     pub fn all(&self) -> impl Iterator<Item = (&String, &Application)> {
         self.by_name.iter()
     }
@@ -449,12 +494,13 @@ impl Applications {
         self.histories.get(name)
     }
 
-    /// The saved states of all applications that have some.
+    /// Returns the saved states of all applications that have some, for encoding the cluster's state.
     pub(in crate::cluster) fn saved_states(&self) -> BTreeMap<&String, &BTreeMap<u64, SavedState>> {
         let all = self.histories.iter().map(|(name, history)| (name, &history.saved));
         all.filter(|(_, saved)| !saved.is_empty()).collect()
     }
 
+    /// Restores the result of [`Self::saved_states`] when the cluster's state is decoded.
     pub(in crate::cluster) fn set_saved_states(
         &mut self,
         mut all: BTreeMap<String, BTreeMap<u64, SavedState>>,
@@ -468,7 +514,7 @@ impl Applications {
         self.history(name)?.operation.as_ref()
     }
 
-    /// The operations that are under way, with the names of their applications.
+    /// Returns the operations that are under way, with the names of their applications.
     pub fn operations(&self) -> impl Iterator<Item = (&String, &Operation)> {
         self.histories.iter().filter_map(|(name, it)| Some((name, it.operation.as_ref()?)))
     }
@@ -478,7 +524,8 @@ impl Applications {
         self.history(name).is_some_and(|history| revision.unwrap_or(0) < history.revision)
     }
 
-    /// Rule 157: whether the guard on this node has to keep clients from its instance, which has not passed.
+    /// Whether the guard on this node has to keep clients from its instance, because its definition has been replaced or
+    /// its release has not passed its first check. A failure could otherwise discard what those clients have written.
     pub fn withholds_clients(&self, name: &str, node: NodeId, revision: Option<u64>) -> bool {
         use OperationPhase::{Paused, Preparing, Rolling};
         let is_replaced = match self.get(name).and_then(|it| it.instance_on(node)) {
@@ -489,13 +536,14 @@ impl Applications {
         is_replaced || !self.operation(name).is_none_or(is_open)
     }
 
-    /// The change that takes this step in the present state.
+    /// Wraps the step of an operation in a change that the log accepts only if the history is still as it is now.
     pub fn operation_change(&self, name: &str, step: OperationStep) -> ApplicationChange {
         let base = self.history(name).map_or(0, |history| history.index);
         ApplicationChange::Operation { name: name.to_owned(), base, time_ms: 0, step }
     }
 
-    /// What is left is the record of an addition that was taken back, whose machine may have to start the original yet.
+    /// Drops the history of an application that is forgotten or created anew, unless an operation is under way. A history
+    /// with nothing but additions that were taken back stays, because their machine may still have to start the original.
     fn forget_history(&mut self, name: &str) {
         let Some(history) = self.histories.get_mut(name).filter(|it| it.operation.is_none()) else {
             return;
@@ -510,27 +558,28 @@ impl Applications {
         &self.drained
     }
 
-    /// The node that has the application's grant of this epoch.
+    /// Returns the node that has the application's grant of this epoch.
     pub fn holder_in(&self, name: &str, epoch: u64) -> Option<NodeId> {
         self.get(name)?.all_grants().find(|grant| grant.epoch == epoch).map(|grant| grant.node)
     }
 
-    /// The application whose directory one node alone may write in this epoch.
+    /// Returns the application whose directory one node alone may write under the grant of this epoch.
     pub fn in_epoch(&self, epoch: u64) -> Option<&Application> {
-        self.by_name.values().find(|one| one.grant.is_some_and(|grant| grant.epoch == epoch))
+        self.by_name.values().find(|app| app.grant.is_some_and(|grant| grant.epoch == epoch))
     }
 
-    /// The application whose directory has this path.
+    /// Returns the application whose directory contains this path.
     pub fn owner_of(&self, path: &[u8]) -> Option<(&String, &Application)> {
-        self.all().find(|(_, one)| is_within(path, one.options.directory.as_bytes()))
+        self.all().find(|(_, app)| is_within(path, app.options.directory.as_bytes()))
     }
 
+    /// Whether this node may write to `path`, which it always may outside the applications' directories.
     pub fn may_write(&self, node: NodeId, path: &[u8]) -> bool {
         self.owner_of(path).is_none_or(|(_, application)| application.may_write(node))
     }
 
-    /// Rule 53: whether this transaction may change the database at `path`. An instance that has lost its grant must
-    /// not commit what it has computed from old data.
+    /// Whether this transaction may change the database at `path`: its node may write there, and the transaction is not
+    /// left over from an earlier grant of that node.
     pub fn admits(&self, id: TransactionId, path: &[u8]) -> bool {
         self.owner_of(path).is_none_or(|(_, application)| {
             let first = application.first_transactions.get(&id.node).copied().flatten();
@@ -538,7 +587,7 @@ impl Applications {
         })
     }
 
-    /// Whether an operator may move the application to this node.
+    /// Checks that an operator may move the application to this node.
     pub fn check_standby(&self, application: &Application, node: NodeId) -> Result<(), Conflict> {
         if application.guards.contains_key(&node) && self.drained.contains(&node) {
             return Err(Conflict::Drained);
@@ -546,12 +595,12 @@ impl Applications {
         application.check_candidate(node)
     }
 
-    /// The application's candidates that are not drained.
+    /// Returns the application's candidates that are not drained.
     pub fn standbys(&self, application: &Application) -> Vec<NodeId> {
         application.candidates().filter(|node| !self.drained.contains(node)).collect()
     }
 
-    /// Whether an application with these options fits beside the others.
+    /// Checks that an application with these options does not clash with the others, or exceed their maximum number.
     pub fn check_options(&self, name: &str, options: &ApplicationOptions) -> Result<(), Conflict> {
         if self.by_name.len() >= APPLICATIONS_MAX && self.get(name).is_none() {
             return Err(Conflict::TooMany);
@@ -573,7 +622,8 @@ impl Applications {
         Ok(())
     }
 
-    /// Applies the entry of this index. It is total and deterministic, and a refused change changes nothing.
+    /// Applies the log entry `index`. `approval` is that of the named application, which an operation may replace. The
+    /// result is the same on every node, and a refused change changes nothing.
     pub(in crate::cluster) fn change(
         &mut self,
         index: u64,
@@ -594,8 +644,8 @@ impl Applications {
                 if self.history(name).map_or(0, |history| history.index) != *base {
                     return Err(Refused::ApplicationChanged);
                 }
-                let taken = self.operate((index, *time_ms), name, step, approval);
-                return taken.map_err(|_| Refused::ApplicationChanged);
+                let applied = self.apply_operation_step(index, *time_ms, name, step, approval);
+                return applied.map_err(|_| Refused::ApplicationChanged);
             }
         };
         if self.get(name).map_or(0, |application| application.index) != base {
@@ -613,9 +663,9 @@ impl Applications {
                     self.forget_history(name);
                 }
                 let new = || Application::new(options.clone());
-                self.by_name.entry(name.clone()).or_insert_with(new).take(step, index);
+                self.by_name.entry(name.clone()).or_insert_with(new).apply_step(step, index);
             }
-            _ => self.by_name.get_mut(name).ok_or(Refused::ApplicationChanged)?.take(step, index),
+            _ => self.by_name.get_mut(name).ok_or(Refused::ApplicationChanged)?.apply_step(step, index),
         }
         Ok(())
     }

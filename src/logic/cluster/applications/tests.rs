@@ -154,7 +154,7 @@ impl Leader {
     }
 }
 
-/// Rule 53: a machine that wakes up must not commit what it has computed from old data.
+/// A machine that wakes up must not commit what it has computed from old data.
 #[test]
 fn only_the_holder_changes_the_databases_in_the_directory() {
     let mut leader = Leader::new();
@@ -167,7 +167,7 @@ fn only_the_holder_changes_the_databases_in_the_directory() {
     assert_eq!(leader.state.apply(leader.next_entry(), &delete), Effect::Refused(Refusal::Grant));
 }
 
-/// Rule 53: the application moves from node 1 to node 2 and back.
+/// The application moves from node 1 to node 2 and back.
 #[test]
 fn a_transaction_of_an_earlier_epoch_is_refused_on_the_same_node() {
     let mut leader = Leader::new();
@@ -182,7 +182,7 @@ fn a_transaction_of_an_earlier_epoch_is_refused_on_the_same_node() {
     assert!(leader.writes(1, "web/app.db"));
 }
 
-/// Rule 56: an orphan of an earlier instance must not write under a new grant.
+/// An orphan of an earlier instance must not write under a new grant.
 #[test]
 fn a_node_whose_instance_may_exist_neither_writes_nor_gets_a_grant() {
     let mut leader = Leader::new();
@@ -197,7 +197,7 @@ fn a_node_whose_instance_may_exist_neither_writes_nor_gets_a_grant() {
     assert!(leader.writes(1, "web/app.db"));
 }
 
-/// Rule 58: two instances must not run at once, so the holder stops before its grant moves.
+/// Two instances must not run at once, so the holder stops before its grant moves.
 #[test]
 fn a_grant_expires_a_margin_after_its_last_renewal() {
     cov_mark::check!(silent_grant_expires);
@@ -211,7 +211,7 @@ fn a_grant_expires_a_margin_after_its_last_renewal() {
     assert!(leader.hear(idle(2)).is_some());
 }
 
-/// Rule 58: the old leader may have renewed the grant just before the election.
+/// The old leader may have renewed the grant just before the election.
 #[test]
 fn a_new_leader_counts_from_its_own_start() {
     let mut leader = Leader::new();
@@ -224,7 +224,7 @@ fn a_new_leader_counts_from_its_own_start() {
     assert_eq!(leader.web().holder(), None);
 }
 
-/// Rule 58: a renewal must not promise time that the next holder gets too.
+/// A renewal must not promise time that the next holder gets too.
 #[test]
 fn a_grant_is_not_renewed_while_its_expiry_is_being_committed() {
     let mut leader = Leader::new();
@@ -268,7 +268,7 @@ fn fail_for(leader: &mut Leader, nodes: &[u64], seconds: u32) -> Vec<(u64, u32)>
     starts
 }
 
-/// Rule 61: an application must not stay down after the cause of its failures has gone.
+/// An application must not stay down after the cause of its failures has gone.
 #[test]
 fn failures_move_the_application_with_growing_pauses_and_never_end_it() {
     let mut leader = Leader::new();
@@ -288,7 +288,7 @@ fn failures_move_the_application_with_growing_pauses_and_never_end_it() {
     assert_eq!(leader.web().state(), ApplicationState::Running);
 }
 
-/// Rule 61: an application must not stay down while an untried machine could run it.
+/// An application must not stay down while an untried machine could run it.
 #[test]
 fn a_machine_that_joins_is_tried_at_once_and_then_takes_turns() {
     let mut leader = Leader::new();
@@ -315,13 +315,13 @@ fn an_application_leaves_a_machine_without_a_link_only_for_a_better_one() {
     leaves_only_for_a_better_machine(|is_cut_off, report| Report { is_cut_off, ..report });
 }
 
-/// Rule 78: an application neither stays on a hung disk, nor circles through slow machines.
+/// An application neither stays on a hung disk, nor circles through slow machines.
 #[test]
 fn an_application_leaves_a_faulty_disk_only_for_a_better_one() {
     leaves_only_for_a_better_machine(|has_disk_fault, report| Report { has_disk_fault, ..report });
 }
 
-/// Rule 78: a leader with a faulty disk hands over just before it would move its own application.
+/// A leader with a faulty disk hands over just before it would move its own application.
 #[test]
 fn a_new_leader_does_not_count_the_delay_of_a_disk_fault_again() {
     let moves = |holder: (bool, u64), standby: (bool, u64)| {
@@ -366,7 +366,7 @@ fn leaves_only_for_a_better_machine(with_fault: fn(bool, Report) -> Report) {
     assert!(leader.hear(idle(2)).is_some());
 }
 
-/// Rule 62: a failover must not run old code on a migrated schema.
+/// A failover must not run old code on a migrated schema.
 #[test]
 fn an_older_version_does_not_follow_a_newer_one() {
     cov_mark::check!(older_version_gets_no_grant);
@@ -408,7 +408,7 @@ fn an_application_returns_to_the_preferred_node_unless_an_operator_moved_it() {
     assert_eq!(run(&mut leader, third, second, 30), ApplicationState::Running);
 }
 
-/// Rule 167: otherwise the uploads that the guard has just reported are gone after a move that nothing has forced.
+/// The uploads that the guard has just reported must not be lost in a move that nothing has forced.
 #[test]
 fn only_a_fault_moves_an_application_that_would_leave_data_behind() {
     let mut leader = Leader::new();
@@ -489,7 +489,7 @@ fn beside_a_drained_node(nodes: u64) -> (Leader, u64) {
     (leader, epoch)
 }
 
-/// Rule 118: the machines die one by one. The drained one always asks first.
+/// The machines die one by one. The drained one always asks first.
 #[test]
 fn a_drained_node_is_the_last_resort() {
     for nodes in [2, 3, 5] {
@@ -519,7 +519,7 @@ fn a_drained_node_is_the_last_resort() {
     }
 }
 
-/// Rule 118: an application must not be down beside a sound machine that is only drained.
+/// An application must not be down beside a sound machine that is only drained.
 #[test]
 fn only_a_fault_moves_an_application_to_a_drained_node() {
     let (mut leader, epoch) = beside_a_drained_node(2);

@@ -1,4 +1,8 @@
-//! What the leader decides about operations: when a worker has lost its lease, and when a trial has failed.
+//! The leader's timeouts for *operations*: the updates, rollbacks and restores of applications that are under way.
+//!
+//! The process that carries an operation out, its [`Worker`], has to keep renewing a lease. And the new release is on
+//! *trial* until its first passed check, for which some machine needs a *grant*, the right to run the application. The
+//! scheduler asks [`Trials`] on each tick whether a worker has lapsed or a trial has failed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,49 +17,54 @@ const LAPSE_MARGIN: Duration = Duration::from_millis(500);
 /// A new release has failed if no machine has been able to start it for this long.
 pub(super) const VACANCY_MAX: Duration = Duration::from_mins(1);
 
-/// It has also failed if it has lost this many grants without a verdict.
+/// A new release has also failed if it has lost this many grants without passing or failing a check.
 const GRANTS_MAX: u64 = 4;
 
 /// What one leader remembers about the operations.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub(super) struct Trials {
-    /// When each worker was last heard. `None`: its lapse has been proposed, so it is never renewed again.
-    heard: BTreeMap<(String, Worker), Option<Duration>>,
+    /// When each worker last renewed its lease. `None` means that its lapse has been proposed, so it is never renewed
+    /// again.
+    renewals: BTreeMap<(String, Worker), Option<Duration>>,
     /// Since when each release that is on trial has had no grant.
     vacant_since: BTreeMap<String, Duration>,
 }
 
 impl Trials {
-    /// Returns whether the worker still has its lease.
+    /// Renews a worker's lease, and returns whether the worker still has it.
     pub fn renew(&mut self, now: Duration, name: &str, worker: Worker) -> bool {
-        let heard = self.heard.entry((name.to_owned(), worker)).or_insert(Some(now));
-        *heard = heard.map(|_| now);
-        heard.is_some()
+        let renewed_at = self.renewals.entry((name.to_owned(), worker)).or_insert(Some(now));
+        *renewed_at = renewed_at.map(|_| now);
+        renewed_at.is_some()
     }
 
-    pub fn forget_ended(&mut self, all: &Applications) {
-        self.heard.retain(|(name, worker), _| {
-            all.operation(name).is_some_and(|operation| operation.worker == Some(*worker))
+    /// Forgets the workers that have gone, and the vacancies that have ended.
+    pub fn forget_ended(&mut self, apps: &Applications) {
+        self.renewals.retain(|(name, worker), _| {
+            apps.operation(name).is_some_and(|operation| operation.worker == Some(*worker))
         });
         self.vacant_since.retain(|name, _| {
-            all.operation(name).is_some_and(Operation::awaits_verdict)
-                && !all.get(name).is_some_and(Application::is_granted)
+            apps.operation(name).is_some_and(Operation::awaits_verdict)
+                && !apps.get(name).is_some_and(Application::is_granted)
         });
     }
 
-    /// No time before `began` counts, because this leader could hear nobody then.
+    /// Returns the step that time has made due for an operation. No time before `began` counts, because this leader
+    /// could hear nobody then.
     pub fn due_step(
         &mut self,
-        (began, now): (Duration, Duration),
-        (name, operation): (&str, &Operation),
+        began: Duration,
+        now: Duration,
+        name: &str,
+        operation: &Operation,
         application: Option<&Application>,
     ) -> Option<OperationStep> {
         let age = |since: Duration| now.saturating_sub(since.max(began));
         if let Some(worker) = operation.worker {
-            let heard = self.heard.entry((name.to_owned(), worker)).or_insert(Some(now));
+            let renewed_at = self.renewals.entry((name.to_owned(), worker)).or_insert(Some(now));
             let lease = Duration::from_millis(WORKER_LEASE_MS) + LAPSE_MARGIN;
-            heard.take_if(|at| age(*at) > lease);
-            if heard.is_none() {
+            renewed_at.take_if(|at| age(*at) > lease);
+            if renewed_at.is_none() {
                 cov_mark::hit!(silent_worker_lapses);
                 return Some(OperationStep::Lapse);
             }
@@ -71,7 +80,7 @@ impl Trials {
     }
 }
 
-/// Why a release that is on trial gets no further grant.
+/// Returns why a release that is on trial gets no further grant, or `None` if it may get one.
 pub(super) fn failure(operation: &Operation, application: &Application) -> Option<String> {
     let is_lost = application.grants >= operation.earlier_grants.saturating_add(GRANTS_MAX);
     let reported = application.last_failure.as_ref().map(|(_, why)| why.clone());

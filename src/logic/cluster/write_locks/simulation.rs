@@ -3,9 +3,9 @@
 //!
 //! Checked at every step:
 //! - at most one living node believes that it holds a database, and the table agrees with it;
-//! - nothing is granted until all nodes have reported their locks, or while a proposal is in flight (Rule 14);
+//! - nothing is granted until all nodes have reported their locks, or while a proposal is in flight;
 //! - nodes are served in the order of the queue;
-//! - a recall goes to the holder, only once, only while somebody waits, and only after its reservation (Rule 15);
+//! - a recall goes to the holder, only once, only while somebody waits, and only after its reservation;
 //! - a free lock is not withheld, and whenever time alone can help, `next_tick` says so.
 //!
 //! At the end, all messages arrive and recalled nodes release. Every node that asked must then have been served.

@@ -55,7 +55,7 @@ fn a_free_lock_is_granted_and_recalled_for_the_next_in_order() {
     assert_eq!(status.databases[0].waiting, [NodeId(1)]);
 }
 
-/// Rule 15: the lock must not move on while SQLite sleeps between two retries.
+/// The lock must not move on while SQLite sleeps between two retries.
 #[test]
 fn a_node_that_waited_keeps_its_lock_for_the_reservation() {
     let mut locks = open();
@@ -72,7 +72,7 @@ fn a_node_that_waited_keeps_its_lock_for_the_reservation() {
     assert_eq!(locks.status().databases, [], "nothing is kept of an unused lock");
 }
 
-/// Rule 14: a new leader must not grant a lock that another node still holds.
+/// A new leader must not grant a lock that another node still holds.
 #[test]
 fn nothing_is_granted_before_all_were_heard_and_the_first_entry_was_applied() {
     let nodes = BTreeSet::from([NodeId(1), NodeId(2), NodeId(3)]);
@@ -125,7 +125,7 @@ fn a_claim_is_compared_with_what_its_node_asked_for() {
     assert_eq!(locks.node_lost(ms(1), NodeId(2)), [grant(1, 6)]);
 }
 
-/// Rule 14: a node starts while the leader asks it in vain for its locks, and then requests and gets a lock.
+/// A node starts while the leader asks it in vain for its locks, and then requests and gets a lock.
 #[test]
 fn a_node_that_was_not_heard_keeps_what_it_was_given_since() {
     let mut locks = WriteLocks::new(2, BTreeSet::from([NodeId(1)]), OPEN);
@@ -137,7 +137,7 @@ fn a_node_that_was_not_heard_keeps_what_it_was_given_since() {
     assert_eq!(locks.holder(&db(0)), Some(NodeId(1)));
 }
 
-/// Rule 14: also when the holder dies after it proposed.
+/// That holds even if the holder dies after it has proposed.
 #[test]
 fn nothing_is_granted_while_a_proposal_is_in_flight() {
     let mut locks = open();
@@ -166,7 +166,7 @@ fn stale_messages_change_nothing() {
     assert_eq!(locks.next_tick(), Some(ms(251)));
 }
 
-/// Rule 14: a new request gives up the node's older ticket, even if a grant for it is on its way. The lock goes to the
+/// A new request gives up the node's older ticket, even if a grant for it is on its way. The lock goes to the
 /// next node.
 #[test]
 fn a_newer_request_cancels_the_grant_for_an_older_ticket() {

@@ -136,7 +136,7 @@ fn new_entries_survive_the_cleanup_after_an_interrupted_removal() {
     }
 }
 
-/// Rule 3: a writer dies between the two copies of the header.
+/// A writer dies between the two copies of the header.
 #[test]
 fn a_header_cut_in_two_is_repaired() {
     let old = header(5, 1);

@@ -204,7 +204,7 @@ fn readers_see_whole_transactions() {
     });
 }
 
-/// Rule 3: SQLite accepts a wal-index that the daemon built from the WAL.
+/// SQLite accepts a wal-index that the daemon built from the WAL.
 #[test]
 fn sqlite_accepts_an_initialised_index() {
     let dir = tempfile::tempdir().unwrap();

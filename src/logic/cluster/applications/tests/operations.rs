@@ -133,7 +133,7 @@ enum Clients {
 }
 
 #[test]
-fn rule_157_clients_reach_a_release_only_after_the_log_says_that_it_has_passed() {
+fn clients_reach_a_release_only_after_the_log_says_that_it_has_passed() {
     let mut leader = Leader::with_web();
     leader.update(true, Some(BACKUP));
     assert_eq!(leader.hear(Report { revision: Some(1), ..idle(1) }), None, "the old guard");
@@ -165,7 +165,7 @@ fn an_instance_that_becomes_ready_after_its_release_was_taken_back_gets_no_clien
 }
 
 #[test]
-fn rule_158_a_failed_update_goes_back_only_as_far_as_that_loses_nothing() {
+fn a_failed_update_goes_back_only_as_far_as_that_loses_nothing() {
     use Clients::{Held, Served};
     cov_mark::check!(data_may_go_back);
     let (reverts, goes_back, stays) =
@@ -215,7 +215,7 @@ fn a_release_stays_if_its_guard_finds_during_the_trial_that_clients_can_reach_it
 }
 
 #[test]
-fn rule_159_an_operation_ends_whatever_step_its_command_dies_after() {
+fn an_operation_ends_whatever_step_its_command_dies_after() {
     cov_mark::check!(silent_worker_lapses);
     let steps = [
         offer("new", true),
@@ -253,7 +253,7 @@ fn rule_159_an_operation_ends_whatever_step_its_command_dies_after() {
 }
 
 #[test]
-fn rule_160_a_worker_whose_lapse_was_proposed_is_not_renewed() {
+fn a_worker_whose_lapse_was_proposed_is_not_renewed() {
     let mut leader = Leader::with_web();
     leader.begin(ReleaseKind::Update);
     leader.pass(0);

@@ -1,5 +1,5 @@
-//! Rule 121: tied applications must not end up apart. There are three applications on three machines. The wiki and the
-//! shop are tied to the proxy.
+//! Tied applications must not end up apart. There are three applications on three machines. The wiki and the shop are
+//! tied to the proxy.
 
 use super::*;
 
