@@ -1,8 +1,10 @@
-//! Decides when a program may learn of the commits of a *group*
+//! Decides when a program may learn of commits that were made as a *group commit*
 //! ([decision](../../docs/internals/decisions/group-commits.md)).
 //!
-//! The commits of a group are in the WAL and in the wal-index before the log has them, so that the next writer need not wait.
-//! Their programs wait after they have released the write lock, and whoever reads one of their frames waits too.
+//! Normally a COMMIT keeps SQLite's write lock until the Raft log has given its *verdict*: accepted or refused. The
+//! commits of a group are in the WAL and in the wal-index before that, so the next writer need not wait. Their programs
+//! wait after they have released the write lock, and whoever reads one of their WAL frames waits too. For each such
+//! request, the daemon asks [`GroupProgress::verdict`] whether it can be answered yet.
 //!
 //! A group that the log refuses, or does not decide in time, is *withdrawn*: further frames undo it, and a reader whose
 //! snapshot has it gets the committed pages in place of its frames. So reads go on without a quorum.
@@ -17,25 +19,28 @@ use litefs_py_base::TransactionId;
 /// The frames of a group that has been withdrawn. They stay in the WAL until that is restarted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct WithdrawnGroup {
+    /// The salts of the WAL that has the frames.
     pub salts: Salts,
-    /// The last committed frame before them.
+    /// The last committed frame before the group.
     pub base_frame: u32,
     pub last_frame: u32,
     pub proposal: WithdrawnProposal,
 }
 
-/// What the log says of the commits that had been proposed when their group was withdrawn. They end with `last_frame`.
+/// What the log says about the commits that had already been proposed when their group was withdrawn. Those end with the
+/// frame `last_frame`, and the later commits of the group have failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum WithdrawnProposal {
     /// None was proposed, or the log has refused them.
     Refused,
+    /// The proposal `id` has no verdict yet.
     Undecided {
         id: TransactionId,
         last_frame: u32,
     },
     /// The operator's timeout has passed, so their programs get an error although the log may still accept them.
     Indeterminate,
-    /// They are the entry `index`, which this node applies like another node's.
+    /// The log has accepted them as the entry `index`, which this node applies like another node's.
     Accepted {
         index: u64,
         last_frame: u32,
@@ -45,13 +50,13 @@ pub enum WithdrawnProposal {
 /// Why a program asks about a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum FrameRequest {
-    /// It reads the frame.
+    /// The program reads the frame.
     Read,
-    /// Its COMMIT ends with the frame.
+    /// The program's COMMIT ends with the frame, and waits for its result.
     Commit,
-    /// It holds the write lock, and is about to see rows of the commits up to the frame.
+    /// The program holds the write lock, and is about to see rows of the commits up to the frame.
     Query,
-    /// It has released the write lock without a commit, and has cached pages of the commits up to the frame.
+    /// The program has released the write lock without a commit, and has cached pages of the commits up to the frame.
     Rollback,
 }
 
@@ -65,28 +70,30 @@ pub enum FrameVerdict {
     Withdrawn,
 }
 
-/// How far the group of one database has come.
+/// The state of the group commits in one database.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct GroupProgress {
     /// The frames that wait for their verdict.
     pub pending: Option<RangeInclusive<u32>>,
     /// A group that was withdrawn since the WAL's last restart.
     pub withdrawn: Option<WithdrawnGroup>,
-    /// Whether the wal-index has the frames that undo it.
+    /// Whether the wal-index has the frames that undo the withdrawn group.
     pub is_undone: bool,
     /// The last entry of the log that a new reader sees.
     pub visible_index: u64,
 }
 
 impl GroupProgress {
+    /// Decides whether a request about this frame succeeds, fails or has to wait.
     pub fn verdict(&self, request: FrameRequest, frame: u32) -> FrameVerdict {
-        let has_frame = |it: &WithdrawnGroup| (it.base_frame + 1..=it.last_frame).contains(&frame);
+        let has_frame = |group: &WithdrawnGroup| (group.base_frame + 1..=group.last_frame).contains(&frame);
         let Some(withdrawn) = self.withdrawn.filter(has_frame) else {
             let is_pending = self.pending.as_ref().is_some_and(|frames| frames.contains(&frame));
             return if is_pending { FrameVerdict::Undecided } else { FrameVerdict::Committed };
         };
         match (request, withdrawn.proposal) {
-            // SQLite drops its cached pages only when it finds that the wal-index has changed (`pagerBeginReadTransaction`).
+            // SQLite drops its cached pages only when it finds that the wal-index has changed
+            // (`pagerBeginReadTransaction`).
             (FrameRequest::Rollback, _) if !self.is_undone => FrameVerdict::Undecided,
             (FrameRequest::Commit, WithdrawnProposal::Undecided { last_frame, .. })
                 if frame <= last_frame =>
@@ -105,11 +112,15 @@ impl GroupProgress {
     }
 }
 
-/// Whether a commit that replaces the first page may join a group. The next writer reads that page before it has the write lock.
-/// So the database may only grow, and the page may differ only in the counters of its header ("Database File Format", 1.3).
+/// Whether a commit that changes the database's first page from `before` to `after` may join a group. The next writer
+/// reads that page before it has the write lock. So the database may only grow, and the page may differ only in the
+/// counters of its header ("Database File Format", 1.3).
 pub fn changes_only_counters(before: &[u8], after: &[u8]) -> bool {
     const PAGE_COUNT: std::ops::Range<usize> = 28..32;
-    [0..24, 40..92, 100..before.len()].into_iter().all(|it| before.get(it.clone()) == after.get(it))
+    // Bytes 24 to 39 are the change counter, the page count and the free list, and 92 to 99 the version numbers.
+    let fixed = [0..24, 40..92, 100..before.len()];
+    // The page count is big-endian, so its bytes compare like the number.
+    fixed.into_iter().all(|range| before.get(range.clone()) == after.get(range))
         && before.get(PAGE_COUNT) <= after.get(PAGE_COUNT)
 }
 

@@ -1,8 +1,9 @@
-//! The life cycle of a name that SQLite may use: an ordinary file, an empty database, or a database
-//! (database-is-a-file).
+//! Decides whether a name on the mount is an ordinary file or a database.
 //!
-//! A call succeeds only if it does what it would do on a local disk. So a name changes its [`Form`] only when no handle
-//! or lock would be deceived by that, and only because of what a program does, never because of what it is called.
+//! The two are replicated differently: a file by its bytes, and a database by SQLite's transactions. Users do not
+//! declare which is which, and to them a database has to stay a file (database-is-a-file). A call succeeds only if it
+//! does what it would do on a local disk. So a name changes its [`Form`] only when no open handle or lock would be
+//! deceived by that, and only because of what a program does, never because of what it is called.
 //!
 //! ```text
 //!            SQLite locks an empty file                  its first commit
@@ -15,7 +16,9 @@
 //!           a program writes it, or locks it for writing, without SQLite, while nobody uses it
 //! ```
 //!
-//! The crates `files` and `mount` observe the form, and carry out the [`Step`].
+//! Before a lock or a write, the crates `files` and `mount` observe the form, pass the [`Call`] to [`Form::step`], and
+//! carry out the resulting [`Step`]. [`Reach`] covers a related question: whether a connection to a database can see the
+//! WAL beside it.
 
 use serde::{Deserialize, Serialize};
 
@@ -23,24 +26,26 @@ use crate::sqlite::DatabaseHeader;
 use crate::sqlite::locks::{PENDING, SHARED_FIRST, SHARED_SIZE};
 use litefs_py_base::ports::{ByteRange, LockKind};
 
-/// The node that converts a file holds this lock on it meanwhile, so that no program gets another one. No program can
-/// ask for this range, because the kernel's offsets are signed.
+/// The lock that a node holds on a file while it converts that into a database, so that no program gets another one. No
+/// program can ask for this range, because the kernel's offsets are signed.
 pub const CONVERSION_LOCK: ByteRange = ByteRange { start: 0, end: u64::MAX };
 
-/// "Reserved for expansion. Must be zero." (SQLite file format, 1.3)
+/// The bytes of the database header that are "reserved for expansion. Must be zero." (SQLite file format, 1.3)
 const UNUSED_IN_HEADER: std::ops::Range<usize> = 72..92;
 
 /// Whether a lock lies within SQLite's lock bytes. One that merely covers them, as `lockf` of a whole file does, is not
 /// one of SQLite's.
+// RENAME is_of_sqlite -> is_sqlite_lock
 pub fn is_of_sqlite(range: ByteRange) -> bool {
     PENDING <= range.start && range.end < SHARED_FIRST + SHARED_SIZE
 }
 
-/// What a name stands for on one node, with all that its next step depends on.
+/// What a name stands for on one node, with everything that its next step depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Form {
     File(Content, FileUse),
-    /// Nothing is committed yet. The other nodes still see an empty file, and may use it.
+    /// A database in which nothing is committed yet. The other nodes still see an empty file, and the [`FileUse`] says
+    /// whether they use that.
     EmptyDatabase(FileUse, DatabaseUse),
     Database(DatabaseUse),
 }
@@ -49,56 +54,60 @@ pub enum Form {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Content {
     Empty,
-    /// SQLite's pages, and no other byte.
+    /// The file has SQLite's pages, and no other byte.
     Pages,
     Other,
 }
 
-/// What the programs of all nodes do with an ordinary file. The later variants go before the earlier ones.
+/// What the programs of all nodes do with an ordinary file. If several variants apply, the last one counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum FileUse {
     Unused,
-    /// A node holds the [`CONVERSION_LOCK`].
+    /// A node is converting the file, and holds the [`CONVERSION_LOCK`].
     Converted,
-    /// A program has a record lock on it, has a file beside it open, or has written to it beneath an empty database.
+    /// A program has a byte-range lock on the file, has its WAL or journal open, or has written to it while this node
+    /// treats it as an empty database.
     Used,
 }
 
 impl FileUse {
-    /// The use that these record locks show.
+    /// Returns the use that these byte-range locks show.
+    // RENAME of_locks -> from_locks
     pub fn of_locks(ranges: impl IntoIterator<Item = ByteRange>) -> Self {
-        let of = |range| if range == CONVERSION_LOCK { Self::Converted } else { Self::Used };
-        ranges.into_iter().map(of).max().unwrap_or(Self::Unused)
+        let use_of = |range| if range == CONVERSION_LOCK { Self::Converted } else { Self::Used };
+        ranges.into_iter().map(use_of).max().unwrap_or(Self::Unused)
     }
 }
 
 /// What the programs of this node do with a database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum DatabaseUse {
-    /// No handle has ever locked it.
+    /// No handle has ever locked the database.
     Unused,
-    /// It has connections, of which none holds a lock now.
+    /// The database has connections, of which none holds a lock now.
     Idle,
+    /// A connection holds a lock.
     Locked,
 }
 
 /// What a program does to the main file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Call {
-    /// It locks some of SQLite's lock bytes.
+    /// The program locks some of SQLite's lock bytes.
     SqliteLock,
-    /// It takes an exclusive lock that SQLite never takes, so it means to write in its own way. Turso does that.
+    /// The program takes an exclusive lock that SQLite never takes, so it means to write in its own way. Turso does that.
     OtherWriteLock,
-    /// It writes a header as SQLite does.
+    /// The program writes a header as SQLite does.
     SqliteHeader,
-    /// It writes anything else at the beginning of the file. SQLCipher does that.
+    /// The program writes anything else at the beginning of the file. SQLCipher does that.
     OtherHeader,
-    /// It writes further on, or changes the size.
+    /// The program writes further on, or changes the size.
     Change,
 }
 
 impl Call {
-    /// `None`: the lock changes no form.
+    /// Classifies a lock request. Returns `None` for one that can change no form.
+    // RENAME of_lock -> from_lock
     pub fn of_lock(kind: LockKind, range: ByteRange) -> Option<Self> {
         match kind {
             LockKind::Shared | LockKind::Exclusive if is_of_sqlite(range) => Some(Self::SqliteLock),
@@ -107,7 +116,9 @@ impl Call {
         }
     }
 
-    /// An encrypted database can leave the first 32 bytes readable, so the unused bytes of the header count too.
+    /// Classifies a write. An encrypted database can leave the first 32 bytes readable, so the unused bytes of the header
+    /// are checked too.
+    // RENAME of_write -> from_write
     pub fn of_write(offset: u64, bytes: &[u8]) -> Self {
         let is_plain = || {
             DatabaseHeader::parse(bytes).is_ok()
@@ -124,22 +135,23 @@ impl Call {
 /// What has to happen before a call is carried out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Step {
-    /// Nothing. The call is one on the present form.
+    /// Nothing has to happen. The call is carried out on the present form.
     Stay,
     /// Another conversion is under way. The call is decided again when that has ended.
     Wait,
     /// The call fails, and changes nothing.
     Refuse,
+    /// The name becomes an empty database, on this node alone.
     ToEmptyDatabase,
     /// The node takes the [`CONVERSION_LOCK`], and keeps it until the database has its first commit.
     ToDatabase,
-    /// The file gets the database's content, and all handles and locks of this node. That fails if a committed database
-    /// is open on another node (Rule 36).
+    /// The name becomes an ordinary file, which takes over the database's content, and all handles and locks of this
+    /// node. That fails if a committed database is open on another node, whose COMMIT the file could lack.
     ToFile,
 }
 
 impl Form {
-    /// Rule 35: a name changes its form only if nobody goes on using the old one.
+    /// Decides what has to happen before `call`. A name changes its form only if nobody goes on using the old one.
     pub fn step(self, call: Call) -> Step {
         match self {
             Self::File(content, used) => match (call, content, used) {
@@ -148,9 +160,9 @@ impl Form {
                 (Call::SqliteLock, Content::Pages, FileUse::Unused) => Step::ToDatabase,
                 _ => Step::Stay,
             },
-            Self::EmptyDatabase(beneath, used) => match (call, beneath, used) {
+            Self::EmptyDatabase(file_use, used) => match (call, file_use, used) {
                 (Call::Change, _, DatabaseUse::Locked) => Step::Stay,
-                // Those who hold a lock have seen an empty file, and have to begin again.
+                // Somebody has used the file meanwhile. Those who hold a lock have seen it empty, and have to begin again.
                 (_, FileUse::Used, DatabaseUse::Locked) => Step::Refuse,
                 (_, FileUse::Used, _) | (Call::OtherHeader, ..) => Step::ToFile,
                 (Call::SqliteLock, ..) => Step::Stay,
@@ -163,14 +175,15 @@ impl Form {
                 (Call::Change, ..) => Step::Stay,
             },
             Self::Database(DatabaseUse::Unused) if call != Call::SqliteLock => Step::ToFile,
-            // The holder would keep a log of its own, whose commits the database never gets.
+            // The holder of that lock would keep a log of its own, whose commits the database never gets.
             Self::Database(_) if call == Call::OtherWriteLock => Step::Refuse,
             Self::Database(_) => Step::Stay,
         }
     }
 }
 
-/// Whether the connection behind a handle of a database sees the files beside it.
+/// Whether the connection behind a handle of a database is known to see the files beside it. In WAL mode, an unproven
+/// handle does not get the size of the file, and cannot change it.
 ///
 /// If the file alone is bound into a container, SQLite in WAL mode creates a WAL there, and its commits reach no node.
 /// After it has taken SHARED, SQLite looks for a journal and a WAL, then asks for the size of the file, and only then
@@ -182,23 +195,23 @@ pub enum Reach {
     /// The handle has not locked, or has no need to prove anything.
     #[default]
     Trusted,
-    /// It has asked for SHARED, and its process has not looked beside the file since.
+    /// The handle has asked for SHARED, and its process has not looked beside the file since.
     Unproven,
 }
 
 /// What changes the [`Reach`] of a handle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Evidence {
-    /// It asks for SHARED, which its owner does not hold.
+    /// The handle asks for SHARED, which its owner does not hold.
     BeginsToRead,
-    /// It gets SHARED while the database has a rollback journal. Nobody else can change the mode until it unlocks.
+    /// The handle gets SHARED while the database has a rollback journal. Nobody else can change the mode until it unlocks.
     ReadsWithJournal,
-    /// Its process looks for a file beside the database.
+    /// The handle's process looks for a file beside the database.
     LooksBeside,
 }
 
 impl Reach {
-    /// Rule 138: in WAL mode, an unproven handle does not get the size of the file, and cannot change it.
+    /// Returns the reach of a handle after this evidence.
     pub fn after(evidence: Evidence) -> Self {
         match evidence {
             Evidence::BeginsToRead => Self::Unproven,

@@ -1,4 +1,7 @@
-//! Fuzzing of the captures: runs any operations on a database's files.
+//! Fuzz targets for [`WalCapture`] and [`JournalCapture`], which find the commit points in SQLite's file operations.
+//!
+//! `tests/fuzz` calls [`wal`] and [`journal`] with arbitrary bytes, which are read as a sequence of operations on a
+//! database's files. A panic is a finding. [`wals`] and [`journals`] give the fuzzer its first inputs.
 
 #![allow(clippy::missing_panics_doc)] // a panic is what is looked for
 
@@ -6,10 +9,10 @@ use super::{DatabaseShape, JournalCapture, JournalEvent, WalCapture, WalEvent};
 use crate::sqlite::wal::{FRAME_HEADER_SIZE, HEADER_SIZE, frame_offset, frame_size};
 use crate::sqlite::{FrameHeader, Salts, WalHeader, WalTip, lock_page};
 
-/// The longest file that is written to.
+/// The maximum size of the simulated WAL, in bytes.
 const MAX: usize = 1 << 17;
 
-/// The end of the last transaction that SQLite's recovery would consider committed.
+/// Returns the end of the last transaction that SQLite's recovery would consider committed.
 fn committed(wal: &[u8]) -> Option<WalTip> {
     let header = WalHeader::parse(wal).ok()?;
     let mut tip = header.tip();
@@ -34,6 +37,7 @@ fn is_spilled(wal: &[u8], frame: u32) -> bool {
     head.is_some_and(|head| head.salts == Salts::default() && head.checksum == (0, 0))
 }
 
+/// Writes to a simulated file, and drops what would lie beyond [`MAX`].
 fn write(file: &mut Vec<u8>, offset: u64, data: &[u8]) {
     let start = usize::try_from(offset).unwrap_or(usize::MAX).min(MAX);
     let end = (start + data.len()).min(MAX);
@@ -47,33 +51,43 @@ fn write(file: &mut Vec<u8>, offset: u64, data: &[u8]) {
     }
 }
 
-/// Parses the bytes as operations, each with its arguments before its data.
+/// Parses the fuzzer's bytes as operations, each with five bytes of arguments before its data.
 struct Operations<'a>(&'a [u8]);
 
+/// One operation of the fuzzer. Each target gives the fields its own meaning.
+struct Operation<'a> {
+    kind: u8,
+    /// A small argument, such as a page number.
+    small: u8,
+    offset: u64,
+    data: &'a [u8],
+}
+
 impl<'a> Iterator for Operations<'a> {
-    /// Kind, a small number, an offset, data.
-    type Item = (u8, u8, u64, &'a [u8]);
+    type Item = Operation<'a>;
 
     fn next(&mut self) -> Option<Self::Item> {
         let (&[kind, small, high, low, len], rest) = self.0.split_first_chunk::<5>()?;
         let (data, rest) = rest.split_at(rest.len().min(len.into()));
         self.0 = rest;
-        Some((kind, small, u64::from(u16::from_be_bytes([high, low])), data))
+        Some(Operation { kind, small, offset: u64::from(u16::from_be_bytes([high, low])), data })
     }
 }
 
-/// Runs writes to a WAL, some of them like SQLite's. Checks invisible-until-committed: no write that is passed on
-/// commits anything, and a withheld write commits exactly the reported transaction.
+/// Runs writes to a WAL, some of them like SQLite's. Checks that nobody could read a transaction before the cluster has
+/// committed it (invisible-until-committed): no write that the capture passes on commits anything, and a write that it
+/// withholds commits exactly the reported transaction.
 pub fn wal(bytes: &[u8]) {
     let mut file: Vec<u8> = Vec::new();
     let mut capture = WalCapture::begin(None);
-    // Where frames that fit are appended.
+    // The end of the valid frames, where the next valid one is appended.
     let mut end: Option<WalTip> = None;
     let mut headers = 0;
-    for (kind, small, offset, data) in Operations(bytes).take(300) {
+    for Operation { kind, small, offset, data } in Operations(bytes).take(300) {
         let (offset, data): (u64, Vec<u8>) = match kind % 6 {
-            // Leave the header alone, because changing it could make old frames valid again.
+            // Arbitrary bytes. They leave the header alone, because changing it could make old frames valid again.
             0 => (offset + HEADER_SIZE as u64, data.to_vec()),
+            // A new header, which restarts the WAL.
             1 => {
                 // Salts are never reused.
                 headers += 1;
@@ -84,6 +98,7 @@ pub fn wal(bytes: &[u8]) {
                 end = Some(header.tip());
                 (0, header.encode().to_vec())
             }
+            // A commit frame (2), another frame (3), or only the page of a frame (4).
             2..=4 => {
                 let Some(tip) = end else { continue };
                 let commit = if kind % 6 == 2 { u32::from(small) } else { 0 };
@@ -136,11 +151,13 @@ pub fn wal(bytes: &[u8]) {
     }
 }
 
+/// Encodes one operation for a seed.
 fn operation(kind: u8, small: u8, offset: u16, data: &[u8]) -> Vec<u8> {
     let [high, low] = offset.to_be_bytes();
     [&[kind, small, high, low, data.len() as u8], data].concat()
 }
 
+/// Returns the seeds for [`wal`].
 pub fn wals() -> Vec<Vec<u8>> {
     vec![
         [
@@ -156,13 +173,14 @@ pub fn wals() -> Vec<Vec<u8>> {
     ]
 }
 
-/// Operations on a database and its journal.
+/// Runs arbitrary operations on a database and its journal, and checks that the pages of each commit are in order and
+/// within the database. The first two bytes give the database's page size and its number of pages.
 pub fn journal(bytes: &[u8]) {
     let Some((&[size, pages], rest)) = bytes.split_first_chunk::<2>() else { return };
     let page_size = (size % 9).checked_sub(1).map(|shift| 512_u32 << shift);
     let shape = DatabaseShape { page_size, pages: pages.into() };
     let mut capture = JournalCapture::begin(shape, &[]);
-    for (kind, small, offset, data) in Operations(rest) {
+    for Operation { kind, small, offset, data } in Operations(rest) {
         let far = offset << (small % 48);
         let event = match kind % 5 {
             0 => capture.db_write(far, data),
@@ -183,6 +201,7 @@ pub fn journal(bytes: &[u8]) {
     }
 }
 
+/// Returns the seeds for [`journal`]: one transaction that removes its journal, and one that zeroes the header.
 pub fn journals() -> Vec<Vec<u8>> {
     let header = crate::sqlite::JournalHeader {
         records: Some(1),

@@ -1,20 +1,26 @@
-//! Extracts transactions from the writes to a database and its rollback journal.
+//! Finds the transactions in the writes that SQLite makes to a database and its rollback journal.
 //!
-//! The commit point is the operation that ends the journal: its removal (DELETE), its truncation (TRUNCATE), or zeros
-//! over its header (PERSIST). The store keeps the writes to the database in an overlay. This module only tracks which
-//! bytes they touched.
+//! The daemon sees those writes through its FUSE mount, and has to replicate each transaction before it becomes
+//! visible. It creates a [`JournalCapture`] for each *hold*, the time for which an application has the write lock, and
+//! shows it every operation before carrying that out. The capture recognises the *commit point*, which the daemon
+//! withholds until the cluster has committed the transaction. That is the operation that ends the journal: its removal
+//! (`journal_mode` DELETE), its truncation (TRUNCATE), or zeros over its header (PERSIST).
+//!
+//! Until then, the daemon keeps the writes to the database in an *overlay*, apart from the database file. This module
+//! only tracks which bytes they have touched.
 
-use super::ranges::Ranges;
-use super::super_journal::SuperJournalScan;
-use crate::sqlite::journal::{HEADER_SIZE, MAGIC};
-use crate::sqlite::{JournalHeader, is_page_size, lock_page};
+use std::collections::BTreeMap;
+use std::ops::Range;
 
-/// The committed database when the write lock was taken.
+use crate::sqlite::{JournalHeader, SuperJournal, is_page_size, lock_page};
+use crate::sqlite::journal::{HEADER_SIZE, MAGIC, SUPER_TAIL_SIZE};
+
+/// The page size and the size of the committed database, at the time when the write lock was taken.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DatabaseShape {
-    /// In bytes, or `None` while the database is empty.
+    /// The page size in bytes, or `None` while the database is empty.
     pub page_size: Option<u32>,
-    /// Size in pages.
+    /// The size in pages.
     pub pages: u32,
 }
 
@@ -51,7 +57,7 @@ pub enum JournalEvent {
     /// The operation must be withheld, because it ends the transaction. Comparing the pages tells a commit from a
     /// rollback.
     CommitPoint(JournalCommit),
-    /// The journal ends without any write to the database, so there is no transaction (Rule 8).
+    /// The journal ends without any write to the database, so there is no transaction.
     Empty,
     /// The operation must fail with EIO.
     Refuse(Refusal),
@@ -60,22 +66,22 @@ pub enum JournalEvent {
 /// What was written to the database when its journal ended.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct JournalCommit {
-    /// In bytes.
+    /// The page size in bytes.
     pub page_size: u32,
     /// The written pages in ascending order. Some may be unchanged, as all are after a rollback. Some may lie beyond
     /// the new size.
     pub dirty: Vec<u32>,
     /// The first page that a truncation took away, if there was one.
     pub truncated_from: Option<u32>,
-    /// The committed size before it, in pages.
+    /// The size of the database before the transaction, in pages.
     pub pages_before: u32,
 }
 
 impl JournalCommit {
-    /// The pages that may differ from the committed ones, in ascending order. `pages` is the new size according to the
-    /// header, limited to the size of the file. The result has the written pages, those that were truncated and added
-    /// again, and the new ones. SQLite need not write a new page that it put on the free list, and such a page reads as
-    /// zeros. The lock page is never included.
+    /// Returns the pages that may differ from the committed ones, in ascending order. `pages` is the new size according
+    /// to the header, limited to the size of the file. The result has the written pages, those that were truncated and
+    /// added again, and the new ones. SQLite need not write a new page that it put on the free list, and such a page
+    /// reads as zeros. The lock page is never included.
     pub fn changed(&self, pages: u32) -> impl Iterator<Item = u32> {
         let grown = self.pages_before.saturating_add(1);
         let from = self.truncated_from.map_or(grown, |page| page.min(grown));
@@ -93,6 +99,7 @@ pub struct JournalCapture {
     /// The start of the journal as it is in the file.
     head: [u8; HEADER_SIZE],
     scan: SuperJournalScan,
+    /// The bytes of the database that were written.
     dirty: Ranges,
     /// The smallest size in bytes to which the database was truncated.
     truncated_to: Option<u64>,
@@ -100,6 +107,7 @@ pub struct JournalCapture {
     size_bytes: [Option<u8>; 2],
     /// The page size in the journal's header.
     journal_page_size: Option<u32>,
+    /// Whether the commit point has passed.
     committed: bool,
 }
 
@@ -130,12 +138,12 @@ impl JournalCapture {
         self.truncated_to = failed.truncated_to;
     }
 
-    /// Whether the journal could be played back.
+    /// Whether the journal's header has its magic, so that SQLite could play the journal back.
     fn is_live(&self) -> bool {
         self.head.starts_with(&MAGIC)
     }
 
-    /// A write to the database is about to be done.
+    /// Handles a write to the database that is about to be carried out.
     pub fn db_write(&mut self, offset: u64, data: &[u8]) -> JournalEvent {
         let Some(end) =
             offset.checked_add(data.len() as u64).filter(|end| i64::try_from(*end).is_ok())
@@ -165,8 +173,8 @@ impl JournalCapture {
         JournalEvent::Pass
     }
 
-    /// The database is about to be truncated. A truncation after the commit point, as in VACUUM, is not a transaction,
-    /// because the header already has the committed size.
+    /// Handles a truncation of the database. One after the commit point, as in VACUUM, is not a transaction, because the
+    /// header already has the committed size.
     pub fn db_truncate(&mut self, len: u64) -> JournalEvent {
         if self.is_live() && !self.committed {
             self.truncated_to = Some(self.truncated_to.map_or(len, |to| to.min(len)));
@@ -174,7 +182,7 @@ impl JournalCapture {
         JournalEvent::Pass
     }
 
-    /// A write to the journal is about to be done. If it comes in pieces, the commit point is the first piece that
+    /// Handles a write to the journal. If SQLite's write arrives in pieces, the commit point is the first piece that
     /// invalidates the header, and a super-journal record is refused at its last piece.
     pub fn journal_write(&mut self, offset: u64, data: &[u8]) -> JournalEvent {
         if let Some(record) = self.scan.write(offset, data) {
@@ -193,7 +201,7 @@ impl JournalCapture {
         if was_live && !self.is_live() { self.journal_ends() } else { JournalEvent::Pass }
     }
 
-    /// The journal is about to be truncated.
+    /// Handles a truncation of the journal.
     pub fn journal_truncate(&mut self, len: u64) -> JournalEvent {
         let was_live = self.is_live();
         if let Some(gone) = usize::try_from(len).ok().and_then(|at| self.head.get_mut(at..)) {
@@ -207,7 +215,7 @@ impl JournalCapture {
         }
     }
 
-    /// The journal is about to be removed.
+    /// Handles the removal of the journal.
     pub fn journal_unlink(&mut self) -> JournalEvent {
         self.journal_truncate(0)
     }
@@ -218,7 +226,7 @@ impl JournalCapture {
         event
     }
 
-    /// What the end of the journal would mean now.
+    /// Returns what the end of the journal would mean now, without recording it.
     pub fn event_at_end(&self) -> JournalEvent {
         if self.committed {
             return JournalEvent::Empty;
@@ -256,11 +264,86 @@ impl JournalCapture {
     }
 }
 
-/// The page size that the two bytes mean, once both are known.
+/// Decodes the page size from bytes 16 and 17 of the database, once both have been written.
 fn written_page_size(bytes: [Option<u8>; 2]) -> Option<u32> {
     let [Some(high), Some(low)] = bytes else { return None };
     match u16::from_be_bytes([high, low]) {
         1 => Some(65_536),
         size => Some(u32::from(size)),
     }
+}
+
+/// A set of bytes in a file, as ranges that neither overlap nor touch. The map has the end of each by its start.
+#[derive(Debug, Default, Clone)]
+struct Ranges(BTreeMap<u64, u64>);
+
+impl Ranges {
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn insert(&mut self, range: Range<u64>) {
+        let mut start = range.start;
+        let mut end = range.end;
+        if start >= end {
+            return;
+        }
+        // Merge the ranges that begin at or before the new end, going backwards until one ends before the new start.
+        while let Some((&from, &to)) = self.0.range(..=end).next_back() {
+            if to < start {
+                break;
+            }
+            self.0.remove(&from);
+            start = start.min(from);
+            end = end.max(to);
+        }
+        self.0.insert(start, end);
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = Range<u64>> {
+        self.0.iter().map(|(start, end)| *start..*end)
+    }
+}
+
+/// The size of the longest super-journal record: page number, name, length, checksum and magic.
+const LONGEST: usize = 4 + 4096 + SUPER_TAIL_SIZE;
+
+/// Finds a super-journal record (file format 3.2), which marks a transaction over several databases, at the write that
+/// completes it.
+#[derive(Debug, Default)]
+struct SuperJournalScan {
+    /// The last bytes that were written to the journal without a gap.
+    bytes: Vec<u8>,
+    /// The offset in the journal at which those bytes end.
+    end: u64,
+}
+
+impl SuperJournalScan {
+    /// Handles a write, and returns the record if one ends exactly where the write ends. A record is the last thing in
+    /// a journal, so no other offset needs to be checked.
+    ///
+    /// The name must be preceded by the number of a possible lock page. That keeps a page which holds a copy of such a
+    /// record from being mistaken for one.
+    pub fn write(&mut self, offset: u64, data: &[u8]) -> Option<SuperJournal> {
+        let start = self.end.saturating_sub(self.bytes.len() as u64);
+        if (start..=self.end).contains(&offset) {
+            self.bytes.truncate((offset - start) as usize);
+        } else {
+            self.bytes.clear();
+        }
+        let recent = data.len().saturating_sub(LONGEST);
+        self.bytes.extend_from_slice(data.get(recent..).unwrap_or_default());
+        self.bytes.drain(..self.bytes.len().saturating_sub(LONGEST));
+        self.end = offset.saturating_add(data.len() as u64);
+
+        let record = SuperJournal::parse(&self.bytes)?;
+        let number_at = self.bytes.len().checked_sub(SUPER_TAIL_SIZE + record.name.len() + 4)?;
+        let number = self.bytes.get(number_at..).and_then(|b| b.first_chunk())?;
+        is_lock_page(u32::from_be_bytes(*number)).then_some(record)
+    }
+}
+
+/// Whether this is the lock page of some page size (512 to 65536).
+fn is_lock_page(page: u32) -> bool {
+    (9..=16).any(|shift| crate::sqlite::lock_page(1 << shift) == page)
 }

@@ -1,10 +1,9 @@
-//! Resumes the capture of a writer that was inherited from the previous daemon.
+//! Rebuilds a [`WalCapture`] from the WAL after a restart of the daemon, for an application that has kept the write lock
+//! meanwhile.
 
-use super::commit_frame::CommitFrame;
-use super::error::CaptureError;
+use super::wal::{CommitFrame, CaptureError, Link, WalCapture, header_of};
 use super::spilled::has_no_salts;
 use super::view::{ReadAt, View};
-use super::wal::{Link, WalCapture, header_of};
 use crate::sqlite::wal::{FrameHeader, HEADER_SIZE, WalHeader};
 use crate::sqlite::{Salts, WalTip};
 
@@ -69,7 +68,7 @@ impl WalCapture {
     }
 }
 
-/// The header of the `number`th frame after `base`.
+/// Reads the header of the `number`th frame after `base`, or returns `None` if the WAL ends before it.
 fn frame_header(
     view: &View,
     base: &WalTip,

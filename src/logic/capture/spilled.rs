@@ -1,4 +1,5 @@
-//! The commit of a transaction that outgrew SQLite's cache.
+//! Finds the commit point, the write that completes a transaction, if the transaction has outgrown SQLite's page cache
+//! and *spilled* pages into the WAL.
 //!
 //! Once a page is spilled a second time, SQLite writes frame headers whose salts and checksum are zero. At the commit
 //! it writes the commit frame, also with zeros, and then rewrites the 24-byte headers from the first respilled frame
@@ -12,13 +13,12 @@
 //! SQLite 3.55 writes a frame's page before its header, so nothing shows when a frame without a checksum is complete. But
 //! it rewrites all headers, and its commit is found by the chain of checksums like any other.
 
-use super::commit_frame::CommitFrame;
-use super::error::CaptureError;
+use super::wal::{CommitFrame, CaptureError, WalCapture, WalTransaction, header_of};
 use super::view::View;
-use super::wal::{WalCapture, WalTransaction, header_of};
 use crate::sqlite::Salts;
 use crate::sqlite::wal::{FrameHeader, HEADER_SIZE, WalTip, frame_offset, frame_size};
 
+/// Whether SQLite has left this frame's salts and checksum to be filled in later.
 pub(super) fn has_no_salts(header: &FrameHeader) -> bool {
     header.salts == Salts::default() && header.checksum == (0, 0)
 }
@@ -36,8 +36,8 @@ impl WalCapture {
         {
             self.begun += 1;
         }
-        let behind = |at: u64| at.saturating_sub(HEADER_SIZE as u64) / frame_size(page_size);
-        for number in behind(view.start()) + 1..=behind(view.end()) {
+        let frames_before = |at: u64| at.saturating_sub(HEADER_SIZE as u64) / frame_size(page_size);
+        for number in frames_before(view.start()) + 1..=frames_before(view.end()) {
             let Ok(number) = u32::try_from(number) else { return Ok(None) };
             if number <= base.frame || (number - base.frame > self.begun && !self.is_alone) {
                 continue;
@@ -57,8 +57,8 @@ impl WalCapture {
                 });
                 pages.push(written.ok_or(CaptureError::Gap { frame })?.page);
             }
-            // SQLite stores the checksum for the next frame in the wal-index (Rule 4). If the writer dies before that,
-            // any value will do.
+            // SQLite stores the checksum for the next frame in the wal-index, where the daemon reads it. If the writer
+            // dies before that, any value will do.
             let checksum = self.end_of_chain(base).checksum;
             self.forget_chain();
             let tip = WalTip { frame: number, checksum, pages: header.commit, ..base };

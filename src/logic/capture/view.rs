@@ -1,8 +1,9 @@
-//! A file as it will be after a write that is not in it yet.
+//! Reads a file as it will be after a write that has not been carried out yet. A capture has to judge each write by its
+//! result, before anybody can see it.
 
 use std::io;
 
-/// Bytes of a file that were written earlier.
+/// Read access to what a file already has.
 pub trait ReadAt {
     /// Reads at `offset` into `buf`. Returns the number of bytes, which is 0 only at the end of the file.
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize>;
@@ -33,7 +34,7 @@ fn read_full(file: &dyn ReadAt, offset: u64, buf: &mut [u8]) -> io::Result<usize
     Ok(done)
 }
 
-/// The file and the write. The write's end is known not to overflow.
+/// A file with one more write laid over it. The write's end is known not to overflow.
 pub(super) struct View<'a> {
     file: &'a dyn ReadAt,
     offset: u64,
@@ -47,12 +48,12 @@ impl<'a> View<'a> {
         Some(Self { file, offset, data })
     }
 
-    /// Where the write begins.
+    /// Returns the offset at which the write begins.
     pub fn start(&self) -> u64 {
         self.offset
     }
 
-    /// Where the write ends.
+    /// Returns the offset at which the write ends.
     pub fn end(&self) -> u64 {
         self.offset + self.data.len() as u64
     }
@@ -83,7 +84,7 @@ impl<'a> View<'a> {
         Ok(true)
     }
 
-    /// The first byte from `from` on and before `limit` that the write changes.
+    /// Returns the offset of the first byte in `from..limit` that the write changes or adds, if there is one.
     pub fn first_change(&self, from: u64, limit: u64) -> io::Result<Option<u64>> {
         let mut buf = [0; 4096];
         let mut at = self.offset.max(from);

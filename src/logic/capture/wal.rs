@@ -1,24 +1,24 @@
-//! Extracts transactions from the writes to a WAL.
+//! Finds the transactions in the writes that SQLite makes to a WAL.
 //!
-//! The commit point is the write after which the chain of salts and checksums reaches from the last committed frame to
-//! a frame with a commit size. SQLite's recovery would consider that committed (file format 4.1 and 4.4). That is the
-//! write of the last frame's page, or of its header since SQLite 3.55, which writes the page first (`walWriteOneFrame`,
-//! wal.c). After a cache spill, SQLite writes frames whose salts and checksum are zero,
-//! which [`super::spilled`] handles.
+//! The daemon sees those writes through its FUSE mount, and has to replicate each transaction before it becomes
+//! visible. It creates a [`WalCapture`] for each *hold*, the time for which an application has the write lock, and
+//! passes every write to [`WalCapture::write`] before carrying it out. The capture recognises the *commit point*, the
+//! write that the daemon withholds until the cluster has committed the transaction.
+//!
+//! Each frame's checksum continues that of the frame before, so the valid frames form a *chain*, whose end is a
+//! [`WalTip`]. The commit point is the write after which the chain reaches from the last committed frame to a frame with
+//! a commit size. SQLite's recovery would consider that committed (file format 4.1 and 4.4). It is the write of the last
+//! frame's page, or of its header since SQLite 3.55, which writes the page first (`walWriteOneFrame`, wal.c). After a
+//! cache *spill*, SQLite writes frames whose salts and checksum are zero, which [`super::spilled`] handles.
 //!
 //! Each frame of the chain is checked once, and remembered in 12 bytes without its page. A write into the chain cuts it
-//! off at the first byte that changes.
+//! off at the first byte that changes. A [`View`] shows the WAL as it would be after the write in question.
 
 use std::io;
 
-use super::commit_frame::{CommitFrame, end_of};
-use super::error::CaptureError;
-use super::view::{ReadAt, View};
-use crate::sqlite::wal::{
-    Checksum, FRAME_HEADER_SIZE, FrameHeader, HEADER_SIZE, WalHeader, WalTip, frame_offset,
-    frame_size,
-};
 use crate::sqlite::{is_page_size, lock_page};
+use crate::sqlite::wal::{Checksum, FRAME_HEADER_SIZE, FrameHeader, HEADER_SIZE, WalError, WalHeader, WalTip, frame_offset, frame_size};
+use super::view::{ReadAt, View};
 
 /// What a write to the WAL means.
 #[derive(Debug, PartialEq, Eq)]
@@ -27,28 +27,28 @@ pub enum WalEvent {
     Pass,
     /// The write must be withheld, because recovery would find this transaction committed after it.
     CommitPoint(WalTransaction),
-    /// The write repeats what was committed in this hold, so it can be carried out. It is padding to a sector (without
-    /// power-safe overwrite), or the same bytes again.
+    /// The write repeats what was committed in this hold, so it can be carried out. It has the same bytes again, or
+    /// copies of the commit frame with which SQLite pads the WAL to a sector (without power-safe overwrite).
     Repeat,
 }
 
-/// A committed transaction, as frames of the WAL. The last of them is not in the file yet.
+/// A complete transaction, as frames of the WAL. The withheld write to the last of them is not in the file yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WalTransaction {
-    /// In bytes.
+    /// The page size in bytes.
     pub page_size: u32,
-    /// The size of the database after it, in pages.
+    /// The size of the database after the transaction, in pages.
     pub pages: u32,
     pub first_frame: u32,
     pub last_frame: u32,
-    /// Its pages in ascending order, each with the last frame that holds it. Pages beyond the
+    /// The pairs of each changed page and the last frame that holds it, in ascending order of pages. Pages beyond the
     /// new size and the lock page are left out.
     pub latest: Vec<(u32, u32)>,
-    /// Where the WAL ends after it.
+    /// The end of the WAL after the transaction.
     pub tip: WalTip,
 }
 
-/// A frame that continues the chain, and is no commit.
+/// A frame of the open transaction that continues the chain, and is not a commit frame.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Link {
     pub page: u32,
@@ -58,18 +58,18 @@ pub(super) struct Link {
 /// Follows the writes to the WAL during one hold of the write lock.
 #[derive(Debug)]
 pub struct WalCapture {
-    /// The last committed frame; or frame 0 of a WAL begun in this hold. `None`: there is no
-    /// valid header yet.
+    /// The last committed frame, or frame 0 of a WAL that was restarted in this hold. It is `None` while the WAL has no
+    /// valid header.
     pub(super) base: Option<WalTip>,
-    /// The frames that follow it.
+    /// The valid frames that follow `base`.
     pub(super) chain: Vec<Link>,
-    /// The commit frame of this hold's transaction.
+    /// The commit frame of this hold's transaction, once the commit point has passed.
     pub(super) committed: Option<CommitFrame>,
     /// How many frames after `base` were begun in this hold, without a gap.
     pub(super) begun: u32,
-    /// The frame whose header was written last, or 0. `None`: the previous daemon saw that write.
+    /// The frame whose header was written last, or 0. It is `None` if that write came before a restart of the daemon.
     pub(super) last_header: Option<u32>,
-    /// See [`Self::writer_is_alone`].
+    /// Whether the writer uses `locking_mode=EXCLUSIVE` ([`Self::set_exclusive_writer`]).
     pub(super) is_alone: bool,
     /// The end of the furthest write since the WAL's header was last changed.
     written_to: u64,
@@ -80,8 +80,8 @@ pub struct WalCapture {
 }
 
 impl WalCapture {
-    /// Begins a capture when byte 120 is taken. `tip` is the end of the WAL according to the wal-index, which alone
-    /// shows whether the WAL was restarted (Rule 4). If it is `None` or frame 0, the writer begins with a new header.
+    /// Begins a capture when the write lock is taken. `tip` is the end of the WAL according to the live wal-index, which
+    /// alone shows whether the WAL was restarted. If it is `None` or frame 0, the writer begins with a new header.
     pub fn begin(tip: Option<WalTip>) -> Self {
         Self {
             page_size: tip.map(|tip| tip.page_size).filter(|size| *size != 0),
@@ -96,7 +96,8 @@ impl WalCapture {
         }
     }
 
-    /// Begins the capture of the same writer's next transaction, which may already have written a part of its first frame.
+    /// Begins the capture of the same writer's next transaction, which may already have written a part of its first
+    /// frame.
     #[must_use]
     pub fn next(&self) -> Self {
         Self { last_header: self.last_header, ..Self::begin(self.base) }
@@ -105,17 +106,19 @@ impl WalCapture {
     /// Declares that the writer has exclusive use of the database. No lock announces its transactions, and only its own
     /// memory has the checksum that they continue. So every commit frame that it completes counts, whatever its
     /// checksum is.
+    // RENAME writer_is_alone -> set_exclusive_writer
     pub fn writer_is_alone(&mut self) {
         self.is_alone = true;
     }
 
-    /// The end of the committed frames and their padding, or `None` if the WAL has no valid header yet.
+    /// Returns the end of the committed frames and their padding, or `None` if the WAL has no valid header yet.
     pub fn tip(&self) -> Option<WalTip> {
         self.base
     }
 
     /// Whether the wal-index, which says that the WAL ends at `live`, has frames that this capture did not see
     /// committed. Then a transaction was missed, and its writer believes that it is committed.
+    // RENAME missed -> has_missed_commit
     pub fn missed(&self, live: Option<WalTip>) -> bool {
         let Some(live) = live else { return false };
         let known = self.base.filter(|base| base.salts == live.salts);
@@ -123,10 +126,13 @@ impl WalCapture {
     }
 
     /// Whether the writer has written a frame that claims to end a transaction, although no write was a commit point.
-    /// Ask only between its frames. Those of a ROLLBACK have no commit size, and older ones are not looked at.
+    /// Call this only between the writer's frames. The frames of a ROLLBACK have no commit size, and frames from before
+    /// this hold are not looked at.
     pub fn has_unrecognised_commit(&self, wal: &dyn ReadAt) -> Result<bool, CaptureError> {
-        let base = self.base.filter(|_| self.committed.is_none());
-        let (Some(base), Some(view)) = (base, View::new(wal, 0, &[])) else { return Ok(false) };
+        if self.committed.is_some() {
+            return Ok(false);
+        }
+        let (Some(base), Some(view)) = (self.base, View::new(wal, 0, &[])) else { return Ok(false) };
         let is_written = |frame: &u32| frame_offset(base.page_size, *frame) < self.written_to;
         for frame in (base.frame.saturating_add(1)..u32::MAX).take_while(is_written) {
             if header_of(&view, base.page_size, frame)?.is_some_and(|header| header.commit != 0) {
@@ -136,7 +142,7 @@ impl WalCapture {
         Ok(false)
     }
 
-    /// Handles a write that is about to be done. `wal` holds what was written before it.
+    /// Decides what a write means, before it is carried out. `wal` holds what was written before it.
     pub fn write(
         &mut self,
         wal: &dyn ReadAt,
@@ -147,7 +153,7 @@ impl WalCapture {
             return Ok(WalEvent::Pass);
         }
         let view = View::new(wal, offset, data).ok_or(CaptureError::TooFar { offset })?;
-        let event = self.judge(&view)?;
+        let event = self.classify(&view)?;
         self.written_to = self.written_to.max(view.end());
         if let Some(frame) = self.base.and_then(|base| last_header_in(&view, base.page_size)) {
             self.last_header = Some(frame);
@@ -155,7 +161,8 @@ impl WalCapture {
         Ok(event)
     }
 
-    fn judge(&mut self, view: &View) -> Result<WalEvent, CaptureError> {
+    /// Looks at the part of the write that lies in the WAL's header, and then at the part that lies in its frames.
+    fn classify(&mut self, view: &View) -> Result<WalEvent, CaptureError> {
         let offset = view.start();
         if offset < HEADER_SIZE as u64 {
             self.write_header(view)?;
@@ -185,14 +192,14 @@ impl WalCapture {
             found => found,
         };
         let Some(transaction) = transaction else { return Ok(WalEvent::Pass) };
-        // The same write may carry padding; or a second transaction, which is refused with it.
+        // The same write may go on with padding. If it goes on with a second transaction, the whole write is refused.
         if let Some(committed) = self.committed {
             self.write_padding(view, transaction.tip, committed)?;
         }
         Ok(WalEvent::CommitPoint(transaction))
     }
 
-    /// A write to the header restarts the WAL, unless it repeats the existing header.
+    /// Handles a write to the WAL's header. That restarts the WAL, unless it repeats the existing header.
     fn write_header(&mut self, view: &View) -> Result<(), CaptureError> {
         let change = view.first_change(0, HEADER_SIZE as u64)?;
         let mut bytes = [0; HEADER_SIZE];
@@ -224,7 +231,7 @@ impl WalCapture {
         }
     }
 
-    /// The end of the chain.
+    /// Returns the end of the valid frames that follow `base`.
     pub(super) fn end_of_chain(&self, base: WalTip) -> WalTip {
         match self.chain.last() {
             Some(link) => WalTip {
@@ -240,6 +247,8 @@ impl WalCapture {
         self.chain = Vec::new();
     }
 
+    /// Handles a write to the frames before the commit point: cuts the chain off where the write changes it, and extends it
+    /// as far as possible. Returns the transaction if the chain then ends with a commit frame.
     fn write_frames(
         &mut self,
         view: &View,
@@ -262,14 +271,15 @@ impl WalCapture {
             if header.commit != 0 {
                 let chain = std::mem::take(&mut self.chain);
                 let pages = chain.iter().map(|link| link.page).chain([header.page]);
-                return Ok(Some(self.commit(base, tip, CommitFrame::of(header), pages)));
+                return Ok(Some(self.commit(base, tip, CommitFrame::new(header), pages)));
             }
             self.chain.push(Link { page: header.page, checksum: header.checksum });
         }
         Ok(None)
     }
 
-    /// The frame after `tip`, if it is whole and continues the chain. Its page stays in `body`.
+    /// Returns the header of the frame after `tip` and the new tip, if that frame is whole and continues the chain. Its
+    /// page is left in `body`.
     pub(super) fn follow(
         &mut self,
         view: &View,
@@ -290,8 +300,8 @@ impl WalCapture {
         Ok(next.map(|next| (header, next)))
     }
 
-    /// Whether the write ends the page of a frame whose header the writer has just written. Only then is a frame known to
-    /// be complete without its checksum. Before a header that comes second, the file still has that of an older frame.
+    /// Whether the write ends the page of a frame whose header the writer has just written. Only then is a frame known
+    /// to be complete without its checksum. If the page is written first, the file still has the header of an older frame.
     pub(super) fn completes(&self, view: &View, page_size: u32, frame: u32) -> bool {
         let at = frame_offset(page_size, frame);
         let has_header = view.start() < at + FRAME_HEADER_SIZE as u64
@@ -299,7 +309,7 @@ impl WalCapture {
         has_header && view.end() >= at + frame_size(page_size)
     }
 
-    /// The frame after `tip`, if it is complete and has the salts of the current WAL.
+    /// Like [`Self::follow`], but accepts any checksum. The frame only has to be whole and have the WAL's salts.
     fn whole_frame(
         &mut self,
         view: &View,
@@ -323,7 +333,8 @@ impl WalCapture {
         Ok(Some((header, WalTip { frame: number, checksum: header.checksum, ..*tip })))
     }
 
-    /// `pages` has the page number of each frame from `base` to `tip`.
+    /// Records that the frames after `base` up to `tip` are a transaction, and describes it. `pages` has the page number
+    /// of each of those frames.
     pub(super) fn commit(
         &mut self,
         base: WalTip,
@@ -336,7 +347,7 @@ impl WalCapture {
             .zip(base.frame.saturating_add(1)..=tip.frame)
             .filter(|(page, _)| *page <= header.commit && *page != lock_page(tip.page_size))
             .collect();
-        // The last frame of each page comes first and stays.
+        // Sorting puts the last frame of each page first, which is the one that `dedup` keeps.
         latest.sort_unstable_by_key(|(page, frame)| (*page, std::cmp::Reverse(*frame)));
         latest.dedup_by_key(|(page, _)| *page);
         self.base = Some(tip);
@@ -351,8 +362,8 @@ impl WalCapture {
         }
     }
 
-    /// Rule 20: beyond the commit frame, only that frame may come again, because the log would not know the base of a
-    /// second transaction.
+    /// Handles a write beyond the commit frame. Only copies of that frame may follow, as padding. Anything else is a second
+    /// transaction, which is refused because the Raft log would not know the state on which it is based.
     fn write_padding(
         &mut self,
         view: &View,
@@ -394,14 +405,14 @@ fn touches_next(view: &View, tip: &WalTip) -> bool {
     view.start() < next + frame_size(tip.page_size) && next < view.end()
 }
 
-/// The last frame whose header the write touches.
+/// Returns the last frame that the write touches, if it touches that frame's header.
 fn last_header_in(view: &View, page_size: u32) -> Option<u32> {
     let before = (view.end() - 1).checked_sub(HEADER_SIZE as u64)? / frame_size(page_size);
     let frame = u32::try_from(before + 1).ok()?;
     (view.start() < frame_offset(page_size, frame) + FRAME_HEADER_SIZE as u64).then_some(frame)
 }
 
-/// The header that a frame has in the file, with the write.
+/// Reads a frame's header as it will be after the write, or returns `None` if the WAL ends before it.
 pub(super) fn header_of(
     view: &View,
     page_size: u32,
@@ -412,7 +423,68 @@ pub(super) fn header_of(
     Ok(whole.then(|| FrameHeader::parse(&bytes)))
 }
 
-/// The first byte before `limit` that the write changes, the WAL's header left out.
+/// Returns the offset of the first byte after the WAL's header and before `limit` that the write changes.
 fn first_frame_change(view: &View, limit: u64) -> io::Result<Option<u64>> {
     view.first_change(HEADER_SIZE as u64, limit)
+}
+
+/// The frame that has completed the captured transaction.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct CommitFrame {
+    pub header: FrameHeader,
+    /// The transaction's first frame, if it spilled. SQLite may rewrite the frame headers from there on.
+    pub spilled_from: Option<u32>,
+}
+
+impl CommitFrame {
+    pub fn new(header: FrameHeader) -> Self {
+        Self { header, spilled_from: None }
+    }
+
+    /// Whether the write only fills in the salts and the checksum of a frame of the spilled transaction, and leaves its
+    /// page number and commit size as they are.
+    pub fn is_rewritten(&self, view: &View, tip: &WalTip) -> Result<bool, CaptureError> {
+        let Some(first) = self.spilled_from else { return Ok(false) };
+        if view.start() < frame_offset(tip.page_size, first) || view.end() > end_of(tip) {
+            return Ok(false);
+        }
+        let size = frame_size(tip.page_size);
+        let header = HEADER_SIZE as u64 + (view.start() - HEADER_SIZE as u64) / size * size;
+        if view.end() > header + FRAME_HEADER_SIZE as u64 {
+            return Ok(false);
+        }
+        Ok(view.first_change(header, header + 8)?.is_none())
+    }
+}
+
+/// Returns the offset at which the frame after `tip` begins.
+pub(super) fn end_of(tip: &WalTip) -> u64 {
+    frame_offset(tip.page_size, tip.frame.saturating_add(1))
+}
+
+/// Why a write to the WAL must not be carried out.
+#[derive(Debug, thiserror::Error)]
+pub enum CaptureError {
+    #[error("reading back from the WAL: {0}")]
+    Read(#[from] io::Error),
+    #[error("the write at {offset} of the WAL ends beyond the maximum size of a WAL")]
+    TooFar { offset: u64 },
+    #[error("the header written to the WAL cannot be used: {0}")]
+    Header(#[from] WalError),
+    #[error(
+        "a frame was written to a WAL that has no valid header: its wal-index is not the daemon's"
+    )]
+    NoHeader,
+    #[error("the WAL's page size changes from {from} to {to}; a WAL cannot do that")]
+    PageSize { from: u32, to: u32 },
+    #[error("page size {0} of the wal-index is not one that SQLite knows")]
+    UnknownPageSize(u32),
+    #[error("the write changes byte {offset} of the WAL, which belongs to a committed frame")]
+    Committed { offset: u64 },
+    #[error("frame {frame} of a transaction that spilled was not written by it")]
+    Gap { frame: u32 },
+    #[error(
+        "a second transaction begins at byte {offset} of the WAL within one hold of the write lock"
+    )]
+    SecondTransaction { offset: u64 },
 }

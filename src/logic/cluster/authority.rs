@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 /// A CA's certificate and its key, both PEM.
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+// RENAME Root -> RootCertificate
 pub struct Root {
     pub certificate_pem: String,
     pub key_pem: String,

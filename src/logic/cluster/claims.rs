@@ -1,8 +1,8 @@
-//! How a cluster recognises its own backup, so that no other cluster lets that backup expire (Rule 26).
+//! How a cluster recognises its own backup, so that a clone or a copied configuration cannot let that backup expire.
 //!
-//! A leader generates a random number, puts it into the log, and only then writes it into the catalog. So
-//! every later leader of this cluster knows the claim that it finds there. Another cluster does not, whatever its name
-//! and certificates are.
+//! A leader generates a random number, its *claim*. It puts that into the Raft log, and only then writes it into the
+//! backup's catalog. So every later leader of this cluster knows the claim that it finds there. Another cluster does
+//! not, whatever its name and certificates are.
 
 use std::collections::BTreeSet;
 
@@ -11,9 +11,11 @@ use serde::{Deserialize, Serialize};
 /// How many claims the cluster remembers. It forgets those of the earliest terms.
 const CLAIMS_MAX: usize = 256;
 
+/// The mark with which one leader identifies a backup as its cluster's.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
+// RENAME Claim -> BackupClaim
 pub struct Claim {
     pub term: u64,
     pub random: u64,
@@ -21,6 +23,7 @@ pub struct Claim {
 
 /// The claims of this cluster's leaders.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+// RENAME Claims -> BackupClaims
 pub struct Claims {
     known: BTreeSet<Claim>,
     /// The claims from before `litefs-py recover`. Their backup may have transactions that the operator gave up.
@@ -33,19 +36,25 @@ pub struct Claims {
 }
 
 impl Claims {
+    /// Creates the set with one new claim of this cluster, which a log entry then merges into the state.
+    // RENAME of -> from_claim
     pub fn of(claim: Claim) -> Self {
         Self { known: [claim].into(), ..Self::default() }
     }
 
+    /// Creates the set which records that the backup with this claim was found ahead of this cluster.
+    // RENAME of_fork -> from_fork
     pub fn of_fork(claim: Claim) -> Self {
         Self { forked: [claim].into(), ..Self::of(claim) }
     }
 
+    /// Creates the set of a new cluster that was restored at `restored_ms` from the backup with this claim.
+    // RENAME of_original -> from_restore
     pub fn of_original(claim: Claim, restored_ms: i64) -> Self {
         Self { inherited: Some((claim, restored_ms)), ..Self::of(claim) }
     }
 
-    /// When this cluster was restored from the backup with this claim, if it was.
+    /// Returns when this cluster was restored from the backup with this claim, if it was.
     pub fn restored_ms(&self, claim: Claim) -> Option<i64> {
         self.inherited.filter(|(inherited, _)| *inherited == claim).map(|(_, ms)| ms)
     }
@@ -66,6 +75,7 @@ impl Claims {
         self.abandoned.clone_from(&self.known);
     }
 
+    /// Adds the claims of `other`, and forgets the oldest ones beyond the limit.
     pub fn merge(&mut self, other: &Self) {
         self.known.extend(&other.known);
         self.abandoned.extend(&other.abandoned);

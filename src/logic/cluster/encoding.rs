@@ -1,20 +1,33 @@
-//! Encodes the state for snapshots and for the file beside the log.
+//! Encodes the cluster's replicated [`State`], for Raft snapshots and for the file beside the Raft log.
 //!
-//! It is eight bytes of magic, the number of the format (4 bytes, big-endian), the CRC-32C of the rest (4 bytes,
-//! big-endian), and the state as postcard. A released format never changes. A new shape of the state gets a new
-//! format, and [`old_formats`] converts the earlier ones when they are read.
+//! The encoding is eight bytes of magic, the number of the format (4 bytes, big-endian), the CRC-32C of the rest (4
+//! bytes, big-endian), and the state as postcard. A released format never changes. A new shape of the state gets a new
+//! format, and the earlier ones are converted when they are read.
+//!
+//! The format is distinct from the [`ClusterVersion`], which says what all members understand. The leader raises that
+//! version only after every member has been upgraded, and the version decides which format is written.
+//!
+//! # Rules
+//!
+//! - **The previous release can read everything.** Until the cluster's version is raised, neither the log
+//!   ([`super::Change::needed_version`]) nor the state file gets anything that the release before cannot read. Without
+//!   this, the members that are not upgraded yet stop, and no machine can go back.
 
 use std::sync::Arc;
 
-use super::{State, old_formats};
-use litefs_py_base::ClusterVersion;
+use serde::de::DeserializeOwned;
 
-/// "litefs-py cluster state".
+use litefs_py_base::ClusterVersion;
+use super::State;
+
+/// The first bytes of an encoded state, short for "litefs-py cluster state".
 const MAGIC: [u8; 8] = *b"LFSPYCST";
-/// This format has the applications' saved states behind all that format 7 has. If any application runs on every machine,
-/// the instances follow.
+/// The present format. It has everything of format 7, followed by the checksums of application data that updates have
+/// saved. If any application runs on every machine, the state of its instances comes last.
 const FORMAT: u32 = 8;
+/// The format that is written while the cluster's version is below 6.
 const FORMAT_7: u32 = 7;
+/// The size of the magic, the format and the checksum, in bytes.
 const HEADER: usize = 16;
 
 /// Why bytes cannot be decoded as a state.
@@ -38,7 +51,7 @@ pub enum DecodeError {
 }
 
 impl State {
-    /// Rule 151: until the cluster's version is raised, this is a format that the release before can read.
+    /// Encodes the state, in the newest format that every release of the cluster's version can read.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let header = |format: u32| [&MAGIC[..], &format.to_be_bytes(), &[0; 4]].concat();
@@ -85,7 +98,7 @@ impl State {
         let decoded = match version {
             FORMAT => Self::take_present_format(body),
             FORMAT_7 => postcard::take_from_bytes::<Self>(body),
-            old => old_formats::decode(old, body),
+            old => decode_old_format(old, body),
         };
         let (state, rest) = decoded.map_err(|error| DecodeError::Content(format!("{error:?}")))?;
         if !rest.is_empty() {
@@ -110,6 +123,41 @@ impl State {
         let (instances, rest) = postcard::take_from_bytes(rest)?;
         applications.set_instances(instances);
         Ok((state, rest))
+    }
+}
+
+/// Reads the formats 1 to 6, each of which has added a part at the end. Also returns the bytes that are left.
+fn decode_old_format(format: u32, body: &[u8]) -> Result<(State, &[u8]), litefs_py_base::binary::DecodeError> {
+    let mut parts = Parts { format, rest: body };
+    let state = State {
+        databases: parts.since(1)?,
+        verdicts: parts.since(1)?,
+        applied: parts.since(1)?,
+        registry: parts.since(2)?,
+        lease: parts.since(3)?,
+        applications: parts.since(4)?,
+        witness: parts.since(5)?,
+        batches: parts.since(6)?,
+        ..State::default()
+    };
+    Ok((state, parts.rest))
+}
+
+/// Reads the parts of a state in an old format, one after the other.
+struct Parts<'a> {
+    format: u32,
+    rest: &'a [u8],
+}
+
+impl Parts<'_> {
+    /// Reads the next part, which exists since this format. An earlier format gives the part's default.
+    fn since<T: DeserializeOwned + Default>(&mut self, format: u32) -> Result<T, litefs_py_base::binary::DecodeError> {
+        if self.format < format {
+            return Ok(T::default());
+        }
+        let (part, rest) = postcard::take_from_bytes(self.rest)?;
+        self.rest = rest;
+        Ok(part)
     }
 }
 

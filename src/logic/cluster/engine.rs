@@ -1,4 +1,14 @@
-//! Which engine a cluster has. An entry of its log says so, and until then, what the log holds: LiteFS's lease, or databases.
+//! Decides which *engine* replicates a cluster's databases: the built-in one, or LiteFS as a child process.
+//!
+//! Each node is configured with an engine, but the whole cluster must use one. The Raft log's state machine asks
+//! [`State::refuses`] before it accepts an entry of either. The built-in engine leaves databases in the state, and
+//! LiteFS leaves the [`Lease`] that names its primary, so the state shows which has been used.
+//!
+//! # Rules
+//!
+//! - **One engine for each cluster.** The log accepts transactions and LiteFS's lease only from the cluster's engine.
+//!   That is the one that an entry has recorded, and until then the only one that has been used. Without this, members
+//!   with different engines each acknowledge commits that the others never see.
 
 use super::{Lease, Refused, State};
 use litefs_py_base::ClusterVersion;
@@ -11,13 +21,15 @@ pub enum ClusterEngine {
     Open,
     /// Only this engine has been used.
     Observed(EngineKind),
-    /// Both engines have been used, which a cluster of version 4 does not prevent. Each may have data that the other lacks.
+    /// Both engines have been used, which a cluster of version 4 does not prevent. Each may have data that the other
+    /// lacks.
     Disputed,
-    /// An entry has decided it, for good.
+    /// An entry has recorded the engine, for good.
     Recorded(EngineKind),
 }
 
 impl ClusterEngine {
+    /// Returns the cluster's engine, or `None` if that is not settled.
     #[must_use]
     pub fn known(self) -> Option<EngineKind> {
         match self {
@@ -34,6 +46,7 @@ impl ClusterEngine {
 }
 
 impl State {
+    /// Returns what the log says about the cluster's engine.
     #[must_use]
     pub fn engine(&self) -> ClusterEngine {
         if let Some(engine) = self.engine {
@@ -47,11 +60,13 @@ impl State {
         }
     }
 
-    /// Rule 183: whether the entries of this engine are refused. A log of version 4 is replayed as it was decided.
+    /// Whether the entries of this engine are refused. A cluster of version 4 refuses none, so that its log is replayed
+    /// with the results that it first had.
     pub(super) fn refuses(&self, engine: EngineKind) -> bool {
         self.version >= ClusterVersion::V5 && !self.engine().admits(engine)
     }
 
+    /// Applies the entry that records the engine. It is refused if the cluster is known to have the other one.
     pub(super) fn record_engine(&mut self, engine: EngineKind) -> Result<(), Refused> {
         if self.engine().known().is_some_and(|known| known != engine) {
             return Err(Refused::OtherEngine);

@@ -1,7 +1,11 @@
-//! Rule 112: tells whether two nodes have the same data, although they are rarely at the same entry of the log.
+//! Tells whether two nodes have the same data, although they are rarely at the same entry of the Raft log.
 //!
-//! A node keeps a digest of all its databases' positions for each recent entry ([`Digests`]). So it can check the
-//! [`Fingerprint`] of any node that is not ahead of it. If that differs, the [`Positions`] of both name the databases.
+//! Nodes can diverge, for example after one was restored from a disk image. Without a check, both would report that
+//! they are healthy. So each answer about a node's health has its [`Fingerprint`]: its last applied entry, and a digest
+//! of all its databases' *positions* (transaction number and checksum).
+//!
+//! The asking node keeps its own digest for each recent entry ([`Digests`]), so it can check any node that is not ahead
+//! of it. If the digests differ, the full [`Positions`] of both nodes show which databases are affected.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -20,8 +24,10 @@ pub struct Fingerprint {
     pub digest: u32,
 }
 
+/// One node's digests of all its databases, after each of the entries that it has recently applied.
 #[derive(Debug)]
 pub struct Digests {
+    /// The last entry that was applied.
     entry: EntryId,
     /// The XOR of [`digest_of`] over all databases, so that a commit changes it in constant time.
     digest: u32,
@@ -30,24 +36,29 @@ pub struct Digests {
 }
 
 impl Digests {
+    /// Computes the digest of a state. No earlier digests are known then.
+    // RENAME of -> from_state
     pub fn of(state: &State) -> Self {
         let digest = state.databases().fold(0, |all, (name, one)| all ^ digest_of(name, one));
         Self { entry: state.applied(), digest, recent: [digest].into() }
     }
 
-    /// Calls [`State::apply`]. Like any other entry, this one has to be passed afterwards.
+    /// Calls [`State::apply`], and updates the digest for the databases that the command names. As for any other entry,
+    /// call [`Self::note_applied`] afterwards.
     pub fn apply(&mut self, state: &mut State, entry: EntryId, command: &Command) -> Effect {
-        let share = |state: &State| {
+        let affected = |state: &State| {
             let digest = |name| Some(digest_of(name, state.database(name)?));
             command.databases().filter_map(digest).fold(0, |all, one| all ^ one)
         };
-        self.digest ^= share(state);
+        // The first XOR takes the old digests out, and the second one puts the new ones in.
+        self.digest ^= affected(state);
         let effect = state.apply(entry, command);
-        self.digest ^= share(state);
+        self.digest ^= affected(state);
         effect
     }
 
-    /// Records the digest after an entry that was applied.
+    /// Records the digest after an entry that was applied. If entries were skipped, the earlier digests are dropped.
+    // RENAME pass -> note_applied
     pub fn pass(&mut self, entry: EntryId) {
         let is_next = self.entry.index.checked_add(1) == Some(entry.index);
         self.recent.truncate(if is_next { ENTRIES_MAX - 1 } else { 0 });
@@ -59,8 +70,8 @@ impl Digests {
         Fingerprint { entry: self.entry, digest: self.digest }
     }
 
-    /// Whether the other node's data is what this node had at that entry. `None`: the other node is empty, ahead, or too
-    /// far behind.
+    /// Whether the other node's data is what this node had at that entry. Returns `None` if that cannot be told, because
+    /// the other node is empty, ahead, or too far behind.
     pub fn agrees_with(&self, theirs: Fingerprint) -> Option<bool> {
         let behind = self.entry.index.checked_sub(theirs.entry.index)?;
         // In one log, the terms never decrease (Raft paper, section 5.3).
@@ -72,7 +83,8 @@ impl Digests {
     }
 }
 
-/// FNV-1a with 64 bits, folded. It is part of the wire format.
+/// Hashes one database's name, incarnation and position with 64-bit FNV-1a, folded to 32 bits. Nodes of different
+/// releases compare the results, so this function must not change.
 fn digest_of(name: &DatabaseName, database: &DatabaseState) -> u32 {
     let numbers = [database.incarnation.0, database.position.txid.0, database.position.checksum.0];
     let bytes = name.as_str().bytes().chain(numbers.into_iter().flat_map(u64::to_le_bytes));
@@ -82,7 +94,7 @@ fn digest_of(name: &DatabaseName, database: &DatabaseState) -> u32 {
     (hash >> 32) as u32 ^ hash as u32
 }
 
-/// All databases of a node, as of one entry.
+/// The state of all databases of a node, as of the log entry `index`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Positions {
     index: u64,
@@ -90,12 +102,13 @@ pub struct Positions {
 }
 
 impl Positions {
+    // RENAME of -> from_state
     pub fn of(state: &State) -> Self {
         Self { index: state.applied().index, databases: state.databases.clone() }
     }
 
-    /// For two nodes whose fingerprints disagree: the databases whose difference no lag explains. If a lag could explain
-    /// each one, it returns all that differ.
+    /// Names the databases in which two nodes with different fingerprints have diverged: those whose difference cannot
+    /// be explained by one node being behind. If a lag could explain each difference, all that differ are returned.
     pub fn differences(&self, other: &Self) -> Vec<DatabaseName> {
         let [earlier, later] =
             if self.index <= other.index { [self, other] } else { [other, self] };
@@ -108,7 +121,8 @@ impl Positions {
         if forked.is_empty() { lagging } else { forked }
     }
 
-    /// Whether the entries between the two could have changed this database as it has changed.
+    /// Whether the log entries between `self` and `later` could have caused the difference in this database: by deleting
+    /// it, by creating it (its incarnation is the index of that entry), or by at most one commit for each entry.
     fn could_lead_to(&self, later: &Self, name: &DatabaseName) -> bool {
         match (self.databases.get(name), later.databases.get(name)) {
             (_, None) => later.index > self.index,

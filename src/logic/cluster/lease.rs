@@ -1,11 +1,13 @@
-//! The lease for the LiteFS engine: which node is primary, which may become primary, and the id of LiteFS's cluster.
+//! The replicated lease that names the primary when a cluster uses LiteFS as its engine, instead of the built-in one.
 //!
-//! This replaces what LiteFS would store in Consul. A session is recorded only once it holds the lease, under the name
-//! that its node gave it. Before that, only its own node needs to know it.
+//! LiteFS elects its primary through a lock in Consul. Each node imitates Consul for its LiteFS process, and the Raft
+//! log stores what Consul would: the [`Lease`], which every node advances by applying each [`LeaseChange`]. A *session*
+//! is Consul's handle for a lock holder. It is recorded only once it holds the lease, under the name that its node gave
+//! it. Before that, only its own node needs to know it.
 //!
-//! one-primary: one session holds the lease at a time. The lease goes only to the chosen node, or to the node to which
-//! the holder handed its session. caught-up: the leader chooses after it has asked a quorum for their positions. This
-//! module only records the choice.
+//! One session holds the lease at a time (one-primary). The lease goes only to the *chosen* node, or to the node to
+//! which the holder has handed its session. The Raft leader chooses after it has asked a quorum how far their databases
+//! are, so that a node that lacks a commit does not become the primary (caught-up). This module only records the choice.
 //!
 //! This module reads no clock. The proposer supplies times, which are only displayed. The leader tracks when a session
 //! expires, and proposes its end.
@@ -18,12 +20,12 @@ use super::Refused;
 use litefs_py_base::NodeId;
 use litefs_py_base::history::Cause;
 
-/// The number of tenures that are remembered.
-const HISTORY: usize = 100;
+/// The number of past primaries that are remembered.
+const HISTORY_MAX: usize = 100;
 /// The maximum length in bytes of a cluster id, a session id, or a requester's name.
 const TEXT_MAX: usize = 256;
 
-/// A change of the lease: an entry of the log.
+/// A log entry that changes the lease.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum LeaseChange {
     /// Sets LiteFS's id for the cluster. The first id stays, because a second one would split the cluster.
@@ -39,7 +41,7 @@ pub enum LeaseChange {
         node: NodeId,
         session: String,
         ttl_ms: u64,
-        /// Milliseconds since 1970, at the proposer.
+        /// The proposer's time, in milliseconds since 1970.
         now_ms: u64,
     },
     /// Ends the session and frees the lease, after which a node has to be chosen again. It names the holder, because
@@ -49,10 +51,11 @@ pub enum LeaseChange {
 
 /// Why a session ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+// RENAME End -> SessionEnd
 pub enum End {
     /// The node reports that its LiteFS process has died.
     Died,
-    /// It was not renewed in time.
+    /// The session was not renewed in time.
     Expired,
     /// LiteFS released the lease itself.
     Released,
@@ -60,47 +63,53 @@ pub enum End {
     Hung,
 }
 
-/// Who holds the lease.
+/// The session that holds the lease, and its node.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Holder {
     pub node: NodeId,
     pub session: String,
+    /// How long the session lasts without a renewal.
     pub ttl_ms: u64,
-    /// The number of this tenure, which increases each time that a node takes the lease.
+    /// The number of this [`PrimaryPeriod`], which increases each time that a node takes the lease.
     pub tenure: u64,
 }
 
-/// Who may take the lease.
+/// The node that may take the lease.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Chosen {
     pub node: NodeId,
+    /// The name of whoever requested this node, if anybody did.
     pub asked: Option<String>,
 }
 
-/// The lease is free.
+/// The time since the last holder's session has ended, during which the lease is free.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Vacancy {
+    /// The node that held the lease last.
     pub before: NodeId,
     pub end: End,
     pub since_ms: u64,
 }
 
-/// A node began to be the primary.
+/// An item of the lease's history: the beginning of one node's time as the primary.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+// RENAME Tenure -> PrimaryPeriod
 pub struct Tenure {
     pub number: u64,
     pub node: NodeId,
     pub since_ms: u64,
+    /// The previous primary, if there was one.
     pub before: Option<NodeId>,
-    /// How the previous tenure ended. It is `None` after a handover, and for the first tenure.
+    /// How the previous primary's session ended. It is `None` after a handover, and for the first primary.
     pub end: Option<End>,
+    /// The name of whoever requested this node, if anybody did.
     pub asked: Option<String>,
-    /// How long the lease was free.
+    /// How long the lease had been free.
     pub vacant_ms: u64,
 }
 
 impl Tenure {
-    /// Why the tenure began, as the history reports it.
+    /// Returns why this node became the primary, as the history reports it.
     #[must_use]
     pub fn cause(&self) -> Cause {
         match (self.before, self.end) {
@@ -121,6 +130,7 @@ pub struct Lease {
     chosen: Option<Chosen>,
     holder: Option<Holder>,
     vacancy: Option<Vacancy>,
+    /// How often a node has taken the lease.
     tenures: u64,
     history: VecDeque<Tenure>,
 }
@@ -141,14 +151,15 @@ impl Lease {
         self.holder.as_ref()
     }
 
-    /// The latest tenures, oldest first.
+    /// Returns the latest primaries, oldest first.
     #[must_use]
     pub fn history(&self) -> &VecDeque<Tenure> {
         &self.history
     }
 
-    /// How often a node has taken the lease.
+    /// Returns how often a node has taken the lease.
     #[must_use]
+    // RENAME tenures -> primary_count
     pub fn tenures(&self) -> u64 {
         self.tenures
     }
@@ -166,7 +177,7 @@ impl Lease {
     pub(super) fn change(&mut self, change: &LeaseChange) -> Result<(), Refused> {
         match change {
             LeaseChange::Identify { cluster_id } => {
-                check(cluster_id)?;
+                check_length(cluster_id)?;
                 match &self.cluster_id {
                     None => self.cluster_id = Some(cluster_id.clone()),
                     Some(known) if known == cluster_id => {}
@@ -176,7 +187,7 @@ impl Lease {
             }
             LeaseChange::Choose { node, asked } => {
                 if let Some(asked) = asked {
-                    check(asked)?;
+                    check_length(asked)?;
                 }
                 self.chosen = Some(Chosen { node: *node, asked: asked.clone() });
                 Ok(())
@@ -195,6 +206,7 @@ impl Lease {
         }
     }
 
+    /// Gives the lease to this node and session if they may have it, and adds the new primary to the history.
     fn acquire(
         &mut self,
         node: NodeId,
@@ -202,7 +214,7 @@ impl Lease {
         ttl_ms: u64,
         now_ms: u64,
     ) -> Result<(), Refused> {
-        check(session)?;
+        check_length(session)?;
         if !self.is_free_for(node, session) {
             let held = self.holder.is_some();
             return Err(if held { Refused::LeaseHeld } else { Refused::NotChosen });
@@ -225,7 +237,7 @@ impl Lease {
             asked: asked.and_then(|chosen| chosen.asked),
             vacant_ms: vacant,
         });
-        while self.history.len() > HISTORY {
+        while self.history.len() > HISTORY_MAX {
             self.history.pop_front();
         }
         let session = session.to_owned();
@@ -237,7 +249,7 @@ impl Lease {
     /// Whether [`Self::change`] could have produced this value. Used to validate what was read from disk.
     pub(super) fn is_consistent(&self) -> bool {
         let numbers = self.history.iter().map(|tenure| tenure.number);
-        self.history.len() <= HISTORY
+        self.history.len() <= HISTORY_MAX
             && numbers.is_sorted()
             && self.history.back().map_or(0, |last| last.number) == self.tenures
             && self.holder.as_ref().is_none_or(|holder| holder.tenure == self.tenures)
@@ -246,7 +258,7 @@ impl Lease {
 }
 
 /// Limits the length of text that a node can put into the state.
-fn check(text: &str) -> Result<(), Refused> {
+fn check_length(text: &str) -> Result<(), Refused> {
     if text.len() <= TEXT_MAX { Ok(()) } else { Err(Refused::TooLong) }
 }
 

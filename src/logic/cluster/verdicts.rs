@@ -1,5 +1,7 @@
-//! The verdicts on the latest transactions of one node, which keep a repeated proposal from being applied twice
-//! (Rule 5).
+//! Remembers the *verdicts* on the latest transactions of one node: whether the Raft log has accepted or refused each.
+//!
+//! A node repeats a proposal until it finds the verdict, so the same transaction can enter the log more than once. The
+//! state machine looks each one up here first, and answers a repetition with the stored verdict instead of applying it.
 
 use std::collections::BTreeMap;
 
@@ -9,8 +11,8 @@ use super::{Refusal, Verdict};
 use litefs_py_base::{Boot, TransactionId};
 
 /// How many verdicts are kept for each node. A node asks again only about proposals that it still waits for, and it has
-/// at most one for each database (Rule 20), so this is far more than it needs. All nodes must use the same value, or
-/// they would decide differently. Changing it therefore needs a new command that all nodes apply.
+/// at most one for each database, so this is far more than it needs. All nodes must use the same value, or they would
+/// decide differently. Changing it therefore needs a new command that all nodes apply.
 pub const KEPT_VERDICTS: usize = 1024;
 
 /// Identifies a transaction of one node by its boot and sequence number. It sorts in the order in which the node made
@@ -21,14 +23,14 @@ type Number = (Boot, u64);
 ///
 /// Once the limit is reached, the count stays there and the lowest kept number only rises. Every lower transaction is
 /// permanently forgotten, whether it was decided or came far too late, and is never decided again. Otherwise a
-/// transaction whose verdict was dropped could be accepted a second time (one-history).
+/// transaction whose verdict was dropped could be accepted a second time.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(super) struct NodeVerdicts {
     kept: BTreeMap<Number, Verdict>,
 }
 
 impl NodeVerdicts {
-    /// The verdict on a transaction of this node, or `None` if it is not decided yet.
+    /// Returns the verdict on a transaction of this node, or `None` if it is not decided yet.
     pub(super) fn get(&self, id: TransactionId) -> Option<Verdict> {
         let number = (id.boot, id.sequence);
         self.kept
@@ -37,6 +39,7 @@ impl NodeVerdicts {
             .or_else(|| self.is_forgotten(number).then_some(Verdict::Refused(Refusal::Forgotten)))
     }
 
+    /// Returns the number of the node's latest transaction that has a verdict.
     pub(super) fn last(&self) -> Option<Number> {
         self.kept.keys().next_back().copied()
     }

@@ -1,8 +1,13 @@
 //! The leader's table of cluster-wide write locks: which node may write to which database.
 //!
+//! Any node can write, but only one at a time for each database. Before an application gets SQLite's write lock, its
+//! node asks the Raft leader for the cluster-wide one. The leader keeps [`WriteLocks`] in memory only, and each new
+//! leader rebuilds the table from the nodes' *reports* of the locks that they hold. The table has no clock and no I/O:
+//! each method takes the time, and returns the [`Action`]s to send.
+//!
 //! A lock belongs to a node, not to an application. The node keeps it after the application has unlocked, so that the
-//! next transaction needs no request. The leader recalls it when another node wants it. Nodes are served in the order
-//! of their requests, and the leader's own node gets no priority (Rule 15).
+//! next transaction needs no request. The leader *recalls* it when another node wants it. Nodes are served in the order
+//! of their requests, and the leader's own node gets no priority.
 //!
 //! # What the nodes do
 //! - Every request has a [`Ticket`] that is higher than all earlier ones of its node. A node uses a grant only if it is
@@ -13,17 +18,19 @@
 //! - The actions for one node are delivered in order. Requests and releases may be delayed, duplicated or reordered,
 //!   and their tickets identify the stale ones.
 //!
-//! # What the table promises
-//! - Each database has at most one holder at any time.
-//! - Rule 14: nothing is granted until this leader has applied the first entry of its term, and every other node has
-//!   reported its locks, is lost, or has missed the deadline. A lock is not granted while a proposal for its database
-//!   is in flight.
-//! - Rule 15: a node that had to wait for its lock keeps it for [`RESERVATION`], unless it writes or releases the lock
-//!   earlier. Its application got EAGAIN, and SQLite's busy handler may retry only about 100 ms later. If the lock were
-//!   recalled immediately, two busy nodes would pass it back and forth and neither would write.
+//! # Rules
+//!
+//! - **A new leader first learns who holds the locks.** It grants nothing until it has applied the first entry of its
+//!   term, and every other node has reported its locks, is lost, or has missed the deadline. Holders whose daemon is
+//!   restarting get time to report too. Nor is a lock granted while a proposal for its database is in flight. Without
+//!   this, two nodes hold one lock.
+//! - **A lock that was waited for stays for a moment.** The node keeps it for [`RESERVATION`], unless it writes or
+//!   releases the lock earlier. Its application got EAGAIN, and SQLite's busy handler may retry only about 100 ms later.
+//!   If the lock were recalled immediately, two busy nodes would pass it back and forth and neither would write.
 //!
 //! A node that is considered lost but is still running may believe that it holds a lock. That does not endanger the
-//! data, because its proposals are checked against their base (one-history), and it dooms its local hold (Rule 1).
+//! data: the log accepts a transaction only if it was made on the database's latest state, and the node fails its local
+//! writer when another node's commit arrives.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -33,8 +40,7 @@ use serde::{Deserialize, Serialize};
 use litefs_py_base::{Boot, DatabaseName, NodeId};
 
 /// How long a lock is not recalled from a node that had to wait for it, so that it does not move on while SQLite sleeps
-/// between two retries (Rule 15). This is a little more than twice the 100 ms that SQLite's busy handler sleeps at most
-/// between two attempts.
+/// between two retries. This is a little more than twice the 100 ms that SQLite's busy handler sleeps at most.
 pub const RESERVATION: Duration = Duration::from_millis(250);
 
 /// How long a node keeps its locks during a planned restart of its daemon. The application's connections outlive the
@@ -49,6 +55,7 @@ pub const CRASH_RETURN_TIME: Duration = Duration::from_millis(400);
 /// Identifies one request of a node. It increases with every request, also across restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Ticket {
+    /// The number of the daemon's start on its node.
     pub boot: Boot,
     pub number: u64,
 }
@@ -64,14 +71,14 @@ impl Ticket {
 pub enum Action {
     /// The node now holds the lock for the request with this ticket.
     Grant { database: DatabaseName, node: NodeId, ticket: Ticket },
-    /// The node must release the lock, because another one is waiting. This is sent once for each hold.
+    /// The node must release the lock, because another one is waiting. This is sent once for each grant.
     Recall { database: DatabaseName, node: NodeId, ticket: Ticket },
 }
 
 /// The answer to a node that has reported its locks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Reclaimed {
-    /// The locks that the node no longer holds. It dooms these holds (Rule 1), and requests the locks again.
+    /// The reported locks that the node has lost. It fails the transactions under them, and requests the locks again.
     pub lost: Vec<DatabaseName>,
     pub actions: Vec<Action>,
 }
@@ -81,11 +88,11 @@ pub struct Reclaimed {
 pub struct LockStatus {
     pub database: DatabaseName,
     pub holder: Option<NodeId>,
-    /// The holder was asked to give it back.
+    /// Whether the holder was asked to give the lock back.
     pub recalled: bool,
     /// The waiting nodes, in the order in which they will get the lock.
     pub waiting: Vec<NodeId>,
-    /// Transactions proposed and not yet decided.
+    /// The number of transactions that were proposed and are not decided yet.
     pub proposals: usize,
 }
 
@@ -100,7 +107,7 @@ pub struct WriteLocksStatus {
     pub databases: Vec<LockStatus>,
 }
 
-/// A lock that was granted or reclaimed.
+/// One node's possession of a lock, which this leader has granted or the node has reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct Hold {
     node: NodeId,
@@ -108,7 +115,7 @@ struct Hold {
     /// The lock is not recalled before this time.
     reserved_until: Duration,
     recalled: bool,
-    /// Set while the node's daemon restarts. The lock is freed at this time unless the next daemon claims it.
+    /// While the node's daemon restarts, the time at which the lock is freed unless the next daemon reports it.
     free_at: Option<Duration>,
 }
 
@@ -118,11 +125,12 @@ impl Hold {
     }
 }
 
-/// A place in the queue. `waited` is set once a call has ended without granting the lock to it.
+/// A node's place in the queue for a lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct Waiter {
     node: NodeId,
     ticket: Ticket,
+    /// Whether the request could not be granted at once. Its lock is then reserved for [`RESERVATION`].
     waited: bool,
 }
 
@@ -131,17 +139,19 @@ struct Waiter {
 struct Lock {
     holder: Option<Hold>,
     queue: VecDeque<Waiter>,
+    /// The number of transactions of this database that were proposed and are not decided yet.
     proposals: usize,
 }
 
 impl Lock {
-    /// Removes this node's hold and its place in the queue if `which` accepts their tickets.
-    fn end(&mut self, node: NodeId, which: impl Fn(Ticket) -> bool) {
+    /// Removes this node as the holder and from the queue, wherever `which` accepts its ticket.
+    fn remove_node(&mut self, node: NodeId, which: impl Fn(Ticket) -> bool) {
         self.holder.take_if(|hold| hold.node == node && which(hold.ticket));
         self.queue.retain(|waiter| !(waiter.node == node && which(waiter.ticket)));
     }
 
-    /// Performs the grants and recalls that are due, if the table is `open`. Returns whether the lock is still in use.
+    /// Performs the grants and recalls that are due, if the table is `open` for them. Returns whether the lock is still in
+    /// use.
     fn settle(
         &mut self,
         now: Duration,
@@ -161,12 +171,12 @@ impl Lock {
     }
 
     fn grant(&mut self, now: Duration, database: &DatabaseName, actions: &mut Vec<Action>) {
-        // Rule 14: a proposal in flight may still change the position that is sent with the grant.
+        // A grant names the database's last entry, which a proposal in flight may still change.
         if self.holder.is_some() || self.proposals > 0 {
             return;
         }
         if let Some(Waiter { node, ticket, waited }) = self.queue.pop_front() {
-            // Rule 15: the lock must not move on while SQLite sleeps between two retries.
+            // The lock must not move on while SQLite sleeps between two retries.
             let reserved_until = if waited { now.saturating_add(RESERVATION) } else { now };
             self.holder = Some(Hold::new(node, ticket, reserved_until));
             actions.push(Action::Grant { database: database.clone(), node, ticket });
@@ -174,7 +184,7 @@ impl Lock {
     }
 
     fn recall(&mut self, now: Duration, database: &DatabaseName, actions: &mut Vec<Action>) {
-        if self.due().is_some_and(|due| due <= now)
+        if self.recall_time().is_some_and(|due| due <= now)
             && let Some(hold) = &mut self.holder
         {
             hold.recalled = true;
@@ -183,19 +193,20 @@ impl Lock {
         }
     }
 
-    /// When the lock should be recalled. It is `None` if nobody waits, the lock was already recalled, or its node
-    /// restarts.
-    fn due(&self) -> Option<Duration> {
+    /// Returns when the lock should be recalled. That is `None` if nobody waits, the lock was already recalled, or its
+    /// node is restarting.
+    fn recall_time(&self) -> Option<Duration> {
         let hold = self.holder.filter(|hold| !hold.recalled && !self.queue.is_empty())?;
         hold.free_at.is_none().then_some(hold.reserved_until)
     }
 
-    /// The next time at which a timer of this lock expires.
+    /// Returns the next time at which a timer of this lock expires.
     fn next_tick(&self) -> Option<Duration> {
-        self.holder.and_then(|hold| hold.free_at).or_else(|| self.due())
+        self.holder.and_then(|hold| hold.free_at).or_else(|| self.recall_time())
     }
 }
 
+/// Whether a report may win this lock, because nobody is known for certain to hold it.
 fn is_free_or_unknown(holder: Option<Hold>) -> bool {
     holder.is_none_or(|hold| hold.ticket == Ticket::UNKNOWN)
 }
@@ -205,23 +216,24 @@ fn is_free_or_unknown(holder: Option<Hold>) -> bool {
 pub struct WriteLocks {
     term: u64,
     first_entry_applied: bool,
-    unheard: BTreeSet<NodeId>,
-    hear_until: Duration,
+    /// The nodes whose reports the leader is still waiting for.
+    unreported: BTreeSet<NodeId>,
+    report_deadline: Duration,
     /// The nodes whose daemon ended before it reported its locks, with the deadline for the next daemon's report.
     returning: BTreeMap<NodeId, Duration>,
     locks: BTreeMap<DatabaseName, Lock>,
 }
 
 impl WriteLocks {
-    /// Creates the table of a new leader. `nodes_to_hear` are the nodes that may hold locks from an earlier leader,
-    /// possibly including this one. Those that have not reported by `hear_until` lose their locks.
+    /// Creates the table of a new leader. `unreported` has the nodes that may hold locks from an earlier leader,
+    /// possibly including this one. Those that have not reported by `report_deadline` lose their locks.
     #[must_use]
-    pub fn new(term: u64, nodes_to_hear: BTreeSet<NodeId>, hear_until: Duration) -> Self {
+    pub fn new(term: u64, unreported: BTreeSet<NodeId>, report_deadline: Duration) -> Self {
         Self {
             term,
             first_entry_applied: false,
-            unheard: nodes_to_hear,
-            hear_until,
+            unreported,
+            report_deadline,
             returning: BTreeMap::new(),
             locks: BTreeMap::new(),
         }
@@ -232,26 +244,25 @@ impl WriteLocks {
         self.term
     }
 
-    /// Rule 14: whether anything may be granted yet. Before that, a node could hold a lock of an earlier leader.
+    /// Whether anything may be granted yet. Before that, a node could hold a lock of an earlier leader.
     #[must_use]
     pub fn is_open(&self) -> bool {
-        self.first_entry_applied && self.unheard.is_empty()
+        self.first_entry_applied && self.unreported.is_empty()
     }
 
-    /// Which node may propose transactions of this database.
+    /// Returns the node that holds the lock, and so may propose transactions of this database.
     #[must_use]
     pub fn holder(&self, database: &DatabaseName) -> Option<NodeId> {
         self.locks.get(database)?.holder.map(|hold| hold.node)
     }
 
-    /// The holder of a lock, with its ticket.
+    /// Returns the holder of a lock, with its ticket.
     #[must_use]
     pub fn hold(&self, database: &DatabaseName) -> Option<(NodeId, Ticket)> {
         self.locks.get(database)?.holder.map(|hold| (hold.node, hold.ticket))
     }
 
-    /// This leader has applied its own term's first entry, and with it all that earlier leaders
-    /// committed (Rule 14).
+    /// Records that this leader has applied the first entry of its term, and with it all that earlier leaders committed.
     pub fn first_entry_applied(&mut self, now: Duration) -> Vec<Action> {
         self.first_entry_applied = true;
         self.settle_all(now)
@@ -260,30 +271,30 @@ impl WriteLocks {
     /// Handles a node's report of the locks that it holds, each with its ticket. Every node reports to a new leader,
     /// and repeats the report if it is not sure that it was answered.
     ///
-    /// The first node that claims a lock gets it. Once the reporting period is over, claims no longer win locks.
+    /// The first node that reports a lock gets it. Once the reporting period is over, reports no longer win locks.
     pub fn reclaim(
         &mut self,
         now: Duration,
         node: NodeId,
-        claims: &[(DatabaseName, Ticket)],
+        reported: &[(DatabaseName, Ticket)],
     ) -> Reclaimed {
-        let hearing = !self.unheard.is_empty();
+        let is_reporting_period = !self.unreported.is_empty();
         let mut lost = Vec::new();
-        for (database, ticket) in claims {
+        for (database, ticket) in reported {
             let lock = self.locks.entry(database.clone()).or_default();
-            // Drop a delayed request that is older than the claim. A newer request means that the node has given up the
-            // lock that it claims here.
+            // Drop a delayed request that is older than the reported ticket. A newer request means that the node has
+            // given up the lock that it reports here.
             lock.queue.retain(|waiter| waiter.node != node || waiter.ticket > *ticket);
             let asks_anew = lock.queue.iter().any(|waiter| waiter.node == node);
             match lock.holder {
                 Some(hold) if hold.node == node && hold.ticket == *ticket => {}
-                hold if hearing && !asks_anew && is_free_or_unknown(hold) => {
+                hold if is_reporting_period && !asks_anew && is_free_or_unknown(hold) => {
                     lock.holder = Some(Hold::new(node, *ticket, now));
                 }
                 _ => lost.push(database.clone()),
             }
         }
-        self.unheard.remove(&node);
+        self.unreported.remove(&node);
         Reclaimed { lost, actions: self.settle_all(now) }
     }
 
@@ -325,7 +336,7 @@ impl WriteLocks {
         ticket: Ticket,
     ) -> Vec<Action> {
         if let Some(lock) = self.locks.get_mut(database) {
-            lock.end(node, |held| held == ticket);
+            lock.remove_node(node, |held| held == ticket);
         }
         self.settle(now, database)
     }
@@ -333,10 +344,10 @@ impl WriteLocks {
     /// Handles a node that has died or is unreachable. It loses its locks and its places in the queues, and the leader
     /// stops waiting for its report. If it is still running, it requests the locks again.
     pub fn node_lost(&mut self, now: Duration, node: NodeId) -> Vec<Action> {
-        self.unheard.remove(&node);
+        self.unreported.remove(&node);
         self.returning.remove(&node);
         for lock in self.locks.values_mut() {
-            lock.end(node, |_| true);
+            lock.remove_node(node, |_| true);
         }
         self.settle_all(now)
     }
@@ -345,7 +356,7 @@ impl WriteLocks {
     /// for `wait`, but has to repeat the requests that were waiting.
     pub fn node_left(&mut self, now: Duration, node: NodeId, wait: Duration) -> Vec<Action> {
         let until = now.saturating_add(wait);
-        if self.unheard.remove(&node) {
+        if self.unreported.remove(&node) {
             self.returning.insert(node, until);
         }
         for lock in self.locks.values_mut() {
@@ -357,8 +368,8 @@ impl WriteLocks {
         self.settle_all(now)
     }
 
-    /// Records that some node was waiting for this lock when the previous leader died. If no running node holds it, an
-    /// application on that leader's node may. So the lock stays with that node, as during any restart.
+    /// Records that some node was waiting for this lock when the daemon of the previous `leader` ended. If no running node
+    /// holds the lock, an application on that leader's node may. So the lock stays with that node while it restarts.
     pub fn was_waited_for(&mut self, now: Duration, database: &DatabaseName, leader: NodeId) {
         let until = self.returning.get(&leader).copied().filter(|until| *until > now);
         if let Some(until) = until {
@@ -372,22 +383,23 @@ impl WriteLocks {
 
     /// Whether this node's next daemon should be asked for its locks.
     #[must_use]
+    // RENAME awaits -> awaits_return_of
     pub fn awaits(&self, node: NodeId) -> bool {
         let mut holders = self.locks.values().filter_map(|lock| lock.holder);
         self.returning.contains_key(&node)
             || holders.any(|hold| hold.node == node && hold.free_at.is_some())
     }
 
-    /// Handles the next daemon's report of the locks that its inherited applications hold. The node's other locks are
-    /// freed.
+    /// Handles the report of a restarted daemon, which lists the locks that the applications on its node still hold. The
+    /// node's other locks are freed.
     pub fn node_returned(
         &mut self,
         now: Duration,
         node: NodeId,
-        claims: &[(DatabaseName, Ticket)],
+        reported: &[(DatabaseName, Ticket)],
     ) -> Reclaimed {
         if self.returning.remove(&node).is_some() {
-            for (database, ticket) in claims {
+            for (database, ticket) in reported {
                 let lock = self.locks.entry(database.clone()).or_default();
                 if is_free_or_unknown(lock.holder) {
                     lock.holder = Some(Hold::new(node, *ticket, now));
@@ -395,10 +407,9 @@ impl WriteLocks {
             }
         }
         for (database, lock) in &mut self.locks {
-            let is_claimed =
-                |ticket| claims.iter().any(|claim| *claim == (database.clone(), ticket));
+            let is_reported = |ticket| reported.iter().any(|lock| *lock == (database.clone(), ticket));
             lock.holder.take_if(|hold| {
-                hold.node == node && hold.free_at.is_some() && !is_claimed(hold.ticket)
+                hold.node == node && hold.free_at.is_some() && !is_reported(hold.ticket)
             });
             if let Some(hold) = lock.holder.as_mut().filter(|hold| hold.node == node) {
                 // An earlier recall may have been lost in the restart.
@@ -410,19 +421,20 @@ impl WriteLocks {
             let holder = self.locks.get(database).and_then(|lock| lock.holder);
             holder.is_some_and(|hold| hold.node == node && hold.ticket == *ticket)
         };
-        let lost = claims.iter().filter(|claim| !is_held(claim)).map(|(name, _)| name.clone());
+        let lost = reported.iter().filter(|lock| !is_held(lock)).map(|(name, _)| name.clone());
         Reclaimed { lost: lost.collect(), actions: self.settle_all(now) }
     }
 
     /// Stops waiting for a node's report of its locks. The node keeps its requests to this leader and the grants for
     /// them.
+    // RENAME not_heard -> stop_awaiting_report
     pub fn not_heard(&mut self, now: Duration, node: NodeId) -> Vec<Action> {
-        self.unheard.remove(&node);
+        self.unreported.remove(&node);
         self.settle_all(now)
     }
 
-    /// Records that a transaction of this database is being proposed. Until it is decided, the lock is not passed on
-    /// (Rule 14), even if its holder is lost.
+    /// Records that a transaction of this database is being proposed. Until it is decided, the lock is not passed on,
+    /// even if its holder is lost.
     pub fn proposal_started(&mut self, database: &DatabaseName) {
         let lock = self.locks.entry(database.clone()).or_default();
         lock.proposals = lock.proposals.saturating_add(1);
@@ -432,7 +444,7 @@ impl WriteLocks {
     pub fn proposal_finished(&mut self, now: Duration, database: &DatabaseName) -> Vec<Action> {
         if let Some(lock) = self.locks.get_mut(database) {
             lock.proposals = lock.proposals.saturating_sub(1);
-            // The holder has written, which is what the lock was reserved for (Rule 15).
+            // The holder has written, which is what the lock was reserved for.
             if let Some(hold) = &mut lock.holder {
                 hold.reserved_until = hold.reserved_until.min(now);
             }
@@ -442,17 +454,17 @@ impl WriteLocks {
 
     /// Handles expired timers. Call it at [`Self::next_tick`] or soon after.
     pub fn tick(&mut self, now: Duration) -> Vec<Action> {
-        if now >= self.hear_until {
-            self.unheard.clear();
+        if now >= self.report_deadline {
+            self.unreported.clear();
         }
         self.settle_all(now)
     }
 
-    /// When [`Self::tick`] has something to do, if nothing is called before.
+    /// Returns when [`Self::tick`] will have something to do, if nothing is called before.
     #[must_use]
     pub fn next_tick(&self) -> Option<Duration> {
-        if !self.unheard.is_empty() {
-            return Some(self.hear_until);
+        if !self.unreported.is_empty() {
+            return Some(self.report_deadline);
         }
         if !self.first_entry_applied {
             return None;
@@ -472,11 +484,12 @@ impl WriteLocks {
         WriteLocksStatus {
             term: self.term,
             first_entry_applied: self.first_entry_applied,
-            unheard: self.unheard.iter().copied().collect(),
+            unheard: self.unreported.iter().copied().collect(),
             databases: self.locks.iter().map(lock_status).collect(),
         }
     }
 
+    /// Performs the grants and recalls that are due for one database, and drops its lock from the table if it is unused.
     fn settle(&mut self, now: Duration, database: &DatabaseName) -> Vec<Action> {
         let mut actions = Vec::new();
         let open = self.is_open();
@@ -488,6 +501,7 @@ impl WriteLocks {
         actions
     }
 
+    /// Does what [`Self::settle`] does for all databases.
     fn settle_all(&mut self, now: Duration) -> Vec<Action> {
         let mut actions = Vec::new();
         let open = self.is_open();

@@ -99,7 +99,7 @@ impl Gate {
     /// Removes the transaction of entry `index` from the queue, together with all earlier ones, and returns it. This is
     /// for a transaction that its local writer puts into the files. Returns `None` if the entry is not queued.
     pub fn take_queued(&mut self, index: u64) -> Option<Queued> {
-        let conditions = self.queue.iter().position(|queued| queued.entry.index == index)?;
+        let at = self.queue.iter().position(|queued| queued.entry.index == index)?;
         self.queue.drain(..=at).next_back()
     }
 
@@ -118,7 +118,8 @@ impl Gate {
         if !self.lock_to_apply(mode, self.next_resizes(page_size)) {
             return None;
         }
-        let replay_has_ended = matches!(self.life, Life::Replaying { until: Some(_) }) && self.is_replayed();
+        let replay_has_ended =
+            matches!(self.life, Life::Replaying { until: Some(_) }) && self.is_replayed();
         let next = if replay_has_ended { None } else { self.queue.pop_front() };
         match &next {
             Some(next) => {
@@ -248,7 +249,8 @@ impl Gate {
     /// otherwise find the rollback journal and wait longer.
     pub(super) fn convert_if_unused(&mut self, step: &mut Step<'_>) {
         let conditions: &Conditions = step.conditions;
-        let has_cluster_lock = matches!(self.cluster, ClusterLock::Held(held) if held.term == conditions.term);
+        let has_cluster_lock =
+            matches!(self.cluster, ClusterLock::Held(held) if held.term == conditions.term);
         let may_convert = conditions.mode == Mode::New
             && !conditions.closed
             && conditions.in_touch

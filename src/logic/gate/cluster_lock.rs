@@ -25,9 +25,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::Ticket;
 use super::event::{Effect, Event, Step};
 use super::state::{Gate, Tail};
+use crate::cluster::Ticket;
 
 pub use crate::cluster::RESERVATION;
 

@@ -16,12 +16,12 @@
 
 use std::time::Duration;
 
-use crate::cluster::Ticket;
-use litefs_py_base::Incarnation;
-use litefs_py_base::ports::{ByteRange, LockFile};
 use super::hold::Phase;
 use super::request::{LockRequest, RequestId};
 use super::state::{Gate, Queued};
+use crate::cluster::Ticket;
+use litefs_py_base::Incarnation;
+use litefs_py_base::ports::{ByteRange, LockFile};
 
 /// The journal mode of a database, with two extra states for a new one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,48 +67,27 @@ pub struct Conditions {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
     /// An application asks for a lock; [`Effect::Answer`] or [`Effect::BeginWrite`] follows.
-    Lock {
-        id: RequestId,
-        request: LockRequest,
-    },
+    Lock { id: RequestId, request: LockRequest },
     /// An application releases locks, or closed the file, or died.
     Unlock(LockRequest),
     /// The write of [`Effect::BeginWrite`] could not be started. The caller answers the lock request itself.
     WriteFailed(LockRequest),
     /// The timer of a waiting request has fired.
-    TimeIsUp {
-        id: RequestId,
-    },
+    TimeIsUp { id: RequestId },
     /// A program that retries only once a second is about to ask for the write lock again, so the cluster lock should
     /// be requested ahead of it.
     AskAhead,
     /// The daemon has carried out [`Effect::Checkpoint`], so the application may get its checkpoint lock.
-    Checkpointed {
-        id: RequestId,
-        request: LockRequest,
-    },
+    Checkpointed { id: RequestId, request: LockRequest },
     /// One of the daemon's own connections releases a lock.
-    DaemonUnlock {
-        slot: u64,
-        file: LockFile,
-        range: ByteRange,
-    },
+    DaemonUnlock { slot: u64, file: LockFile, range: ByteRange },
 
     /// The leader has not granted the cluster lock yet.
-    NotGranted {
-        ticket: Ticket,
-    },
+    NotGranted { ticket: Ticket },
     /// The leader of `term` has granted the cluster lock. `index` was the database's last entry at that time.
-    Granted {
-        ticket: Ticket,
-        term: u64,
-        index: u64,
-    },
+    Granted { ticket: Ticket, term: u64, index: u64 },
     /// The leader of `term` wants the cluster lock back for another node.
-    Recalled {
-        ticket: Ticket,
-        term: u64,
-    },
+    Recalled { ticket: Ticket, term: u64 },
     /// The time for which the cluster lock could not be recalled may have expired.
     ReservationOver,
     /// This node has applied more of its log.
@@ -120,10 +99,7 @@ pub enum Event {
     /// The transaction changes nothing.
     NothingChanged,
     /// The transaction is in the log and in this node's files.
-    Committed {
-        incarnation: Incarnation,
-        index: u64,
-    },
+    Committed { incarnation: Incarnation, index: u64 },
     /// The transaction will not be committed.
     Refused,
     /// The writer's COMMIT has failed, and the transaction is indeterminate.
@@ -140,16 +116,11 @@ pub enum Event {
 
     /// The writer's transaction, which ends with this frame, has become a pending commit.
     /// [`Gate::may_become_pending`] has allowed that.
-    Pending {
-        last_frame: u32,
-    },
+    Pending { last_frame: u32 },
     /// The writer syncs the WAL, and so waits for the verdict on its pending commit.
     WriterSyncs,
     /// The entry `index` has committed the pending commits up to this frame.
-    TailCommitted {
-        last_frame: u32,
-        index: u64,
-    },
+    TailCommitted { last_frame: u32, index: u64 },
     /// The log has refused the pending commits.
     TailRefused,
     /// [`Effect::UndoTail`] is done.
@@ -158,27 +129,17 @@ pub enum Event {
     /// Another node has committed a transaction, which has to be applied here.
     Queued(Queued),
     /// The transaction of entry `index` has been written to the files.
-    Applied {
-        incarnation: Incarnation,
-        index: u64,
-    },
+    Applied { incarnation: Incarnation, index: u64 },
     /// A Raft snapshot as of entry `index` has been written to the files.
-    Installed {
-        incarnation: Incarnation,
-        index: u64,
-    },
+    Installed { incarnation: Incarnation, index: u64 },
     /// A Raft snapshot shows that the entry `index` has changed the database, and the files lack it. A local writer
     /// therefore works on old data. Its transaction must fail, and must not keep the snapshot waiting.
-    FellBehind {
-        index: u64,
-    },
+    FellBehind { index: u64 },
     /// The work for which [`Gate::lock_for_work`] was called has ended.
     WorkDone,
 
     /// The daemon begins the transaction that switches the database to WAL mode.
-    ConversionBegins {
-        pid: u32,
-    },
+    ConversionBegins { pid: u32 },
     /// The switch to WAL mode has succeeded, or is left for a later attempt.
     ConversionEnds,
     /// This node does not need the cluster lock for now, and releases it.
@@ -205,58 +166,36 @@ pub enum Answer {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
     /// Answer a lock request.
-    Answer {
-        id: RequestId,
-        answer: Answer,
-    },
+    Answer { id: RequestId, answer: Answer },
     /// The application has the write lock. Begin to capture what it writes, then answer its request.
-    BeginWrite {
-        id: RequestId,
-    },
+    BeginWrite { id: RequestId },
     /// The writer is done. Make what it has committed visible before the next effect. Otherwise the next writer would
     /// overwrite the commit of one that was killed before it updated the wal-index.
-    EndWrite {
-        pid: u32,
-        committed: bool,
-    },
+    EndWrite { pid: u32, committed: bool },
     /// A writer with a rollback journal has gone. Hide its changes from readers.
     HideChanges,
     /// Remove the changes of such a writer, which will never be committed.
     RemoveChanges,
     /// The transaction that this process has begun will be refused, because it is based on old data.
-    Doomed {
-        pid: u32,
-    },
+    Doomed { pid: u32 },
     /// Somebody waits for the pending commits, so send them now.
     SendTail,
     /// Save the refused pending commits elsewhere, and take the WAL back to the committed state.
     UndoTail,
     /// Run a checkpoint for an application that asked to, then pass [`Event::Checkpointed`].
-    Checkpoint {
-        id: RequestId,
-    },
+    Checkpoint { id: RequestId },
     /// Transactions of other nodes are queued. Try to apply them, with [`Gate::begin_to_apply`].
     Apply,
     /// Nobody uses the new database. Switch it to WAL mode.
     Convert,
     /// Ask the leader for the cluster lock.
-    CallLeader {
-        ticket: Ticket,
-    },
+    CallLeader { ticket: Ticket },
     /// Tell the leader, if it is still that of `term`, that this node gives up the cluster lock or its request for it.
-    Release {
-        ticket: Ticket,
-        term: u64,
-    },
+    Release { ticket: Ticket, term: u64 },
     /// Pass this event to the gate after that time.
-    After {
-        time: Duration,
-        event: Event,
-    },
+    After { time: Duration, event: Event },
     /// Pass [`Event::LogApplied`] to the gate when the log is applied up to this entry.
-    WhenApplied {
-        index: u64,
-    },
+    WhenApplied { index: u64 },
     /// Wake the threads that wait for a lock to become free, or for an entry to be applied or visible.
     Changed,
 }

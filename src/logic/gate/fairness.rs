@@ -138,8 +138,13 @@ impl Fairness {
         // Another writer may go first only if it will be done before the due program retries, even if it takes twice
         // as long as the last writer.
         let margin = JITTER + 2 * now.saturating_sub(self.granted);
-        let due = self.refused.iter().filter(|(_, waiter)| waiter.is_about_to_retry(now) && waiter.is_due(now));
-        let Some((&longest, waiter)) = due.min_by_key(|(_, waiter)| waiter.first) else { return true };
+        let due = self
+            .refused
+            .iter()
+            .filter(|(_, waiter)| waiter.is_about_to_retry(now) && waiter.is_due(now));
+        let Some((&longest, waiter)) = due.min_by_key(|(_, waiter)| waiter.first) else {
+            return true;
+        };
         longest == owner || now + margin < waiter.last + waiter.pause
     }
 
@@ -211,7 +216,9 @@ mod tests {
         fairness.refuse(A, begin);
         assert!(fairness.may_take_lock(B, begin + 100 * MS), "not for long yet");
         let now = waits(&mut fairness, A, begin);
-        assert!(!fairness.may_take_lock(B, now + 90 * MS) && fairness.may_take_lock(A, now + 90 * MS));
+        assert!(
+            !fairness.may_take_lock(B, now + 90 * MS) && fairness.may_take_lock(A, now + 90 * MS)
+        );
         fairness.grant(A, now + 90 * MS);
         assert!(fairness.may_take_lock(B, now + 91 * MS));
     }
@@ -240,9 +247,13 @@ mod tests {
         let now = begin + SLOW_INTERVAL;
         assert!(fairness.may_take_lock(B, now + 500 * MS));
         assert!(
-            !fairness.may_take_lock(B, now + SLOW_INTERVAL) && fairness.may_take_lock(A, now + SLOW_INTERVAL)
+            !fairness.may_take_lock(B, now + SLOW_INTERVAL)
+                && fairness.may_take_lock(A, now + SLOW_INTERVAL)
         );
-        assert!(fairness.may_take_lock(B, now + SLOW_INTERVAL + GIVEN_UP_AFTER + MS), "it has given up");
+        assert!(
+            fairness.may_take_lock(B, now + SLOW_INTERVAL + GIVEN_UP_AFTER + MS),
+            "it has given up"
+        );
         fairness.grant(A, now + SLOW_INTERVAL);
         assert!(fairness.may_take_lock(B, now + SLOW_INTERVAL));
     }
@@ -271,7 +282,10 @@ mod tests {
         let now = waits(&mut fairness, A, begin);
         waits(&mut fairness, B, begin + MS);
         let now = now + 2 * MS;
-        assert!(!fairness.may_take_lock(C, now) && !fairness.may_take_lock(B, now), "A has waited longest");
+        assert!(
+            !fairness.may_take_lock(C, now) && !fairness.may_take_lock(B, now),
+            "A has waited longest"
+        );
         fairness.grant(A, now);
         assert!(fairness.may_take_lock(C, now + KEPT_FREE_INTERVAL.saturating_sub(MS)));
         for times in 1..=5 {
@@ -291,7 +305,10 @@ mod tests {
             fairness.grant(B, now.saturating_sub(held_ms * MS));
             fairness.may_take_lock(B, now)
         };
-        assert_eq!([may_take_lock(1, 10), may_take_lock(1, 90), may_take_lock(1, 98)], [true, true, false]);
+        assert_eq!(
+            [may_take_lock(1, 10), may_take_lock(1, 90), may_take_lock(1, 98)],
+            [true, true, false]
+        );
         assert!(!may_take_lock(200, 10));
     }
 

@@ -17,8 +17,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::request::{
-    APPLIER, CONVERTER, Conflict, ORPHAN_HOLDER, LockOwner, LockRequest, Owner, TAIL_KEEPER, WAL_HOLDER,
-    covers, write_byte,
+    APPLIER, CONVERTER, Conflict, LockOwner, LockRequest, ORPHAN_HOLDER, Owner, TAIL_KEEPER,
+    WAL_HOLDER, covers, write_byte,
 };
 use crate::locks::{Lock, LockTable, common};
 use crate::sqlite::locks;
@@ -437,7 +437,8 @@ impl FileLocks {
 
     pub(super) fn unlock_for_daemon(&mut self, slot: u64, file: LockFile, range: ByteRange) {
         let owner = LockOwner::Daemon(slot);
-        self.beside.retain(|(locked, lock)| (*locked, lock.owner, lock.range) != (file, owner, range));
+        self.beside
+            .retain(|(locked, lock)| (*locked, lock.owner, lock.range) != (file, owner, range));
         self.table_mut(file).unlock(LockOwner::Daemon(slot), range);
     }
 

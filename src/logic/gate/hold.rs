@@ -20,12 +20,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use litefs_py_base::Incarnation;
-use litefs_py_base::ports::LockFile;
 use super::cluster_lock::ClusterLock;
 use super::event::{Effect, Step};
 use super::request::{Handle, LockOwner, LockRequest, ORPHAN_HOLDER, Owner};
 use super::state::Gate;
+use litefs_py_base::Incarnation;
+use litefs_py_base::ports::LockFile;
 
 /// The phase of the transaction under a hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -36,9 +36,7 @@ pub enum Phase {
     Committing,
     /// The log has committed the transaction as entry `index`. Its writer makes it visible, or the daemon does if the
     /// writer has gone.
-    Committed {
-        index: u64,
-    },
+    Committed { index: u64 },
     /// The transaction will not be accepted. Its writes fail with EIO, so that it cannot overwrite another node's
     /// commit.
     Doomed,

@@ -85,7 +85,8 @@ impl Gate {
     /// Retries the requests that wait for a lock of the daemon, in the order of their arrival.
     pub(super) fn serve_waiting(&mut self, step: &mut Step<'_>) {
         for waiting in std::mem::take(&mut self.waiting) {
-            if let Some(LockOwner::Daemon(_)) = self.blocker(waiting.request, step.conditions.mode) {
+            if let Some(LockOwner::Daemon(_)) = self.blocker(waiting.request, step.conditions.mode)
+            {
                 // The request keeps its place and its deadline.
                 self.waiting.push(waiting);
             } else {
@@ -127,7 +128,8 @@ impl Gate {
         }
         self.deferred_transactions.note_write_request(request.owner, step.conditions.now);
         // Fairness does not apply in a new database, where the program has already waited before it could read.
-        let may_take_lock = step.conditions.mode.is_new() || self.fairness.may_take_lock(request.owner, step.conditions.now);
+        let may_take_lock = step.conditions.mode.is_new()
+            || self.fairness.may_take_lock(request.owner, step.conditions.now);
         if self.is_written() || !may_take_lock {
             self.fairness.refuse(request.owner, step.conditions.now);
             if request.file == LockFile::Shm {
@@ -196,12 +198,14 @@ impl Gate {
             return false;
         }
         // Each applied log entry is queued here first. So with an empty queue, the files are as far as the log.
-        let is_caught_up = self.queue.is_empty() && self.applying.is_none() && !self.tail.is_refused();
+        let is_caught_up =
+            self.queue.is_empty() && self.applying.is_none() && !self.tail.is_refused();
         if !is_caught_up || self.visible.max(conditions.applied) < held.index {
             // With a rollback journal, the requester's own SHARED lock keeps the queue from being applied. It has to
             // be refused, so that it releases that lock.
-            let blocks_itself =
-                !is_caught_up && conditions.mode != Mode::Wal && self.locks.reads_database(request.owner);
+            let blocks_itself = !is_caught_up
+                && conditions.mode != Mode::Wal
+                && self.locks.reads_database(request.owner);
             if blocks_itself {
                 self.asking = None;
                 step.answer(id, Answer::Busy);

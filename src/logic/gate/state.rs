@@ -32,9 +32,7 @@ pub enum Tail {
     /// There are no pending commits.
     Empty,
     /// The commits up to this frame wait for the log to accept or refuse them.
-    Pending {
-        last_frame: u32,
-    },
+    Pending { last_frame: u32 },
     /// The log has refused them. They are undone as soon as no application holds the write lock.
     Refused,
     /// The daemon holds the write lock, and undoes them.

@@ -167,10 +167,10 @@ fn only_a_writer_without_a_pause_keeps_a_recalled_lock_and_only_for_its_turn() {
         let length = Duration::from_millis(16);
         let mut turn = super::cluster_lock::Turn::default();
         turn.begin(us(0), length);
-        turn.commit(us(1000), length);
-        turn.ask(us(asks_us));
-        turn.ask(us(commits_us));
-        turn.commit(us(commits_us), length) > us(commits_us)
+        turn.note_commit(us(1000), length);
+        turn.note_request(us(asks_us));
+        turn.note_request(us(commits_us));
+        turn.note_commit(us(commits_us), length) > us(commits_us)
     };
     assert_eq!([keeps(1500, 3000), keeps(5000, 6000), keeps(1500, 17_000)], [true, false, false]);
 }

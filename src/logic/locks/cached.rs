@@ -1,34 +1,39 @@
 //! A read lock that a program keeps between its transactions. `src/native/read_locks.c` implements the program's side.
 //!
-//! Rule 38: the lock stays in the daemon's table the whole time, so the table shows every reader. One word of shared
-//! memory says whether the program is using the lock. The program and the daemon compete for an idle lock with one
-//! atomic operation each.
+//! Each lock request through FUSE costs a round trip to the daemon, and a cached lock saves those of a read transaction.
+//! The lock stays in the daemon's table the whole time, so the table shows every reader, and no checkpoint overwrites
+//! pages underneath one. One word of shared memory says whether the program is using the lock. The program and the
+//! daemon compete for an idle lock with one atomic operation each.
 
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::SeqCst;
 
 /// The lock is not cached, so the program must send a request to the daemon.
 const ABSENT: u32 = 0;
+/// The program is using the lock.
 const HELD: u32 = 1;
+/// The lock is in the table, but the program is between two transactions.
 const IDLE: u32 = 2;
 /// The daemon has taken the idle lock, which may still be in the table. This state survives a restart of the daemon.
 const TAKEN: u32 = 3;
 
+/// The word of shared memory that has the state of one cached lock.
 #[derive(Clone, Copy)]
 pub struct CachedLock<'a>(pub &'a AtomicU32);
 
 impl CachedLock<'_> {
-    fn turn(self, from: u32, to: u32) -> bool {
+    fn transition(self, from: u32, to: u32) -> bool {
         self.0.compare_exchange(from, to, SeqCst, SeqCst).is_ok()
     }
 
     /// Takes the idle lock for the program. Returns false if the program has to send a request.
     pub fn lock(self) -> bool {
-        self.turn(IDLE, HELD)
+        self.transition(IDLE, HELD)
     }
 
+    /// Marks the program's lock as idle. Returns false if it was recalled, so that the program has to send a request.
     pub fn unlock(self) -> bool {
-        self.turn(HELD, IDLE)
+        self.transition(HELD, IDLE)
     }
 
     /// Marks the lock as held. Call this when it is in the table, before the program gets the answer.
@@ -47,16 +52,17 @@ impl CachedLock<'_> {
         matches!(self.0.try_update(SeqCst, SeqCst, next), Ok(IDLE) | Err(TAKEN))
     }
 
+    /// Records that the lock is not in the table.
     pub fn clear(self) {
         self.0.store(ABSENT, SeqCst);
     }
 
     /// Keeps the program from taking an idle lock until [`Self::resume`]. Returns false if the lock is not idle.
     pub fn suspend(self) -> bool {
-        self.turn(IDLE, TAKEN)
+        self.transition(IDLE, TAKEN)
     }
 
     pub fn resume(self) {
-        self.turn(TAKEN, IDLE);
+        self.transition(TAKEN, IDLE);
     }
 }

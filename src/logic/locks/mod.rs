@@ -5,12 +5,11 @@
 //! `F_SETLK` and `F_GETLK` must be exact, because SQLite uses `F_GETLK` on the DMS byte to decide whether it is the
 //! first connection and may truncate the wal-index (`unixLockSharedMemory`, `os_unix.c`).
 //!
-//! Nothing blocks here. The gate has the only queue of waiting requests.
+//! [`LockTable`] has the locks, and [`CachedLock`] lets a program keep a read lock between its transactions. Nothing
+//! blocks here. The [gate](crate::gate) has the only queue of waiting requests.
 
 mod cached;
-mod range;
 mod table;
 
 pub use cached::CachedLock;
-pub use range::common;
-pub use table::{Conflict, Lock, LockTable};
+pub use table::{common, Conflict, Lock, LockTable};

@@ -1,10 +1,13 @@
-//! The locks that are held.
+//! A table of the POSIX byte-range locks on one file, with the semantics of fcntl(2).
+//!
+//! The kernel passes the lock calls on a FUSE mount to the daemon, which has to keep the locks itself. [`LockTable`]
+//! grants or refuses each request at once, and never waits. The caller chooses the type `O` that identifies an owner.
+//! Ranges are inclusive, and may reach up to `u64::MAX`.
 
 use std::hash::{Hash, Hasher};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::range::{common, hull, overlap, touch, without};
 use litefs_py_base::ports::{ByteRange, LockKind};
 
 /// A lock that somebody holds.
@@ -14,11 +17,11 @@ pub struct Lock<O> {
     /// The process that took it, for `F_GETLK`.
     pub pid: u32,
     pub range: ByteRange,
-    /// Shared or exclusive.
+    /// Whether the lock is shared or exclusive. It is never `Unlock`.
     pub kind: LockKind,
 }
 
-/// A lock was refused because of another owner's.
+/// The error for a request that conflicts with another owner's lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "bytes {} to {} are locked by process {} ({:?}); retry when it has released them",
@@ -39,7 +42,8 @@ pub struct LockTable<O> {
     ///
     /// The locks of one owner never overlap, and differ in kind if they are adjacent.
     groups: Vec<Vec<Lock<O>>>,
-    /// For [`Self::take_changed_owners`], sorted. It is no part of the table's value.
+    /// The owners whose locks have changed, sorted, for [`Self::take_changed_owners`]. Comparing, hashing and storing a
+    /// table ignore this.
     changed: Vec<O>,
 }
 
@@ -76,7 +80,7 @@ impl<'a, O: Deserialize<'a> + Copy + Ord> Deserialize<'a> for LockTable<O> {
     }
 }
 
-/// The locks have to be those of a table.
+/// Rebuilds a table from locks that were taken out of one. They are neither checked for conflicts nor merged.
 impl<O: Copy + Ord> FromIterator<Lock<O>> for LockTable<O> {
     fn from_iter<I: IntoIterator<Item = Lock<O>>>(locks: I) -> Self {
         let mut table = Self::default();
@@ -147,29 +151,29 @@ impl<O: Copy + Eq + Ord> LockTable<O> {
         self.groups_in(range).any(|group| group[0].kind == LockKind::Exclusive)
     }
 
-    /// Who holds any of these bytes: the first exclusive lock, or else the first shared one.
+    /// Returns the first exclusive lock on any of these bytes, or else the first shared one.
     #[must_use]
     pub fn holder_of(&self, range: ByteRange) -> Option<Lock<O>> {
         let exclusive = self.groups_in(range).find(|group| group[0].kind == LockKind::Exclusive);
         exclusive.or_else(|| self.groups_in(range).next()).map(|group| group[0])
     }
 
-    /// All locks, sorted by range and owner.
+    /// Returns all locks, sorted by range and owner.
     pub fn locks(&self) -> impl Iterator<Item = &Lock<O>> {
         self.groups.iter().flatten()
     }
 
-    /// The locks that overlap this range, sorted by range and owner.
+    /// Returns the locks that overlap this range, sorted by range and owner.
     pub fn locks_in(&self, range: ByteRange) -> impl Iterator<Item = &Lock<O>> {
         self.groups_in(range).flatten()
     }
 
-    /// The locks of one owner, sorted by range.
+    /// Returns the locks of one owner, sorted by range.
     pub fn locks_of(&self, owner: O) -> impl Iterator<Item = &Lock<O>> {
         self.groups.iter().filter_map(move |group| Some(&group[position(group, owner).ok()?]))
     }
 
-    /// The owners whose locks have changed since the last call.
+    /// Returns the owners whose locks have changed since the last call.
     pub fn take_changed_owners(&mut self) -> impl Iterator<Item = O> {
         self.changed.drain(..)
     }
@@ -223,7 +227,7 @@ impl<O: Copy + Eq + Ord> LockTable<O> {
     }
 }
 
-/// Where a group has the owner's lock, or else where it would.
+/// Finds the owner's lock in a group. The error is the place where it would be inserted.
 fn position<O: Copy + Ord>(group: &[Lock<O>], owner: O) -> Result<usize, usize> {
     group.binary_search_by_key(&owner, |held| held.owner)
 }
@@ -239,3 +243,31 @@ fn conflict(a: LockKind, b: LockKind) -> bool {
 mod model;
 #[cfg(test)]
 mod tests;
+
+/// Whether the ranges have a byte in common. An empty range overlaps nothing.
+fn overlap(a: ByteRange, b: ByteRange) -> bool {
+    a.start.max(b.start) <= a.end.min(b.end)
+}
+
+/// Whether the ranges overlap or are adjacent.
+fn touch(a: ByteRange, b: ByteRange) -> bool {
+    a.start <= b.end.saturating_add(1) && b.start <= a.end.saturating_add(1)
+}
+
+/// Returns the smallest range that holds both.
+fn hull(a: ByteRange, b: ByteRange) -> ByteRange {
+    ByteRange { start: a.start.min(b.start), end: a.end.max(b.end) }
+}
+
+/// Returns the intersection of the ranges, or `None` if they do not overlap.
+// RENAME common -> intersection
+pub fn common(a: ByteRange, b: ByteRange) -> Option<ByteRange> {
+    overlap(a, b).then(|| ByteRange { start: a.start.max(b.start), end: a.end.min(b.end) })
+}
+
+/// Returns the parts of `a` before and after `b`, which overlaps it.
+fn without(a: ByteRange, b: ByteRange) -> impl Iterator<Item = ByteRange> {
+    let before = b.start.checked_sub(1).map(|end| ByteRange { start: a.start, end });
+    let after = b.end.checked_add(1).map(|start| ByteRange { start, end: a.end });
+    [before, after].into_iter().flatten().filter(|rest| rest.start <= rest.end)
+}

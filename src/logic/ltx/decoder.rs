@@ -1,4 +1,10 @@
-//! Reads an LTX file.
+//! Reads and verifies an LTX file (version 3), the format in which the nodes exchange SQLite transactions.
+//!
+//! The file has a header, the changed pages as LZ4 blocks, an index of their offsets, and a trailer. The trailer has
+//! the checksum of the database after the transaction, and that of the file itself. A *snapshot* is a file with all pages
+//! of a database, whose checksum can therefore be verified too. [`super`] has the exact layout.
+//!
+//! The input may be damaged, so no size in it is trusted, and the decoder needs only constant memory.
 
 use std::io::{ErrorKind, Read};
 
@@ -29,12 +35,16 @@ pub struct Decoder<R: Read> {
     order: PageOrder,
     /// The checksum of a snapshot's pages so far.
     database: Checksum,
+    /// The checksum of the file so far.
     file: Crc,
+    /// The number of bytes read so far.
     offset: u64,
     /// The checksum and the length of the page index that the pages so far must have.
     index: Crc,
     index_len: u64,
+    /// A buffer for one page's entry in the index.
     record: Vec<u8>,
+    /// A buffer for one compressed page.
     block: Vec<u8>,
     state: State,
 }
@@ -70,7 +80,7 @@ impl<R: Read> Decoder<R> {
         &self.header
     }
 
-    /// Reads the next page into `page`, and returns its number. `None` after the last page.
+    /// Reads the next page into `page`, and returns its number. Returns `None` after the last page.
     ///
     /// # Errors
     /// The file is damaged or cut short, or reading failed. The decoder cannot be used any more.
@@ -92,6 +102,7 @@ impl<R: Read> Decoder<R> {
     /// The file is damaged or cut short, more bytes follow it, pages were not read, or reading
     /// failed.
     pub fn finish(self) -> Result<Trailer, LtxError> {
+        // The index ends with 9 bytes: a zero, and its length.
         let offset = self.offset + self.index_len + 9 + Trailer::SIZE as u64;
         let (mut reader, trailer) = self.finish_within()?;
         match read_exact(&mut reader, &mut [0], offset, "what follows the trailer") {
@@ -126,6 +137,7 @@ impl<R: Read> Decoder<R> {
         Ok((self.reader, Trailer { post_apply, file }))
     }
 
+    /// Reads one page, or the mark that ends the pages, and adds it to all running checksums.
     fn read_page(&mut self, page: &mut Vec<u8>) -> Result<Option<u32>, LtxError> {
         let offset = self.offset;
         let pgno = u32::from_be_bytes(self.take("a page's number")?);
@@ -202,11 +214,12 @@ impl<R: Read> Decoder<R> {
     }
 }
 
-/// The longest LZ4 block that a page can become (LZ4: `LZ4_compressBound`).
+/// Returns the size of the longest LZ4 block that a page can become (LZ4: `LZ4_compressBound`).
 fn max_block(page_size: u32) -> u32 {
     page_size + page_size / 255 + 16
 }
 
+/// Fills `bytes`. An error names the part of the file (`what`) and its `offset`.
 pub(super) fn read_exact(
     reader: &mut impl Read,
     bytes: &mut [u8],

@@ -1,4 +1,9 @@
-//! Writes an LTX file.
+//! Writes an LTX file (version 3), the format in which the nodes exchange SQLite transactions.
+//!
+//! The file has a header, the changed pages as LZ4 blocks, an index of their offsets, and a trailer. The trailer has
+//! the checksum of the database after the transaction, and that of the file itself. A *snapshot* is a file with all pages
+//! of a database, and the *lock page* is the page with SQLite's lock bytes, which never has content. [`super`] has the
+//! exact layout. "LTX spec" means the source of the Go module `github.com/superfly/ltx`.
 
 use std::io::Write;
 
@@ -11,11 +16,11 @@ use super::index;
 use super::order::PageOrder;
 use litefs_py_base::Checksum;
 
-/// LTX spec: `PageHeaderFlagSize`. A size and an LZ4 block follow, not an LZ4 frame.
+/// The page flag which says that a size and an LZ4 block follow, not an LZ4 frame (LTX spec: `PageHeaderFlagSize`).
 pub(super) const PAGE_FLAG_SIZE: u16 = 1;
-/// Bytes before a page's LZ4 block: its number, its flags and its compressed size.
+/// The number of bytes before a page's LZ4 block: its number, its flags and its compressed size.
 const FRAME_HEADER: usize = 10;
-/// The end of the pages, in place of another page's number and flags.
+/// The mark that ends the pages, in place of another page's number and flags.
 pub(super) const END_OF_PAGES: [u8; 6] = [0; 6];
 
 /// Writes one LTX file page by page. Use a buffered writer for small pages, because each page is
@@ -28,8 +33,9 @@ pub struct Encoder<W: Write> {
     order: PageOrder,
     /// The checksum of a snapshot's pages so far.
     database: Checksum,
+    /// The encoded page index so far, which is written after the pages.
     index: Vec<u8>,
-    /// Room for one page's frame.
+    /// A buffer for one compressed page and the bytes before it.
     frame: Vec<u8>,
     table: CompressTable,
 }
@@ -75,7 +81,7 @@ impl<W: Write> Encoder<W> {
         head[4..6].copy_from_slice(&PAGE_FLAG_SIZE.to_be_bytes());
         head[6..].copy_from_slice(&(size as u32).to_be_bytes());
         self.sink.crc.update(head);
-        // The uncompressed page, so that the checksum does not depend on the compressor.
+        // The checksum covers the uncompressed page, so that it does not depend on the compressor.
         self.sink.crc.update(page);
         if self.header.is_snapshot() {
             self.database = self.database.toggle(page_checksum(pgno, page));
@@ -88,7 +94,7 @@ impl<W: Write> Encoder<W> {
 
     /// Writes the page index and the trailer, and returns the writer.
     ///
-    /// `post_apply` is the checksum of the database after this file; 0 for a deletion.
+    /// `post_apply` is the checksum of the database after this file, or 0 if the file deletes the database.
     ///
     /// # Errors
     /// `post_apply` is invalid or differs from the checksum of a snapshot's pages, pages are
@@ -109,7 +115,8 @@ impl<W: Write> Encoder<W> {
     }
 }
 
-/// Writes bytes and computes the file's checksum.
+/// A writer that keeps the offset and the checksum of an LTX file. Its methods take the name of the part that is being
+/// written (`what`), for the error message.
 pub(super) struct Sink<W> {
     writer: W,
     crc: Crc,
@@ -135,7 +142,7 @@ impl<W: Write> Sink<W> {
         self.write(bytes, what)
     }
 
-    /// Writes compressed bytes. The file's checksum covers what they stand for.
+    /// Writes the compressed bytes `packed`, and adds their uncompressed form `bytes` to the file's checksum.
     pub(super) fn put_packed(&mut self, packed: &[u8], bytes: &[u8]) -> Result<(), LtxError> {
         self.crc.update(bytes);
         self.write(packed, "a page")

@@ -25,7 +25,7 @@ pub fn file(bytes: &[u8]) {
     let mut bytes = bytes.to_vec();
     for _ in 0..3 {
         match read(&bytes) {
-            Ok((header, pages, trailer)) => return again(header, &pages, trailer),
+            Ok((header, pages, trailer)) => return check_round_trip(header, &pages, trailer),
             Err(LtxError::FileChecksum { computed, .. }) => put(&mut bytes, 8, computed),
             Err(LtxError::SnapshotChecksum { computed, .. }) => put(&mut bytes, 16, computed),
             Err(_) => return,
@@ -33,6 +33,7 @@ pub fn file(bytes: &[u8]) {
     }
 }
 
+/// Overwrites the checksum that begins `before_end` bytes before the end of the file.
 fn put(bytes: &mut [u8], before_end: usize, checksum: Checksum) {
     let at = bytes.len().saturating_sub(before_end);
     if let Some(place) = bytes.get_mut(at..at + 8) {
@@ -40,7 +41,8 @@ fn put(bytes: &mut [u8], before_end: usize, checksum: Checksum) {
     }
 }
 
-fn again(header: Header, pages: &[Page], trailer: Trailer) {
+/// Checks that what was decoded can be encoded, and decodes to the same again.
+fn check_round_trip(header: Header, pages: &[Page], trailer: Trailer) {
     let encoded = encode(header, pages, trailer.post_apply);
     assert!(encoded.is_ok(), "what was read cannot be written: {:?}", encoded.err());
     let Ok(encoded) = encoded else { return };
@@ -61,7 +63,7 @@ fn encode(header: Header, pages: &[Page], post_apply: Checksum) -> Result<Vec<u8
     encoder.finish(post_apply).map(|(bytes, _)| bytes)
 }
 
-/// A snapshot, a change and a deletion.
+/// Returns the seeds for [`file`]: a snapshot, a change and a deletion.
 pub fn files() -> Vec<Vec<u8>> {
     let header = Header {
         page_size: 512,

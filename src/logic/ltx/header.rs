@@ -1,36 +1,43 @@
-//! The header and the trailer of an LTX file.
+//! The header and the trailer of an LTX file, the format in which the nodes exchange SQLite transactions.
+//!
+//! Together they say where the file belongs in a database's history: which transactions it has, and the checksum of the
+//! whole database before and after them. A transaction number with such a checksum is a *position*. "LTX spec" means
+//! the source of the Go module `github.com/superfly/ltx`.
+//!
+//! A database checksum always has its top bit, [`Checksum::FLAG`], set. The exception is an empty database, which has
+//! the checksum 0 in this program. In a file, it has the flag alone, or 0 before a snapshot. The functions here convert
+//! between the two.
 
-use super::LtxError;
-use super::wal_span::WalSpan;
 use litefs_py_base::{Checksum, Position, Txid};
+use super::LtxError;
 
 pub(super) const MAGIC: [u8; 4] = *b"LTX1";
-/// LTX spec: `HeaderFlagNoChecksum`.
+/// The header flag of a file without database checksums, as Litestream needs (LTX spec: `HeaderFlagNoChecksum`).
 const FLAG_NO_CHECKSUMS: u32 = 1 << 1;
 
 /// The header of an LTX file (LTX spec: `Header`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
-    /// In bytes; a power of two from 512 to 65536.
+    /// The page size in bytes, a power of two from 512 to 65536.
     pub page_size: u32,
-    /// Size of the database after this file, in pages. 0: the database is deleted.
+    /// The size of the database after this file, in pages. It is 0 if the database is deleted.
     pub commit: u32,
-    /// The first transaction in the file; 1 makes it a snapshot.
+    /// The first transaction in the file. If it is 1, the file is a snapshot.
     pub min_txid: Txid,
     /// The last transaction in the file.
     pub max_txid: Txid,
-    /// Milliseconds since 1970. Only for users.
+    /// When the file was made, in milliseconds since 1970. It is only shown to users.
     pub timestamp_ms: i64,
-    /// The checksum of the database before this file; 0 if it was empty, and for a snapshot.
+    /// The checksum of the database before this file. It is 0 if that was empty, and for a snapshot.
     pub pre_apply: Checksum,
-    /// The node that made the file; 0 if unknown.
+    /// The node that made the file, or 0 if that is unknown.
     pub node_id: u64,
     /// The part of a WAL that the pages came from.
     pub wal: WalSpan,
 }
 
 impl Header {
-    /// Size in a file, in bytes.
+    /// The size of an encoded header, in bytes.
     pub const SIZE: usize = 100;
 
     /// Whether the file has the whole database. It then begins with transaction 1.
@@ -43,7 +50,7 @@ impl Header {
         self.commit == 0
     }
 
-    /// The position that the database must have for this file to follow.
+    /// Returns the position that the database must have for this file to follow.
     pub fn base(&self) -> Position {
         Position { txid: Txid(self.min_txid.0.saturating_sub(1)), checksum: self.pre_apply }
     }
@@ -106,6 +113,7 @@ impl Header {
         Ok(header)
     }
 
+    /// Parses the flags and the fields. Only the magic and the flags are checked.
     fn decode(bytes: [u8; Self::SIZE]) -> Result<(u32, Self), LtxError> {
         let mut fields = Fields { bytes, at: 0 };
         let magic = fields.get();
@@ -161,18 +169,19 @@ impl Header {
 /// The trailer of an LTX file (LTX spec: `Trailer`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Trailer {
-    /// The checksum of the database after this file; 0 if it is deleted.
+    /// The checksum of the database after this file, or 0 if the database is deleted.
     pub post_apply: Checksum,
     /// The checksum of the file itself.
     pub file: Checksum,
 }
 
 impl Trailer {
-    /// Size in a file, in bytes.
+    /// The size of an encoded trailer, in bytes.
     pub const SIZE: usize = 16;
 }
 
-/// Converts `post_apply` for the file. `commit`: size of the database after the file, in pages.
+/// Checks the database's final checksum, and converts it to the form that the trailer stores. `commit` is the size of
+/// the database after the file, in pages.
 ///
 /// LTX spec: `Trailer.Validate`, and `Encoder.Close` for deletions.
 pub(super) fn post_apply_to_wire(post_apply: Checksum, commit: u32) -> Result<Checksum, LtxError> {
@@ -184,7 +193,7 @@ pub(super) fn post_apply_to_wire(post_apply: Checksum, commit: u32) -> Result<Ch
     }
 }
 
-/// Converts `post_apply` back from the file.
+/// Checks the database's final checksum in a trailer, and reverses [`post_apply_to_wire`].
 pub(super) fn post_apply_from_wire(wire: Checksum, commit: u32) -> Result<Checksum, LtxError> {
     match commit {
         0 if wire.0 == Checksum::FLAG => Ok(Checksum(0)),
@@ -226,5 +235,109 @@ impl Fields {
         }
         self.at += N;
         field
+    }
+}
+
+/// The part of a WAL from which the pages of an LTX file came. All fields are 0 if they came from elsewhere.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct WalSpan {
+    /// The offset from the beginning of the WAL, in bytes. It is at most `i64::MAX`.
+    pub offset: u64,
+    /// The size in bytes, at most `i64::MAX`.
+    pub size: u64,
+    /// The first salt in the WAL's header.
+    pub salt1: u32,
+    /// The second salt in the WAL's header.
+    pub salt2: u32,
+}
+
+impl WalSpan {
+    /// Returns both salts, as the WAL's header has them.
+    #[must_use]
+    pub fn salts(&self) -> [u8; 8] {
+        (u64::from(self.salt1) << 32 | u64::from(self.salt2)).to_be_bytes()
+    }
+}
+
+/// The fields of the header and the trailer that LTX versions 1 (which LiteFS writes), 2 and 3 have at the same offsets.
+/// They tell where a file belongs without reading its pages. Only the magic number is checked, so the caller has to
+/// compare them with the database.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+// RENAME Ends -> FileSummary
+pub struct Ends {
+    /// The size of the database after the file, in pages. It is 0 if the database is deleted.
+    pub commit: u32,
+    pub min_txid: Txid,
+    /// The checksum of the database before the file. It means nothing for a snapshot.
+    pub base: Checksum,
+    /// The position of the database after the file.
+    pub position: Position,
+    /// The part of a WAL that the file was made from.
+    pub wal: WalSpan,
+}
+
+impl Ends {
+    /// Parses the first [`Header::SIZE`] and the last [`Trailer::SIZE`] bytes of a file.
+    ///
+    /// # Errors
+    /// The bytes are not those of an LTX file.
+    pub fn parse(head: &[u8; Header::SIZE], tail: &[u8; Trailer::SIZE]) -> Result<Self, LtxError> {
+        let [m0, m1, m2, m3, ..] = *head;
+        if [m0, m1, m2, m3] != MAGIC {
+            return Err(LtxError::Magic([m0, m1, m2, m3]));
+        }
+        let position = Position { txid: Txid(be64(head, 24)), checksum: Checksum(be64(tail, 0)) };
+        // The upper half is the page size.
+        let commit = be64(head, 8) as u32;
+        let base = Checksum(be64(head, 40));
+        let salts = be64(head, 64);
+        let wal = WalSpan {
+            offset: be64(head, 48),
+            size: be64(head, 56),
+            salt1: (salts >> 32) as u32,
+            salt2: salts as u32,
+        };
+        Ok(Self { commit, min_txid: Txid(be64(head, 16)), base, position, wal })
+    }
+}
+
+/// Reads the bytes `at..at + 8` as a big-endian number.
+fn be64(bytes: &[u8], at: usize) -> u64 {
+    bytes.iter().skip(at).take(8).fold(0, |sum, byte| sum << 8 | u64::from(*byte))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ltx::{Encoder, page_checksum};
+
+    #[test]
+    fn the_ends_match_the_decoded_header_and_trailer() {
+        let wal = WalSpan { offset: 32, size: 536, salt1: 0xfeed_0001, salt2: 7 };
+        let header = Header {
+            page_size: 512,
+            commit: 7,
+            min_txid: Txid(5),
+            max_txid: Txid(9),
+            timestamp_ms: 1,
+            pre_apply: Checksum(Checksum::FLAG | 3),
+            node_id: 1,
+            wal,
+        };
+        let mut encoder = Encoder::new(Vec::new(), header).unwrap();
+        encoder.page(3, &[1; 512]).unwrap();
+        let after = page_checksum(3, &[1; 512]);
+        let (mut bytes, _) = encoder.finish(after).unwrap();
+        let position = Position { txid: Txid(9), checksum: after };
+        let base = Checksum(Checksum::FLAG | 3);
+        let said = Ends { commit: 7, min_txid: Txid(5), base, position, wal };
+        let ends =
+            |bytes: &[u8]| Ends::parse(bytes.first_chunk().unwrap(), bytes.last_chunk().unwrap());
+        assert_eq!(ends(&bytes).unwrap(), said);
+        // Version 1 has a flag that version 3 does not know.
+        bytes[7] = 1;
+        assert_eq!(ends(&bytes).unwrap(), said);
+        bytes[3] = b'2';
+        assert!(matches!(ends(&bytes), Err(LtxError::Magic(_))));
     }
 }

@@ -1,8 +1,13 @@
-//! Files for Litestream: LTX version 3 without checksums of the database, and with each page as an LZ4 frame.
+//! Writes and reads the LTX files of the backup, in the variant that the backup tool Litestream can restore.
 //!
-//! Every Litestream 0.5 reads these files. It restores only from files without checksums, and reads the LZ4 blocks of
-//! [`super::Encoder`] only since 0.5.16. The checksum of the database after the file is stored in the header's node id,
-//! which Litestream neither sets nor reads (LTX spec: `Header`).
+//! An LTX file has a header, the pages that some SQLite transactions have changed, an index of their offsets, and a
+//! trailer. A *snapshot* has all pages of the database except the *lock page*, which holds SQLite's lock bytes. This
+//! variant of version 3 differs from that of [`super::Encoder`] in two ways, so that every Litestream 0.5 reads it:
+//!
+//! - It has no checksums of the database, because Litestream restores only from such files. The caller stores the
+//!   checksum after the file in the header's node id instead, which Litestream neither sets nor reads (`Header` in the Go
+//!   module `github.com/superfly/ltx`).
+//! - Each page is an LZ4 frame. Litestream reads bare LZ4 blocks only since 0.5.16.
 
 use std::io::{self, Read, Write};
 
@@ -17,10 +22,10 @@ use super::index;
 use super::order::PageOrder;
 use litefs_py_base::Checksum;
 
-/// A page's number and its flags.
+/// The size of a page's number and its flags, in bytes.
 const PAGE_HEADER: usize = 6;
 
-/// Writes one file page by page. Use a buffered writer.
+/// Writes one LTX file for Litestream, page by page. Use a buffered writer.
 pub struct LitestreamEncoder<W: Write> {
     sink: Sink<W>,
     page_size: u32,
@@ -30,7 +35,7 @@ pub struct LitestreamEncoder<W: Write> {
 }
 
 impl<W: Write> LitestreamEncoder<W> {
-    /// Checks the header and writes it. Its checksum before the file is left out.
+    /// Checks the header and writes it, without its `pre_apply` checksum.
     ///
     /// # Errors
     /// The header is invalid, or writing failed.
@@ -80,18 +85,21 @@ impl<W: Write> LitestreamEncoder<W> {
         self.sink.put(&END_OF_PAGES, "the end of the pages")?;
         self.sink.put(&self.index, "the page index")?;
         self.sink.put(&index::end(self.index.len() as u64), "the page index")?;
+        // These zeros take the place of the database's checksum.
         self.sink.put(&[0; 8], "the trailer")?;
         Ok(self.sink.end()?.0)
     }
 }
 
-/// Reads one file page by page. Use a buffered reader. Do not use the pages before [`LitestreamDecoder::finish`] has
-/// succeeded.
+/// Reads one file of [`LitestreamEncoder`], page by page. Use a buffered reader. Do not use the pages before
+/// [`LitestreamDecoder::finish`] has succeeded.
 pub struct LitestreamDecoder<R: Read> {
     frames: FrameDecoder<Counted<R>>,
     header: Header,
     order: PageOrder,
+    /// The checksum of the file so far.
     file: Crc,
+    /// Whether the decoder began in the middle of the file, so that it cannot verify the file's checksum.
     is_resumed: bool,
 }
 
@@ -99,6 +107,7 @@ pub struct LitestreamDecoder<R: Read> {
 struct Counted<R> {
     reader: R,
     offset: u64,
+    /// Whether a read has failed. That tells an I/O error from a damaged frame, which LZ4 reports in the same way.
     has_failed: bool,
 }
 
@@ -136,7 +145,7 @@ impl<R: Read> LitestreamDecoder<R> {
         }
     }
 
-    /// Where the next page begins in the file.
+    /// Returns the offset in the file at which the next page begins.
     pub fn offset(&self) -> u64 {
         self.frames.get_ref().offset
     }
@@ -145,7 +154,7 @@ impl<R: Read> LitestreamDecoder<R> {
         &self.header
     }
 
-    /// Reads the next page into `page`, and returns its number. `None` after the last page.
+    /// Reads the next page into `page`, and returns its number. Returns `None` after the last page.
     ///
     /// # Errors
     /// The file is damaged or cut short, or reading failed. The decoder cannot be used any more.

@@ -14,9 +14,10 @@
 //!
 //! Promises:
 //!
-//! - one-history: a file names the position before it and the position after it. Encoder and
-//!   decoder check that the pages of a snapshot have the checksum of the latter.
-//! - bounded-answer: no input causes a panic or a large allocation.
+//! - A file names the position (transaction number and checksum) of the database before it and after it, so all nodes
+//!   can be held to one history. Encoder and decoder check that the pages of a snapshot, which is a file with the whole
+//!   database, have the checksum of the latter.
+//! - No input causes a panic or a large allocation.
 //! - A file that was truncated, extended or changed is refused. (Different LZ4 blocks can hold the
 //!   same page. Replacing one by the other is not noticed, as in Go.)
 //!
@@ -28,13 +29,12 @@
 //! An empty database has the checksum 0 in [`Header`] and [`Trailer`], as everywhere in this
 //! program. In the file it is the flag alone, or 0 before a snapshot.
 //!
-//! Encoder and decoder need constant memory, except
-//! for the encoder's page index (about 10 bytes a page).
+//! [`Encoder`] and [`Decoder`] need constant memory, except for the encoder's page index (about 10 bytes a page).
+//! [`LitestreamEncoder`] and [`LitestreamDecoder`] handle the variant that the backup uses.
 
 mod checksum;
 mod decoder;
 mod encoder;
-mod ends;
 mod error;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
@@ -46,15 +46,12 @@ mod pages;
 #[cfg(test)]
 mod tests;
 mod version_one;
-mod wal_span;
 
 pub use checksum::{lock_page, page_checksum};
 pub use decoder::Decoder;
 pub use encoder::Encoder;
-pub use ends::Ends;
+pub use header::{Ends, Header, Trailer, WalSpan};
 pub use error::LtxError;
-pub use header::{Header, Trailer};
 pub use litestream::{LitestreamDecoder, LitestreamEncoder};
 pub use pages::{pack, unpack};
 pub use version_one::EncoderV1;
-pub use wal_span::WalSpan;

@@ -1,4 +1,4 @@
-//! The order of pages in a file.
+//! The order of the pages in an LTX file, which all encoders and decoders check.
 
 use super::LtxError;
 use super::checksum::lock_page;
@@ -49,7 +49,7 @@ impl PageOrder {
         Ok(())
     }
 
-    /// Whether the file may end here.
+    /// Checks that the file may end here.
     pub(super) fn end(&self) -> Result<(), LtxError> {
         let expected = self.expected_page();
         if self.snapshot && expected <= u64::from(self.commit) {
@@ -58,7 +58,7 @@ impl PageOrder {
         Ok(())
     }
 
-    /// The next page in a file that skips none.
+    /// Returns the next page of a file that skips none.
     fn expected_page(&self) -> u64 {
         let next = u64::from(self.previous) + 1;
         if next == u64::from(self.lock_page) { next + 1 } else { next }

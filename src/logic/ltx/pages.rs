@@ -15,7 +15,7 @@ pub fn pack(pages: &[u8]) -> Vec<u8> {
 }
 
 /// Decompresses a block of [`pack`]. The caller knows the length, so a wrong one in the block
-/// cannot cause a large allocation (bounded-answer).
+/// cannot cause a large allocation.
 ///
 /// # Errors
 /// The block is damaged or has another length.

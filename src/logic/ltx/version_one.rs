@@ -1,4 +1,7 @@
-//! Writes LTX version 1, which LiteFS 0.5 reads.
+//! Writes version 1 of LTX, a file format for the pages that SQLite transactions have changed.
+//!
+//! The nodes use version 3 among themselves. This one is for LiteFS 0.5, which reads nothing newer. A *snapshot* is a
+//! file with all pages of a database, except the *lock page*, which holds SQLite's lock bytes. The layout, in bytes:
 //!
 //! ```text
 //! header 100 | per page: number 4, the page | four zero bytes
@@ -16,16 +19,17 @@ use super::header::{Header, Trailer, post_apply_to_wire};
 use super::order::PageOrder;
 use litefs_py_base::Checksum;
 
-/// The end of the pages, in place of another page's number.
+/// The mark that ends the pages, in place of another page's number.
 const END_OF_PAGES: [u8; 4] = [0; 4];
 
-/// Writes one file page by page. Use a buffered writer for small pages.
+/// Writes one LTX file of version 1, page by page. Use a buffered writer for small pages.
 ///
 /// LiteFS refuses the file if the encoder was dropped before [`EncoderV1::finish`].
 pub struct EncoderV1<W: Write> {
     sink: Sink<W>,
     header: Header,
     order: PageOrder,
+    /// The checksum of the pages so far. For a snapshot, it becomes that of the database.
     database: Checksum,
 }
 

@@ -1,4 +1,8 @@
-//! Fuzzing of the parsers for SQLite's files.
+//! Fuzz targets for the parsers of SQLite's WAL, rollback journal, database header and wal-index.
+//!
+//! Applications write those files, so the daemon must survive any content. `tests/fuzz` calls each target with arbitrary
+//! bytes. A target panics if a parser does, or if what was parsed does not encode to the same again. Beside each target
+//! is a function that returns its seeds, the inputs from which the fuzzer starts.
 
 #![allow(clippy::missing_panics_doc)] // a panic is what is looked for
 
@@ -12,7 +16,8 @@ use super::{
     WalHeader, WalTip, header as database_header,
 };
 
-/// Parses the bytes as a WAL, both as they are and with a valid header and checksums.
+/// Parses the bytes as a WAL. A fuzzer hardly finds valid checksums, so the bytes are then also used as the content of a
+/// WAL that is built here.
 pub fn wal(bytes: &[u8]) {
     if let Ok(header) = WalHeader::parse(bytes) {
         assert_eq!(Some(&header.encode()[..]), bytes.get(..HEADER_SIZE));
@@ -42,6 +47,7 @@ pub fn wal(bytes: &[u8]) {
     }
 }
 
+/// Follows the valid frames after `tip`, and checks that appending each one's page would give the same frame.
 fn follow(mut tip: WalTip, mut frames: &[u8]) {
     while let Some(frame) = frames.get(..frame_size(tip.page_size) as usize) {
         let Some((head, page)) = frame.split_first_chunk::<FRAME_HEADER_SIZE>() else { return };
@@ -53,7 +59,7 @@ fn follow(mut tip: WalTip, mut frames: &[u8]) {
     }
 }
 
-/// Seeds for the fuzzer, each with salts and flags followed by frames.
+/// Returns the seeds for [`wal`]: a valid WAL with one frame, and bytes from which one is built.
 pub fn wals() -> Vec<Vec<u8>> {
     let salts = Salts([1, 2, 3, 4, 5, 6, 7, 8]);
     let header = WalHeader { big_endian: false, page_size: 512, sequence: 7, salts };
@@ -66,7 +72,7 @@ pub fn wals() -> Vec<Vec<u8>> {
     vec![whole, vec![1; 150]]
 }
 
-/// A rollback journal.
+/// Parses the bytes as a rollback journal, and as the record that names a super-journal.
 pub fn journal(bytes: &[u8]) {
     if let Some(header) = JournalHeader::parse(bytes) {
         assert_eq!(JournalHeader::parse(&header.encode()), Some(header));
@@ -90,6 +96,7 @@ pub fn journal(bytes: &[u8]) {
     }
 }
 
+/// Returns the seeds for [`journal`]: a header, and a super-journal record.
 pub fn journals() -> Vec<Vec<u8>> {
     let header = JournalHeader {
         records: Some(1),
@@ -102,7 +109,7 @@ pub fn journals() -> Vec<Vec<u8>> {
     vec![header.encode().to_vec(), record.encode(2_097_153)]
 }
 
-/// The first page of a database.
+/// Parses the bytes as the first page of a database.
 pub fn header(bytes: &[u8]) {
     let parsed = DatabaseHeader::parse(bytes);
     assert_eq!(parsed.is_ok(), database_header::is_database(bytes));
@@ -115,6 +122,7 @@ pub fn header(bytes: &[u8]) {
     }
 }
 
+/// Returns the seed for [`header`].
 pub fn headers() -> Vec<Vec<u8>> {
     let mut bytes = database_header::MAGIC.to_vec();
     bytes.extend([16, 0, 2, 2, 0, 64, 32, 32, 0, 0, 0, 1, 0, 0, 0, 5]);
@@ -122,6 +130,7 @@ pub fn headers() -> Vec<Vec<u8>> {
     vec![bytes]
 }
 
+/// The number of regions in the fuzzed wal-index.
 const REGIONS: usize = 2;
 
 /// A wal-index in memory.
@@ -164,7 +173,8 @@ impl IndexMemory for Memory {
     fn barrier(&self) {}
 }
 
-/// Builds a wal-index from the bytes. They give its beginning, and then offsets with the values to store there.
+/// Builds a wal-index from the bytes, and then reads, repairs and extends it. The first 136 bytes are its header. Each
+/// further six are the number of a 32-bit word and the value to store there.
 pub fn index(bytes: &[u8]) {
     let mut memory = vec![0; REGIONS * REGION_SIZE];
     let (head, mut rest) = bytes.split_at(bytes.len().min(136));
@@ -199,6 +209,7 @@ pub fn index(bytes: &[u8]) {
     }
 }
 
+/// Returns the seed for [`index`]: a valid header.
 pub fn indexes() -> Vec<Vec<u8>> {
     let memory = Memory(RefCell::new(vec![0; REGIONS * REGION_SIZE]));
     let header = IndexHeader {

@@ -2,13 +2,13 @@
 
 use super::{be16, be32, is_page_size};
 
-/// Bytes of the database header.
+/// The size of the database header, in bytes.
 pub const SIZE: usize = 100;
 
 /// The first 16 bytes of every database (file format 1.3.1).
 pub const MAGIC: [u8; 16] = *b"SQLite format 3\0";
 
-/// Offsets 21 to 23: fixed values, which SQLite checks as if they were magic (file format 1.3.5).
+/// The fixed values at the offsets 21 to 23, which SQLite checks as if they were magic (file format 1.3.5).
 const PAYLOAD_FRACTIONS: [u8; 3] = [64, 32, 32];
 
 /// Why bytes are not a database header.
@@ -27,20 +27,20 @@ pub enum HeaderError {
 /// The fields of the database header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DatabaseHeader {
-    /// Bytes, offset 16. Stored as 1 for 65536.
+    /// The page size in bytes, at offset 16. The file has 1 for 65536.
     pub page_size: u32,
-    /// Offset 18: 1 rollback journal, 2 WAL.
+    /// The format for writing, at offset 18: 1 for a rollback journal, and 2 for WAL.
     pub write_version: u8,
-    /// Offset 19: 1 rollback journal, 2 WAL.
+    /// The format for reading, at offset 19: 1 for a rollback journal, and 2 for WAL.
     pub read_version: u8,
-    /// Unused bytes at the end of each page, offset 20.
+    /// The number of unused bytes at the end of each page, at offset 20.
     pub reserved: u8,
-    /// Raised by each transaction outside WAL mode, offset 24.
+    /// The counter that each transaction outside WAL mode increments, at offset 24.
     pub change_counter: u32,
     /// The size in pages, offset 28. It is `None` if it is 0, or if an SQLite before 3.7.0 wrote the file without
     /// updating offset 92 (file format 1.3.8).
     pub pages: Option<u32>,
-    /// Offset 56: 1 UTF-8, 2 UTF-16le, 3 UTF-16be; 0 before the first table.
+    /// The text encoding, at offset 56: 1 for UTF-8, 2 for UTF-16le, 3 for UTF-16be, and 0 before the first table.
     pub encoding: u32,
 }
 
@@ -84,8 +84,8 @@ impl DatabaseHeader {
         self.read_version == 2
     }
 
-    /// The size in pages of a database whose file has `file_len` bytes: as the header says, else
-    /// by the file's length, as SQLite does.
+    /// Returns the size in pages of a database whose file has `file_len` bytes. Like SQLite, this trusts the header if it
+    /// has a size, and otherwise goes by the file's length.
     pub fn size_in_pages(&self, file_len: u64) -> u32 {
         self.pages.unwrap_or_else(|| {
             u32::try_from(file_len.div_ceil(u64::from(self.page_size))).unwrap_or(u32::MAX)

@@ -1,14 +1,20 @@
-//! The header of the wal-index. It has two copies of the WAL's state, followed by the state of checkpoints and readers
-//! (WAL-mode file format, sections 2.1 to 2.2).
+//! Reads and writes the header of SQLite's wal-index, the shared memory (`-shm` file) of a database in WAL mode.
+//!
+//! The header has two copies of the WAL's state, followed by the state of checkpoints and readers (SQLite's "WAL-mode
+//! File Format", sections 2.1 to 2.2). The daemon writes it as SQLite would, while applications have it mapped: to show
+//! them the transactions of other nodes, to record its checkpoints, and to repair it after a writer has died.
+//!
+//! Nothing here takes a lock. Each function says which lock byte its caller holds: 120 is the write lock, and 121 the
+//! checkpoint lock. Names in parentheses are those in SQLite's wal.c.
 
 use super::locks::READERS;
 use super::wal::{Checksum, Salts, WalTip, checksum};
 use super::wal_index::{IndexError, IndexMemory};
 
-/// 32-bit words of one copy of the header.
+/// The size of one copy of the header, in 32-bit words.
 const HEADER_WORDS: usize = 12;
 
-/// Words that the header's checksum covers.
+/// The number of words that the header's checksum covers.
 const CHECKED_WORDS: usize = 10;
 
 /// The offset of `nBackfill` in words. The read marks follow it.
@@ -33,7 +39,7 @@ pub struct IndexHeader {
     pub change: u32,
     /// Whether checksums in the WAL read 32-bit words big-endian.
     pub big_endian: bool,
-    /// Bytes; 0 in an index that was initialised while the WAL was empty.
+    /// The page size in bytes. It is 0 in an index that was initialised while the WAL was empty.
     pub page_size: u32,
     /// The last committed frame (`mxFrame`).
     pub max_frame: u32,
@@ -52,7 +58,8 @@ pub enum HeaderCopy {
 }
 
 impl IndexHeader {
-    /// The header of a wal-index whose WAL ends at `tip`.
+    /// Creates the header of a wal-index whose WAL ends at `tip`.
+    // RENAME of_tip -> from_tip
     pub fn of_tip(tip: &WalTip, change: u32) -> Self {
         Self {
             change,
@@ -65,9 +72,9 @@ impl IndexHeader {
         }
     }
 
-    /// The end of the WAL. It is the append position if it was read under byte 120, because nobody can restart the WAL
-    /// then (Rule 4). It is `None` if the WAL has no committed frame, and the next writer then begins with a new
-    /// header.
+    /// Returns the end of the WAL. Frames may be appended there if the header was read under the write lock, because
+    /// nobody can restart the WAL then. It is `None` if the WAL has no committed frame, and the next writer then begins
+    /// with a new WAL header.
     pub fn tip(&self) -> Option<WalTip> {
         (self.max_frame != 0).then_some(WalTip {
             page_size: self.page_size,
@@ -132,8 +139,8 @@ impl IndexHeader {
     }
 }
 
-/// Both copies of a header that closes a wal-index permanently. Its checksum is valid, but no SQLite knows its version.
-/// A connection that still has it mapped gets `SQLITE_CANTOPEN` at its next read, without asking for a lock
+/// Returns both copies of a header that closes a wal-index permanently. Its checksum is valid, but no SQLite knows its
+/// version. A connection that still has it mapped gets `SQLITE_CANTOPEN` at its next read, without asking for a lock
 /// (`walIndexReadHdr`).
 #[must_use]
 pub fn closed() -> Vec<u8> {
@@ -145,7 +152,7 @@ pub fn closed() -> Vec<u8> {
     words.iter().chain(&words).flat_map(|word| word.to_ne_bytes()).collect()
 }
 
-/// The checksum of the words that it covers, in the machine's own byte order.
+/// Computes the checksum of a header's first [`CHECKED_WORDS`], in the machine's own byte order.
 fn words_checksum(words: &[u32; HEADER_WORDS]) -> Checksum {
     let mut bytes = [0; CHECKED_WORDS * 4];
     for (to, word) in bytes.as_chunks_mut::<4>().0.iter_mut().zip(words) {
@@ -154,6 +161,7 @@ fn words_checksum(words: &[u32; HEADER_WORDS]) -> Checksum {
     checksum(&bytes, (0, 0), cfg!(target_endian = "big"))
 }
 
+/// Loads one copy of the header.
 fn words(mem: &impl IndexMemory, copy: HeaderCopy) -> [u32; HEADER_WORDS] {
     let first = match copy {
         HeaderCopy::First => 0,
@@ -162,6 +170,7 @@ fn words(mem: &impl IndexMemory, copy: HeaderCopy) -> [u32; HEADER_WORDS] {
     std::array::from_fn(|word| mem.load(0, first + word))
 }
 
+/// Stores one copy of the header.
 fn store(mem: &impl IndexMemory, copy: HeaderCopy, words: &[u32; HEADER_WORDS]) {
     let first = match copy {
         HeaderCopy::First => 0,
@@ -184,12 +193,12 @@ pub fn read_header(mem: &impl IndexMemory) -> Result<IndexHeader, IndexError> {
     IndexHeader::decode(&first)
 }
 
-/// Writes both copies of the header: the second, a barrier, the first (`walIndexWriteHdr`). The
-/// caller holds byte 120. This is what makes a transaction visible (Rule 2).
+/// Writes both copies of the header: the second, a barrier, the first (`walIndexWriteHdr`). The caller holds byte 120.
+/// This is what makes a transaction visible to new readers.
 pub fn write_header(mem: &impl IndexMemory, header: &IndexHeader) -> Result<(), IndexError> {
     need_region_0(mem)?;
     let words = header.encode();
-    // What was appended must be there before the header that says so.
+    // The appended entries must be visible before the header that announces them.
     mem.barrier();
     store(mem, HeaderCopy::Second, &words);
     mem.barrier();
@@ -198,9 +207,9 @@ pub fn write_header(mem: &impl IndexMemory, header: &IndexHeader) -> Result<(), 
     Ok(())
 }
 
-/// Makes the two copies equal after their writer died between them, so that readers can start again (Rule 3). The
-/// second copy is written first, so it wins if it is complete. Returns the copy that was used, or `None` if they were
-/// equal. The caller holds byte 120.
+/// Makes the two copies equal after their writer died between them, so that readers can start again. The second copy is
+/// written first, so it wins if it is complete. Returns the copy that was used, or `None` if they were equal. The caller
+/// holds byte 120.
 ///
 /// # Errors
 /// Neither copy is complete, so the wal-index has to be rebuilt.
@@ -225,16 +234,16 @@ pub fn repair_header(mem: &impl IndexMemory) -> Result<Option<HeaderCopy>, Index
 /// The state of checkpoints and readers, which follows the two copies of the header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CheckpointInfo {
-    /// Frames that are in the database file (`nBackfill`).
+    /// The number of frames that checkpoints have copied into the database file (`nBackfill`).
     pub backfill: u32,
-    /// Frames that may be in it, if a checkpoint ended midway (`nBackfillAttempted`).
+    /// The number of frames that may have been copied, if a checkpoint ended midway (`nBackfillAttempted`).
     pub backfill_attempted: u32,
     /// The last frame that the readers of each read lock use, or [`READ_MARK_NOT_USED`]. The first mark is always 0.
     pub read_marks: [u32; READERS],
 }
 
 impl CheckpointInfo {
-    /// The state that recovery leaves (`walIndexRecover`).
+    /// Returns the state that SQLite's recovery leaves (`walIndexRecover`).
     pub fn recovered(max_frame: u32) -> Self {
         let mut read_marks = [READ_MARK_NOT_USED; READERS];
         read_marks[0] = 0;
@@ -255,15 +264,15 @@ pub fn checkpoint_info(mem: &impl IndexMemory) -> Result<CheckpointInfo, IndexEr
     })
 }
 
-/// Notes how many frames are in the database file. The caller holds byte 121 (or 120 and all
-/// readers' bytes, for 0), and has synced the database (Rules 10 and 11).
+/// Records how many frames are in the database file. The caller holds byte 121, or byte 120 and all readers' bytes to
+/// set it to 0. It must have synced the database, because the WAL may be overwritten afterwards.
 pub fn set_backfill(mem: &impl IndexMemory, frames: u32) -> Result<(), IndexError> {
     need_region_0(mem)?;
     mem.store(0, BACKFILL, frames);
     Ok(())
 }
 
-/// Notes how many frames a checkpoint is about to write. The caller holds byte 121.
+/// Records how many frames a checkpoint is about to write. The caller holds byte 121.
 pub fn set_backfill_attempted(mem: &impl IndexMemory, frames: u32) -> Result<(), IndexError> {
     need_region_0(mem)?;
     mem.store(0, BACKFILL_ATTEMPTED, frames);
@@ -280,7 +289,7 @@ pub fn set_read_mark(mem: &impl IndexMemory, reader: usize, frame: u32) -> Resul
     Ok(())
 }
 
-/// Initialises a wal-index as the end of recovery does (`walIndexRecover`, Rule 3). It writes the state of checkpoints
+/// Initialises a wal-index as the end of SQLite's recovery does (`walIndexRecover`). It writes the state of checkpoints
 /// and readers, and then the header. The frames up to `header.max_frame` must have been added by
 /// [`append`](super::wal_index::append). No application may have the wal-index open.
 pub fn initialise(mem: &impl IndexMemory, header: &IndexHeader) -> Result<(), IndexError> {
@@ -294,6 +303,7 @@ pub fn initialise(mem: &impl IndexMemory, header: &IndexHeader) -> Result<(), In
     write_header(mem, header)
 }
 
+/// Checks that the first region, which has the header, is mapped.
 fn need_region_0(mem: &impl IndexMemory) -> Result<(), IndexError> {
     if mem.regions() == 0 { Err(IndexError::Region(0)) } else { Ok(()) }
 }

@@ -1,20 +1,23 @@
-//! The rollback journal (file format, section 3).
+//! Parses and encodes SQLite's rollback journal ("Database File Format", section 3).
+//!
+//! A journal has a header, and a record with the original content of each page that the transaction changes. If the
+//! transaction spans several databases, a last record names their super-journal. The daemon watches journals to find
+//! where a transaction ends, and to refuse one over several databases, which it could not replicate as a whole.
 
 use super::{be32, is_page_size};
 
 /// The bytes that begin a journal header, and end a super-journal record.
 pub const MAGIC: [u8; 8] = [0xd9, 0xd5, 0x05, 0xf9, 0x20, 0xa1, 0x63, 0xd7];
 
-/// Bytes of a journal header that mean something; it is padded to a sector. PERSIST mode ends a
-/// journal by writing zeros over these at offset 0.
+/// The size of a journal header without its padding to a sector. PERSIST mode ends a journal by writing zeros over these
+/// bytes at offset 0.
 pub const HEADER_SIZE: usize = 28;
 
 /// The longest accepted name of a super-journal, in bytes. SQLite's own limit is the longest path of its VFS, which is
 /// 512 by default and at most 4096 on Linux.
 const MAX_SUPER_NAME: u32 = 4096;
 
-/// Bytes of a super-journal record besides the name and the page number before it: length,
-/// checksum, magic.
+/// The size of what follows the name in a super-journal record: its length, its checksum and the magic.
 pub const SUPER_TAIL_SIZE: usize = 16;
 
 /// The header of a journal, or of a segment of one.
@@ -22,19 +25,19 @@ pub const SUPER_TAIL_SIZE: usize = 16;
 pub struct JournalHeader {
     /// The number of records that follow. `None` (-1 on disk) means as many as the file holds.
     pub records: Option<u32>,
-    /// Where the checksums of records start from.
+    /// The initial value of the records' checksums.
     pub nonce: u32,
     /// The database's size before the transaction, in pages.
     pub original_pages: u32,
-    /// In bytes. Headers begin at multiples of it.
+    /// The sector size in bytes. Headers begin at multiples of it.
     pub sector_size: u32,
-    /// In bytes.
+    /// The page size in bytes.
     pub page_size: u32,
 }
 
 impl JournalHeader {
-    /// Reads a header. `None`: there is none (zeroed, torn or never synced), and SQLite would
-    /// not play this journal back.
+    /// Parses a header. Returns `None` if there is none (zeroed, torn or never synced), so that SQLite would not play this
+    /// journal back.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let bytes = bytes.first_chunk::<HEADER_SIZE>()?;
         let sector_size = be32(bytes, 20);
@@ -64,13 +67,13 @@ impl JournalHeader {
         bytes
     }
 
-    /// Bytes of a record: page number, page, checksum.
+    /// Returns the size of a record in bytes: the page number, the page and the checksum.
     pub fn record_size(&self) -> usize {
         self.page_size as usize + 8
     }
 
-    /// Reads the record at the start of `bytes`. `None`: too short, page 0, or a wrong checksum,
-    /// where SQLite stops playing back.
+    /// Parses the record at the start of `bytes`. Returns `None` where SQLite stops playing back: if the record is too
+    /// short, is for page 0, or has a wrong checksum.
     pub fn record<'a>(&self, bytes: &'a [u8]) -> Option<JournalRecord<'a>> {
         let bytes = bytes.get(..self.record_size())?;
         let data = bytes.get(4..4 + self.page_size as usize)?;
@@ -81,16 +84,16 @@ impl JournalHeader {
     }
 }
 
-/// A page as it was before the transaction.
+/// One record of a journal: a page as it was before the transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct JournalRecord<'a> {
-    /// Page number.
+    /// The page's number.
     pub page: u32,
     pub data: &'a [u8],
 }
 
-/// The checksum of a record: the nonce and every 200th byte of the page, from its end (`pager.c`,
-/// `pager_cksum`).
+/// Computes the checksum of a record: the sum of the nonce and every 200th byte of the page, counted from its end
+/// (`pager_cksum`, pager.c).
 pub fn record_checksum(nonce: u32, page: &[u8]) -> u32 {
     (1..)
         .map_while(|n: usize| page.len().checked_sub(200 * n).filter(|at| *at > 0))
@@ -107,8 +110,8 @@ pub struct SuperJournal {
 }
 
 impl SuperJournal {
-    /// The length of the name that precedes the last [`SUPER_TAIL_SIZE`] bytes of a journal, if they can be the end of
-    /// such a record.
+    /// Returns the length of the name that precedes the last [`SUPER_TAIL_SIZE`] bytes of a journal, if they can be the
+    /// end of such a record.
     pub fn name_len(tail: &[u8; SUPER_TAIL_SIZE]) -> Option<usize> {
         let len = be32(tail, 0);
         (tail[8..] == MAGIC && (1..=MAX_SUPER_NAME).contains(&len)).then_some(len as usize)
@@ -136,7 +139,7 @@ impl SuperJournal {
         bytes
     }
 
-    /// The sum of the name's bytes, taken as signed.
+    /// Adds up the name's bytes, taken as signed.
     fn checksum(name: &[u8]) -> u32 {
         name.iter().fold(0, |sum: u32, byte| {
             sum.wrapping_add_signed(i32::from(i8::from_ne_bytes([*byte])))

@@ -1,11 +1,11 @@
 //! The file formats of SQLite: WAL, wal-index, rollback journal, database header, and the bytes
 //! its connections lock.
 //!
-//! This module makes no promises of its own. `capture` and `store` use [`wal_index`] to follow Rule 3 (the daemon
-//! initialises and repairs wal-indexes) and Rule 4 (the append position is read from the live wal-index).
+//! The daemon reads and writes these files beside running applications. It initialises and repairs their wal-indexes,
+//! and reads from the live wal-index where it has to append the transactions of other nodes.
 //!
-//! It reaches the live wal-index through [`IndexMemory`]. The sources are
-//! SQLite's documents "Database File Format" and "WAL-mode File Format", and its `wal.c` and `pager.c`.
+//! The code here only parses and encodes, and reaches a live wal-index through [`IndexMemory`]. The sources are SQLite's
+//! documents "Database File Format" (cited as "file format") and "WAL-mode File Format", and its `wal.c` and `pager.c`.
 
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
@@ -23,10 +23,10 @@ pub use journal::SuperJournal;
 pub use wal::{FrameHeader, Salts, WalHeader, WalTip};
 pub use wal_index::{IndexError, IndexMemory};
 
-/// The smallest page size of SQLite, bytes (file format 1.3.2).
+/// The smallest page size of SQLite, in bytes (file format 1.3.2).
 pub const MIN_PAGE_SIZE: u32 = 512;
 
-/// The largest page size of SQLite, bytes (file format 1.3.2).
+/// The largest page size of SQLite, in bytes (file format 1.3.2).
 pub const MAX_PAGE_SIZE: u32 = 65_536;
 
 /// Whether SQLite knows this page size: a power of two from 512 to 65536 (file format 1.3.2).
@@ -34,13 +34,13 @@ pub fn is_page_size(bytes: u32) -> bool {
     bytes.is_power_of_two() && (MIN_PAGE_SIZE..=MAX_PAGE_SIZE).contains(&bytes)
 }
 
-/// The page that holds the lock bytes and is never read nor written (file format 1.5).
-/// `page_size` 0, which no database has, gives 0.
+/// Returns the page that holds the lock bytes, and is never read or written (file format 1.5). For the page size 0,
+/// which no database has, the result is 0.
 pub fn lock_page(page_size: u32) -> u32 {
     (locks::PENDING as u32).checked_div(page_size).map_or(0, |before| before + 1)
 }
 
-/// Bytes `at..at + 4` as a big-endian number; 0 beyond the end.
+/// Reads the bytes `at..at + 4` as a big-endian number, or returns 0 beyond the end.
 fn be32(bytes: &[u8], at: usize) -> u32 {
     match bytes.get(at..at + 4) {
         Some([a, b, c, d]) => u32::from_be_bytes([*a, *b, *c, *d]),
@@ -48,7 +48,7 @@ fn be32(bytes: &[u8], at: usize) -> u32 {
     }
 }
 
-/// Bytes `at..at + 2` as a big-endian number; 0 beyond the end.
+/// Reads the bytes `at..at + 2` as a big-endian number, or returns 0 beyond the end.
 fn be16(bytes: &[u8], at: usize) -> u16 {
     match bytes.get(at..at + 2) {
         Some([a, b]) => u16::from_be_bytes([*a, *b]),

@@ -1,16 +1,20 @@
-//! The write-ahead log file: header, frame headers, checksum (file format, section 4).
+//! Parses and encodes SQLite's write-ahead log ("Database File Format", section 4, cited below as "file format").
+//!
+//! A WAL is a header followed by frames, each of which is a frame header and one page. A frame is valid only if it has
+//! the header's salts, and its checksum continues that of the frame before. [`WalTip`] is the end of that chain. The
+//! daemon uses it to verify the frames that applications write, and to append the transactions of other nodes.
 
 use serde::{Deserialize, Serialize};
 
 use super::{be32, is_page_size};
 
-/// Bytes of the header of a WAL.
+/// The size of a WAL's header, in bytes.
 pub const HEADER_SIZE: usize = 32;
 
-/// Bytes of the header of a frame, which the page follows.
+/// The size of a frame's header, which the page follows, in bytes.
 pub const FRAME_HEADER_SIZE: usize = 24;
 
-/// The magic number, less its lowest bit, which says that checksums are big-endian.
+/// The magic number of a WAL with little-endian checksums. Its lowest bit is set for big-endian ones.
 const MAGIC: u32 = 0x377f_0682;
 
 /// The only version of the WAL format there is.
@@ -58,13 +62,13 @@ pub fn checksum(bytes: &[u8], seed: Checksum, big_endian: bool) -> Checksum {
     })
 }
 
-/// The offset of a frame in the WAL, in bytes. Frames are numbered from 1, and 0 gives the offset of the first.
+/// Returns the offset of a frame in the WAL, in bytes. Frames are numbered from 1, and 0 gives the offset of the first.
 pub fn frame_offset(page_size: u32, frame: u32) -> u64 {
     let size = frame_size(page_size);
     HEADER_SIZE as u64 + u64::from(frame.saturating_sub(1)) * size
 }
 
-/// Bytes of a frame: its header and the page.
+/// Returns the size of a frame with its header, in bytes.
 pub fn frame_size(page_size: u32) -> u64 {
     FRAME_HEADER_SIZE as u64 + u64::from(page_size)
 }
@@ -74,7 +78,7 @@ pub fn frame_size(page_size: u32) -> u64 {
 pub struct WalHeader {
     /// Whether checksums read 32-bit words big-endian.
     pub big_endian: bool,
-    /// In bytes.
+    /// The page size in bytes.
     pub page_size: u32,
     /// How often this WAL was restarted.
     pub sequence: u32,
@@ -108,7 +112,7 @@ impl WalHeader {
         Ok(Self { big_endian, page_size, sequence: be32(bytes, 12), salts })
     }
 
-    /// The header's bytes, checksum included.
+    /// Encodes the header, including its checksum.
     pub fn encode(&self) -> [u8; HEADER_SIZE] {
         let mut bytes = [0; HEADER_SIZE];
         bytes[0..4].copy_from_slice(&(MAGIC | u32::from(self.big_endian)).to_be_bytes());
@@ -122,13 +126,13 @@ impl WalHeader {
         bytes
     }
 
-    /// The checksum that the chain of frames starts from.
+    /// Returns the checksum that the chain of frames starts from.
     pub fn checksum(&self) -> Checksum {
         let bytes = self.encode();
         (be32(&bytes, 24), be32(&bytes, 28))
     }
 
-    /// The tip of a WAL that holds this header and no frame.
+    /// Returns the tip of a WAL that holds this header and no frame.
     pub fn tip(&self) -> WalTip {
         WalTip {
             page_size: self.page_size,
@@ -144,9 +148,9 @@ impl WalHeader {
 /// The header of a frame (file format 4.1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FrameHeader {
-    /// Page number.
+    /// The number of the page that the frame holds.
     pub page: u32,
-    /// In a commit frame the size of the database after it, in pages; else 0.
+    /// In a commit frame, the size of the database after the commit, in pages. It is 0 in any other frame.
     pub commit: u32,
     pub salts: Salts,
     /// The checksum of the WAL up to the end of this frame.
@@ -180,7 +184,7 @@ impl FrameHeader {
 /// Where a WAL ends: its last frame, and what the next one is chained to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct WalTip {
-    /// In bytes.
+    /// The page size in bytes.
     pub page_size: u32,
     /// The last frame (`mxFrame`), or 0 if the WAL has only its header.
     pub frame: u32,
@@ -189,13 +193,13 @@ pub struct WalTip {
     pub salts: Salts,
     /// Whether checksums read 32-bit words big-endian.
     pub big_endian: bool,
-    /// The size of the database, in pages; 0 before the first commit.
+    /// The size of the database in pages, or 0 before the first commit.
     pub pages: u32,
 }
 
 impl WalTip {
-    /// The tip after the frame of this header and page, if it continues the chain: same salts,
-    /// a page number, and the right checksum (file format 4.1). `None`: it does not.
+    /// Returns the tip after the frame with this header and page, or `None` unless that frame continues the chain. For
+    /// that, it needs the same salts, a page number, and the right checksum (file format 4.1).
     pub fn follow(&self, header: &FrameHeader, page: &[u8]) -> Option<Self> {
         if header.page == 0
             || header.salts != self.salts
@@ -207,7 +211,8 @@ impl WalTip {
         self.after(header)
     }
 
-    /// The header of the next frame, and the tip after it. `None`: the WAL has 2³² frames.
+    /// Builds the header of the next frame, and returns it with the tip after that frame. Returns `None` if the frame
+    /// numbers are used up.
     pub fn append(&self, page: u32, commit: u32, data: &[u8]) -> Option<(FrameHeader, Self)> {
         let checksum = self.frame_checksum(page, commit, data);
         let header = FrameHeader { page, commit, salts: self.salts, checksum };
@@ -221,6 +226,7 @@ impl WalTip {
         checksum(data, checksum(&head, self.checksum, self.big_endian), self.big_endian)
     }
 
+    /// Returns the tip after a frame, without checking that frame.
     fn after(&self, header: &FrameHeader) -> Option<Self> {
         let frame = self.frame.checked_add(1)?;
         let pages = if header.commit == 0 { self.pages } else { header.commit };

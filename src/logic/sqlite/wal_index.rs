@@ -1,5 +1,8 @@
-//! The wal-index (the `-shm` file): which frame of the WAL holds which page (WAL-mode file
-//! format, section 2).
+//! Reads and extends SQLite's wal-index (the `-shm` file), which says which frame of the WAL holds which page ("WAL-mode
+//! File Format", section 2).
+//!
+//! When the daemon appends another node's transaction to a WAL, it has to enter the frames here exactly as SQLite would,
+//! while applications are reading the same memory. Names in parentheses are those in SQLite's wal.c.
 //!
 //! The file consists of regions of 32 KiB. Each holds an array with the page number of each frame, and a hash table
 //! from page numbers to entries of that array. In the first region, the header takes the place of the first 34 page
@@ -10,22 +13,22 @@ pub use super::index_header::{
     set_backfill_attempted, set_read_mark, write_header,
 };
 
-/// Bytes of a region.
+/// The size of a region, in bytes.
 pub const REGION_SIZE: usize = 32_768;
 
-/// Frames of a region after the first.
+/// The number of frames that each region after the first describes.
 const REGION_FRAMES: u32 = 4096;
 
-/// Frames of the first region.
+/// The number of frames that the first region describes.
 const REGION_0_FRAMES: u32 = REGION_FRAMES - HEADER_WORDS as u32;
 
-/// 32-bit words that the header takes in the first region.
+/// The number of 32-bit words that the header takes in the first region.
 const HEADER_WORDS: usize = 34;
 
 /// Where the hash table begins in a region, in 32-bit words.
 const HASH_WORD: usize = REGION_FRAMES as usize;
 
-/// Slots of a region's hash table, 16 bits each.
+/// The number of slots in a region's hash table. Each has 16 bits.
 pub const SLOTS: usize = 8192;
 
 /// What a page number is multiplied by to find its slot.
@@ -58,36 +61,36 @@ pub enum IndexError {
 /// [`barrier`](Self::barrier). Outside the existing regions, loads return 0 and stores do nothing, so the functions of
 /// this module check [`regions`](Self::regions) first.
 pub trait IndexMemory {
-    /// How many regions of [`REGION_SIZE`] bytes are mapped.
+    /// Returns how many regions of [`REGION_SIZE`] bytes are mapped.
     fn regions(&self) -> usize;
 
-    /// The 32-bit word at byte `4 * word` of the region.
+    /// Loads the 32-bit word at byte `4 * word` of the region.
     fn load(&self, region: usize, word: usize) -> u32;
 
     fn store(&self, region: usize, word: usize, value: u32);
 
-    /// Slot `slot` (below [`SLOTS`]) of the region's hash table: the 16 bits at byte
-    /// `16384 + 2 * slot` of the region ([`slot_offset`]).
+    /// Loads a slot (below [`SLOTS`]) of the region's hash table: the 16 bits at byte `16384 + 2 * slot` of the region
+    /// ([`slot_offset`]).
     fn load_u16(&self, region: usize, slot: usize) -> u16;
 
     /// Stores into a slot, after all stores before it.
     fn store_u16(&self, region: usize, slot: usize, value: u16);
 
-    /// A full memory barrier.
+    /// Issues a full memory barrier.
     fn barrier(&self);
 }
 
-/// The offset of a hash table slot in its region, in bytes.
+/// Returns the offset of a hash table slot in its region, in bytes.
 pub fn slot_offset(slot: usize) -> usize {
     HASH_WORD * 4 + slot * 2
 }
 
-/// How many regions an index needs for frames up to `frame`. Even an empty one has the first.
+/// Returns how many regions an index needs for the frames up to `frame`. Even an empty one has the first.
 pub fn regions_for(frame: u32) -> usize {
     region_of(frame.max(1)) + 1
 }
 
-/// Which region holds the entry of a frame (`walFramePage`). `frame` is not 0.
+/// Returns the region that holds the entry of a frame (`walFramePage`). `frame` must not be 0.
 fn region_of(frame: u32) -> usize {
     match frame.checked_sub(REGION_0_FRAMES + 1) {
         None => 0,
@@ -95,13 +98,14 @@ fn region_of(frame: u32) -> usize {
     }
 }
 
-/// A region's arrays (`WalHashLoc`).
+/// The location of one region's array of page numbers, and of its hash table (`WalHashLoc`). An *entry* is a frame's
+/// position in that array, counted from 1. A slot of the hash table holds an entry, or 0 if it is free.
 #[derive(Clone, Copy)]
 struct Region {
     number: usize,
-    /// The frame before its first (`iZero`).
+    /// The frame before the region's first one (`iZero`).
     before: u32,
-    /// The word of its first page number.
+    /// The word at which the array of page numbers begins.
     first_word: usize,
 }
 
@@ -117,14 +121,14 @@ impl Region {
         Ok(Self { number, before, first_word })
     }
 
-    fn of_frame(mem: &impl IndexMemory, frame: u32) -> Result<Self, IndexError> {
+    fn for_frame(mem: &impl IndexMemory, frame: u32) -> Result<Self, IndexError> {
         if frame == 0 {
             return Err(IndexError::Frame);
         }
         Self::new(mem, region_of(frame))
     }
 
-    /// The page of the region's `entry`th frame, counted from 1.
+    /// Returns the page number of an entry.
     fn page(&self, mem: &impl IndexMemory, entry: u32) -> u32 {
         match entry.checked_sub(1) {
             Some(at) => mem.load(self.number, self.first_word + at as usize),
@@ -138,7 +142,7 @@ impl Region {
         }
     }
 
-    /// How many entries it can hold.
+    /// Returns how many entries the region can hold.
     fn capacity(&self) -> u32 {
         (HASH_WORD - self.first_word) as u32
     }
@@ -156,6 +160,7 @@ impl Region {
         }
     }
 
+    /// Enters a frame and its page into the array and into the hash table, which uses linear probing.
     fn enter(&self, mem: &impl IndexMemory, frame: u32, page: u32) -> Result<(), IndexError> {
         let entry = frame - self.before;
         // When SQLite finds an entry in its way, it removes everything after the last *commit*. Here the entries of the
@@ -176,7 +181,7 @@ impl Region {
         Err(IndexError::HashFull(self.number))
     }
 
-    /// The last of the region's frames from `min` to `max` that holds the page.
+    /// Returns the last of the region's frames from `min` to `max` that holds the page.
     fn find(
         &self,
         mem: &impl IndexMemory,
@@ -202,7 +207,7 @@ impl Region {
     }
 }
 
-/// The slot that a page's search begins at (`walHash`).
+/// Returns the slot at which the search for a page begins (`walHash`).
 fn hash(page: u32) -> usize {
     page.wrapping_mul(HASH_FACTOR) as usize & (SLOTS - 1)
 }
@@ -212,23 +217,23 @@ fn next(slot: usize) -> usize {
 }
 
 /// Adds entries for frames with these pages, starting at `first_frame` (`walIndexAppend`). Stale entries in their way
-/// are removed. Readers do not see them before [`write_header`]. The caller holds byte 120, and the regions must exist
-/// ([`regions_for`]).
+/// are removed. Readers do not see the new ones before [`write_header`]. The caller holds the write lock, and the
+/// regions must exist ([`regions_for`]).
 pub fn append(mem: &impl IndexMemory, first_frame: u32, pages: &[u32]) -> Result<(), IndexError> {
     let count = u32::try_from(pages.len()).map_err(|_| IndexError::Frame)?;
     let Some(last) = count.checked_sub(1) else { return Ok(()) };
     let last_frame = first_frame.checked_add(last).ok_or(IndexError::Frame)?;
     // Check first that all regions exist, so that a failure adds nothing.
-    Region::of_frame(mem, first_frame)?;
-    Region::of_frame(mem, last_frame)?;
+    Region::for_frame(mem, first_frame)?;
+    Region::for_frame(mem, last_frame)?;
     for (frame, page) in (first_frame..=last_frame).zip(pages) {
-        Region::of_frame(mem, frame)?.enter(mem, frame, *page)?;
+        Region::for_frame(mem, frame)?.enter(mem, frame, *page)?;
     }
     Ok(())
 }
 
-/// The last frame of `min_frame` to `max_frame` that holds the page; `None`: it is in the database
-/// file (`walFindFrame`). `max_frame` is the header's, or an open reader's.
+/// Returns the last frame from `min_frame` to `max_frame` that holds the page, or `None` if the page has to be read from
+/// the database file (`walFindFrame`). `max_frame` is the header's, or that of an open reader's snapshot.
 pub fn lookup(
     mem: &impl IndexMemory,
     max_frame: u32,
@@ -248,8 +253,8 @@ pub fn lookup(
     Ok(None)
 }
 
-/// The page that a frame holds (`walFramePgno`), or 0 if the frame has no entry.
+/// Returns the page that a frame holds (`walFramePgno`), or 0 if the frame has no entry.
 pub fn frame_page(mem: &impl IndexMemory, frame: u32) -> Result<u32, IndexError> {
-    let region = Region::of_frame(mem, frame)?;
+    let region = Region::for_frame(mem, frame)?;
     Ok(region.page(mem, frame - region.before))
 }

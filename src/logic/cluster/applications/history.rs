@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use litefs_py_base::releases::{OperationPhase, RELEASES_MAX, Release, ReleaseHistory, SavedState};
 use super::operation::Operation;
+use litefs_py_base::releases::{OperationPhase, RELEASES_MAX, Release, ReleaseHistory, SavedState};
 
 /// The releases of one application, with the operation that is making the next one.
 // The order of the fields is part of the format of the state.

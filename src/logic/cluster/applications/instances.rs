@@ -60,18 +60,12 @@ pub struct Instances {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum InstanceStep {
     /// Lets the node start an instance, whose writes are accepted from the transaction `first` on.
-    Grant {
-        first: TransactionId,
-        definition: Option<String>,
-        is_active: bool,
-    },
+    Grant { first: TransactionId, definition: Option<String>, is_active: bool },
     /// The guard has stopped its instance, and starts one of this definition under the same grant.
     Redefine(Option<String>),
     /// The instance serves clients. That shows that the release with this number works. It is 0 if the instance is
     /// outdated, or the release needs no such proof.
-    Ready {
-        release: u64,
-    },
+    Ready { release: u64 },
     /// The instance no longer passes its check.
     Unready,
     /// The instance becomes the active one.
@@ -79,9 +73,7 @@ pub enum InstanceStep {
     /// The instance has to stop.
     Stop,
     /// The instance's processes and the floating address are gone.
-    Release {
-        failure: Option<String>,
-    },
+    Release { failure: Option<String> },
     /// The guard has not renewed its grant. Its instance may still exist.
     Expire,
     /// The node may replace its outdated instance.
@@ -93,7 +85,8 @@ pub enum InstanceStep {
 impl Instances {
     /// Returns the nodes whose instances serve clients, and have not been told to stop.
     pub fn ready(&self) -> impl Iterator<Item = NodeId> {
-        let is_ready = |instance: &Instance| instance.grant.is_ready && instance.goal == InstanceGoal::Run;
+        let is_ready =
+            |instance: &Instance| instance.grant.is_ready && instance.goal == InstanceGoal::Run;
         self.by_node.iter().filter(move |(_, instance)| is_ready(instance)).map(|(node, _)| *node)
     }
 
@@ -133,9 +126,13 @@ impl Application {
                 instances.change(node, |instance| instance.grant.is_ready = true);
                 instances.proven_release = instances.proven_release.max(*release);
             }
-            InstanceStep::Unready => instances.change(node, |instance| instance.grant.is_ready = false),
+            InstanceStep::Unready => {
+                instances.change(node, |instance| instance.grant.is_ready = false)
+            }
             InstanceStep::Activate => activates = true,
-            InstanceStep::Stop => instances.change(node, |instance| instance.goal = InstanceGoal::Stop),
+            InstanceStep::Stop => {
+                instances.change(node, |instance| instance.goal = InstanceGoal::Stop)
+            }
             InstanceStep::Release { failure } => {
                 instances.remove(node);
                 if let Some(why) = failure {
@@ -199,11 +196,16 @@ impl Applications {
                 None if self.drained().contains(node) => ApplicationState::Stopped,
                 None => ApplicationState::Waiting,
             };
-            let is_outdated = instance
-                .is_some_and(|instance| !self.is_present_definition(name, instance.definition.as_ref()));
+            let is_outdated = instance.is_some_and(|instance| {
+                !self.is_present_definition(name, instance.definition.as_ref())
+            });
             (
                 *node,
-                InstanceStatus { state, epoch: instance.map(|instance| instance.grant.epoch), is_outdated },
+                InstanceStatus {
+                    state,
+                    epoch: instance.map(|instance| instance.grant.epoch),
+                    is_outdated,
+                },
             )
         };
         let nodes =

@@ -24,7 +24,7 @@ mod table;
 mod tests;
 mod trials;
 
-pub use history::{History, Destination, NoRollback, Rollback, oldest_kept};
+pub use history::{Destination, History, NoRollback, Rollback, oldest_kept};
 pub use instances::{Instance, InstanceGoal, InstanceStep, Instances};
 pub use operation::{Operation, OperationStep, Worker};
 pub use scheduler::{Decision, Fenced, Report, Scheduler};

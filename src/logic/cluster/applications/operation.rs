@@ -79,19 +79,13 @@ pub enum RevertScope {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum OperationStep {
     /// A request of a process. `machine` is the name of its node.
-    Request {
-        worker: Worker,
-        machine: String,
-        action: OperationAction,
-    },
+    Request { worker: Worker, machine: String, action: OperationAction },
     /// The new release is about to be started with this exposure, or has turned out to have it.
     Start(Exposure),
     /// The new release has passed its first check. In a rolling update, all its instances have.
     Pass,
     /// The new release has failed.
-    Fail {
-        why: String,
-    },
+    Fail { why: String },
     /// The worker has not renewed its lease.
     Lapse,
     /// An operator accepts the data as they are, because they cannot be brought back.
@@ -212,7 +206,11 @@ impl Operation {
         let is_held = self.exposure != Exposure::Exposed;
         if self.release.kind == ReleaseKind::Add {
             let has_original = self.before == Some(Before::Original);
-            return if has_original && is_held { RevertScope::Definition } else { RevertScope::Nothing };
+            return if has_original && is_held {
+                RevertScope::Definition
+            } else {
+                RevertScope::Nothing
+            };
         }
         let may_be_migrated = self.exposure != Exposure::NotStarted
             && self.offer.as_ref().is_some_and(|offer| offer.changes_software);

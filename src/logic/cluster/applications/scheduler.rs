@@ -34,13 +34,13 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use self::ties::Ties;
 use super::instances::InstanceStep;
 use super::operation::{Exposure, Operation, OperationStep, Worker};
 use super::table::{
     Application, ApplicationChange, Applications, Conflict, FAILURES_MAX, Goal, Grant, Guard, Move,
     Step,
 };
-use self::ties::Ties;
 use super::trials::{self, Trials};
 use litefs_py_base::applications::{ApplicationOptions, GuardAnswer, InstanceReport};
 use litefs_py_base::releases::OperationPhase;
@@ -401,8 +401,11 @@ impl Scheduler {
         let propose = |step| Decision::Change(change(name, application, step));
         // A machine that may still have processes of the application gets no grant, because they could write under it.
         let is_idle = matches!(report.instance, InstanceReport::Idle { .. });
-        let availability =
-            if is_idle && report.is_fit { Availability::Available } else { Availability::Unavailable };
+        let availability = if is_idle && report.is_fit {
+            Availability::Available
+        } else {
+            Availability::Unavailable
+        };
         self.record_report(now, report, availability);
         let known = application.guards.get(&node);
         if report.is_leaving {
@@ -450,7 +453,10 @@ impl Scheduler {
         }
         // An instance on trial is the active one, so that the trial also covers the services that run only once.
         let definition = report.definition.clone();
-        propose(Step::Instance(node, InstanceStep::Grant { first, definition, is_active: trial.is_some() }))
+        propose(Step::Instance(
+            node,
+            InstanceStep::Grant { first, definition, is_active: trial.is_some() },
+        ))
     }
 
     /// Whether this guard gets the grant of an application that runs on one machine at a time.
@@ -461,7 +467,9 @@ impl Scheduler {
         application: &Application,
         Report { name, node, revision, .. }: &Report,
     ) -> bool {
-        if application.grant.is_some() || self.best_node(now, apps, name, Some(*node)) != Some(*node) {
+        if application.grant.is_some()
+            || self.best_node(now, apps, name, Some(*node)) != Some(*node)
+        {
             return false;
         }
         let has_failed = application.failures_on(*node) > 0;
@@ -522,7 +530,8 @@ impl Scheduler {
         self.trials.forget_ended(apps);
         let mut changes = Vec::new();
         for (name, operation) in apps.operations() {
-            let step = self.trials.due_step(self.timers_start, now, name, operation, apps.get(name));
+            let step =
+                self.trials.due_step(self.timers_start, now, name, operation, apps.get(name));
             changes.extend(step.map(|step| apps.operation_change(name, step)));
         }
         let mut partner_moves = Vec::new();
@@ -541,16 +550,6 @@ impl Scheduler {
         changes.append(&mut partner_moves);
         changes.retain(|change| change.name().is_none_or(|name| changed.insert(name.clone())));
         changes
-    }
-
-    /// Rule 121: the changes that take an application's partners along with its move.
-    pub fn followers(
-        &self,
-        apps: &Applications,
-        name: &str,
-        planned: Move,
-    ) -> Vec<ApplicationChange> {
-        self.ties.partners(apps, name).follow(planned)
     }
 
     fn due_step(
@@ -622,19 +621,19 @@ impl Scheduler {
     }
 
     /// Whether this node's guard has been silent for longer than an instance can outlive its last renewal.
-    fn is_gone(
-        &self,
-        now: Duration,
-        name: &str,
-        application: &Application,
-        node: NodeId,
-    ) -> bool {
+    fn is_gone(&self, now: Duration, name: &str, application: &Application, node: NodeId) -> bool {
         self.silence(now, name, node)
             > Duration::from_millis(application.options.lease_ms) + LEASE_MARGIN
     }
 
     /// Whether the expiry of this grant is due. Once it is, the grant is never renewed again.
-    fn expires(&mut self, now: Duration, name: &str, application: &Application, grant: Grant) -> bool {
+    fn expires(
+        &mut self,
+        now: Duration,
+        name: &str,
+        application: &Application,
+        grant: Grant,
+    ) -> bool {
         if self.is_gone(now, name, application, grant.node) {
             cov_mark::hit!(silent_grant_expires);
             self.expired.insert(grant.epoch);
@@ -642,63 +641,14 @@ impl Scheduler {
         self.expired.contains(&grant.epoch)
     }
 
-    /// Rule 121: where an application has to move so that its whole group runs on one machine.
-    fn node_for_group(
-        &self,
-        now: Duration,
-        apps: &Applications,
-        (name, application): (&str, &Application),
-        grant: Grant,
-        partners: &Partners<'_>,
-    ) -> Option<NodeId> {
-        // Two grants can be decided at the same time, and a tie can be new.
-        if let Some(older) = partners.oldest_grant().filter(|older| older.epoch < grant.epoch) {
-            let follows = older.node != grant.node
-                && self.can_run(now, name, application, older.node)
-                && self.unable_partner(now, partners, older.node).is_none();
-            return follows.then_some(older.node);
-        }
-        let is_stranded = |(other, partner): &&(&String, &Application)| {
-            let has_waited = self.grant_periods.get(*other).is_some_and(|period| {
-                period.grant == partner.grant && now.saturating_sub(period.since) >= STRANDED_DELAY
-            });
-            let works_here =
-                partner.grant.is_some_and(|theirs| theirs.node == grant.node && theirs.is_ready);
-            let fails_here = !works_here && partner.failures_on(grant.node) >= FAILURES_MAX;
-            fails_here || (has_waited && !self.can_run(now, other, partner, grant.node))
-        };
-        let (_, stranded) = partners.0.iter().find(is_stranded)?;
-        // Each machine is tried once, so an application that fails everywhere does not keep the others moving.
-        apps.standbys(application).into_iter().find(|node| {
-            stranded.failures_on(*node) == 0
-                && !self.has_fault(name, *node)
-                && self.is_available(now, name, *node)
-                && self.unable_partner(now, partners, *node).is_none()
-                && partners
-                    .0
-                    .iter()
-                    .filter(is_stranded)
-                    .all(|(other, partner)| self.can_run(now, other, partner, *node))
-        })
-    }
-
+    /// Whether the application runs on this node, or could move there now.
     fn can_run(&self, now: Duration, name: &str, application: &Application, node: NodeId) -> bool {
         application.holder() == Some(node)
             || (application.candidates().any(|it| it == node) && self.is_available(now, name, node))
     }
 
-    /// A running partner that could not follow to this node.
-    fn unable_partner<'a>(
-        &self,
-        now: Duration,
-        partners: &Partners<'a>,
-        node: NodeId,
-    ) -> Option<&'a String> {
-        let mut running = partners.settled().filter(|(_, _, grant)| grant.is_ready);
-        running.find(|(name, partner, _)| !self.can_run(now, name, partner, node)).map(|it| it.0)
-    }
-
-    /// The step that moves an application at an operator's request. Returns `None` if it already runs there.
+    /// Plans the move that an operator has requested, to the node `to` or to the best one. Returns `None` if the
+    /// application already runs there.
     pub fn plan_move(
         &self,
         now: Duration,
@@ -718,7 +668,8 @@ impl Scheduler {
             return Ok(None);
         }
         self.check_movable(apps, name)?;
-        let best = || self.best_node(now, apps, name, None).filter(|to| !apps.drained().contains(to));
+        let best =
+            || self.best_node(now, apps, name, None).filter(|to| !apps.drained().contains(to));
         let to = to.or_else(best).ok_or(Conflict::NoStandby)?;
         apps.check_standby(application, to)?;
         if !self.is_available(now, name, to) {
@@ -733,7 +684,8 @@ impl Scheduler {
     /// Fails if a planned move would leave data outside the mount behind, of this application or of one that moves
     /// with it.
     pub fn check_movable(&self, apps: &Applications, name: &str) -> Result<(), Conflict> {
-        let own = apps.get(name).is_some_and(|application| application.grant.is_some()).then_some(name);
+        let own =
+            apps.get(name).is_some_and(|application| application.grant.is_some()).then_some(name);
         let partners = self.ties.partners(apps, name);
         let mut group = own.into_iter().chain(partners.settled().map(|(name, ..)| name.as_str()));
         match group.find_map(|name| self.left_behind.get_key_value(name)) {
@@ -794,7 +746,8 @@ impl Scheduler {
                 // The fewest failures.
                 failures,
                 // The machines on which it keeps failing take turns: first those after the last one that failed.
-                (failures == FAILURES_MAX).then_some((last_failed.is_some_and(|last| *node <= last), *node)),
+                (failures == FAILURES_MAX)
+                    .then_some((last_failed.is_some_and(|last| *node <= last), *node)),
                 // A preferred machine.
                 !group().any(|app| app.prefers(*node)),
                 // The fewest running applications.
@@ -810,24 +763,30 @@ impl Scheduler {
     /// Remembers a guard's report.
     fn record_report(&mut self, now: Duration, report: &Report, availability: Availability) {
         let key = (report.name.clone(), report.node);
-        let last =
-            self.last_reports.get(&key).filter(|last| now.saturating_sub(last.at) <= REPORT_AGE_MAX);
+        let last = self
+            .last_reports
+            .get(&key)
+            .filter(|last| now.saturating_sub(last.at) <= REPORT_AGE_MAX);
         let has_fault = report.has_fault();
         let last = last.filter(|last| last.has_fault == has_fault);
         let since = last.and_then(|last| last.available_since).unwrap_or(now);
         let available_since = (availability == Availability::Available).then_some(since);
         let is_lasting = Duration::from_millis(report.disk_steady_ms) >= FAULT_DELAY;
         let lasting_disk_fault = is_lasting.then_some(report.has_disk_fault);
-        self.last_reports.insert(key, LastReport { at: now, available_since, has_fault, lasting_disk_fault });
+        self.last_reports
+            .insert(key, LastReport { at: now, available_since, has_fault, lasting_disk_fault });
     }
 
     fn has_fault(&self, name: &str, node: NodeId) -> bool {
-        self.last_reports.get(&(name.to_owned(), node)).is_some_and(|last_report| last_report.has_fault)
+        self.last_reports
+            .get(&(name.to_owned(), node))
+            .is_some_and(|last_report| last_report.has_fault)
     }
 
     /// Returns how long a guard has not reported, counted at most from the start of the timers.
     fn silence(&self, now: Duration, name: &str, node: NodeId) -> Duration {
-        let last_report = self.last_reports.get(&(name.to_owned(), node)).map(|last_report| last_report.at);
+        let last_report =
+            self.last_reports.get(&(name.to_owned(), node)).map(|last_report| last_report.at);
         now.saturating_sub(last_report.unwrap_or_default().max(self.timers_start))
     }
 
@@ -841,7 +800,8 @@ impl Scheduler {
 
     /// Returns how long the application's grant, or the lack of one, has been unchanged, and records any change.
     fn grant_age(&mut self, now: Duration, name: &str, application: &Application) -> Duration {
-        let present = GrantPeriod { grants: application.grants, grant: application.grant, since: now };
+        let present =
+            GrantPeriod { grants: application.grants, grant: application.grant, since: now };
         let period = self.grant_periods.entry(name.to_owned()).or_insert(present);
         if (period.grants, period.grant) != (present.grants, present.grant) {
             *period = present;

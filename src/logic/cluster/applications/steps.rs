@@ -24,7 +24,7 @@
 
 use super::history::History;
 use super::instances::InstanceGoal;
-use super::operation::{DataState, StateAtPause, Operation, OperationStep, RevertScope, Worker};
+use super::operation::{DataState, Operation, OperationStep, RevertScope, StateAtPause, Worker};
 use super::table::{Application, Applications, Goal};
 use litefs_py_base::approvals::Approval;
 use litefs_py_base::releases::{
@@ -462,7 +462,10 @@ impl Transition<'_> {
         application.guards.clear();
         if let Some(instances) = &mut application.instances {
             instances.turn = None;
-            instances.by_node.values_mut().for_each(|instance| instance.goal = InstanceGoal::Reject);
+            instances
+                .by_node
+                .values_mut()
+                .for_each(|instance| instance.goal = InstanceGoal::Reject);
         }
     }
 
@@ -476,7 +479,9 @@ impl Transition<'_> {
     /// Gives the application the goal that it had before the operation.
     fn resume(&mut self, operation: &Operation) {
         match (&mut self.application, operation.found) {
-            (Some(application), StateAtPause::Working | StateAtPause::Broken) => application.start(),
+            (Some(application), StateAtPause::Working | StateAtPause::Broken) => {
+                application.start()
+            }
             (Some(application), StateAtPause::Halted) => application.halt(Goal::Halt),
             (None, _) | (_, StateAtPause::Stopped) => {}
         }

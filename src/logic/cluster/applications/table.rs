@@ -665,7 +665,11 @@ impl Applications {
                 let new = || Application::new(options.clone());
                 self.by_name.entry(name.clone()).or_insert_with(new).apply_step(step, index);
             }
-            _ => self.by_name.get_mut(name).ok_or(Refused::ApplicationChanged)?.apply_step(step, index),
+            _ => self
+                .by_name
+                .get_mut(name)
+                .ok_or(Refused::ApplicationChanged)?
+                .apply_step(step, index),
         }
         Ok(())
     }

@@ -1,18 +1,12 @@
-//! Checks of the state machine's invariants, with one file for each.
+//! Checks of the state machine's invariants, for tests.
 //!
 //! A test passes every [`Step`] of every node to each check, which reports the step that violates it. The checks
 //! observe `State` from outside and share no code with it.
 
-mod one_history;
-mod txid_monotonic;
-mod verdict_stable;
+use std::collections::{BTreeMap, BTreeSet};
 
-pub use one_history::OneHistory;
-pub use txid_monotonic::TxidMonotonic;
-pub use verdict_stable::VerdictStable;
-
-use super::{Command, Effect, State};
-use litefs_py_base::{EntryId, NodeId};
+use litefs_py_base::{DatabaseName, EntryId, Incarnation, NodeId, Position, TransactionId, Txid};
+use super::{Command, Effect, Refusal, State, Verdict};
 
 /// One entry applied by one node.
 #[derive(Debug, Clone, Copy)]
@@ -40,6 +34,155 @@ pub trait Invariant {
 pub struct Violation {
     pub invariant: &'static str,
     pub what: String,
+}
+
+/// Checks the promise one-history: all nodes apply the same transactions in the same order, and each is made on the
+/// position that the one before it led to.
+///
+/// So every node sees the same command and the same effect at each index. Within an incarnation (one life of a database
+/// name), the accepted transactions form one chain that starts at the empty position.
+///
+/// A node may skip indexes by installing a snapshot, and may see an index again when it replays its log after a
+/// restart. So the chain is checked at each index by the first node that reaches it. Some node must therefore be shown
+/// every index, or the check reports a false violation.
+#[derive(Debug, Default)]
+pub struct OneHistory {
+    /// The command and the effect at each index, as seen by the first node that applied it.
+    entries: BTreeMap<u64, (Command, Effect)>,
+    chains: BTreeMap<(DatabaseName, Incarnation), Position>,
+}
+
+impl Invariant for OneHistory {
+    fn observe(&mut self, step: &Step) -> Result<(), Violation> {
+        let violation = |what| Err(Violation { invariant: "one-history", what });
+        let index = step.entry.index;
+        if let Some((command, effect)) = self.entries.get(&index) {
+            if command == step.command && *effect == step.effect {
+                return Ok(());
+            }
+            return violation(format!(
+                "node {} applied {:?} with {:?} at index {index}, another node {command:?} with \
+                 {effect:?}",
+                step.node, step.command, step.effect
+            ));
+        }
+        self.entries.insert(index, (step.command.clone(), step.effect));
+        let (Command::Commit(commit), Effect::Accepted { incarnation, .. }) =
+            (step.command, step.effect)
+        else {
+            return Ok(());
+        };
+        let end =
+            self.chains.entry((commit.database.clone(), incarnation)).or_insert(Position::EMPTY);
+        if commit.base != *end {
+            return violation(format!(
+                "index {index} took transaction {} of {}, made on {}, after {end}",
+                commit.id, commit.database, commit.base
+            ));
+        }
+        *end = commit.new;
+        Ok(())
+    }
+}
+
+/// Checks that transaction numbers (TXIDs) never go back. Within an incarnation, a database's TXID grows by one with
+/// each accepted transaction, and by nothing else. No incarnation comes again once its name has a later one.
+///
+/// A new incarnation begins at TXID 1 again. A node that restarts replays its log, so steps up to the highest index
+/// seen on that node are ignored. A node that skipped indexes by installing a snapshot may advance by more than one
+/// TXID.
+#[derive(Debug, Default)]
+pub struct TxidMonotonic {
+    nodes: BTreeMap<NodeId, Seen>,
+}
+
+/// The last index and the databases that [`TxidMonotonic`] has seen on one node.
+#[derive(Debug, Default)]
+struct Seen {
+    index: u64,
+    /// This includes deleted databases, because their incarnations must not come back.
+    databases: BTreeMap<DatabaseName, (Incarnation, Txid)>,
+}
+
+impl Invariant for TxidMonotonic {
+    fn observe(&mut self, step: &Step) -> Result<(), Violation> {
+        let seen = self.nodes.entry(step.node).or_default();
+        if step.entry.index <= seen.index {
+            return Ok(());
+        }
+        let skipped = step.entry.index > seen.index + 1;
+        seen.index = step.entry.index;
+        for (name, database) in step.after.databases() {
+            let now = (database.incarnation, database.position.txid);
+            let changed = database.index == step.entry.index;
+            let before = seen.databases.insert(name.clone(), now);
+            let right = match before {
+                Some((incarnation, txid)) if incarnation == now.0 => {
+                    let expected = txid.0 + u64::from(changed);
+                    now.1.0 == expected || (skipped && now.1.0 > expected)
+                }
+                Some((incarnation, _)) if incarnation > now.0 => false,
+                _ => now.1 == Txid(1) || (skipped && now.1 > Txid(1)),
+            };
+            if !right {
+                return Err(Violation {
+                    invariant: "txid-monotonic",
+                    what: format!(
+                        "at index {} node {} has {name} at incarnation {} and TXID {}, after \
+                         {before:?}",
+                        step.entry.index, step.node, now.0, now.1.0
+                    ),
+                });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Checks that the verdict on a transaction (accepted or refused) never changes. At most one index decides about a
+/// transaction, and every later entry that names it is a duplicate with the same verdict. Otherwise an acknowledged
+/// commit could be lost (no-lost-ack).
+///
+/// Once a verdict is forgotten, the answer stays "forgotten", and such an entry decides nothing. A node that restarts
+/// decides again at the same index.
+#[derive(Debug, Default)]
+pub struct VerdictStable {
+    decided: BTreeMap<TransactionId, (u64, Verdict)>,
+    /// The forgotten transactions, with each index at which they were answered so.
+    forgotten: BTreeSet<(TransactionId, u64)>,
+}
+
+impl Invariant for VerdictStable {
+    fn observe(&mut self, step: &Step) -> Result<(), Violation> {
+        let id = step.command.id();
+        let index = step.entry.index;
+        let decided = self.decided.get(&id).copied();
+        let was_forgotten = self.forgotten.range((id, 0)..(id, index)).next().is_some();
+        let right = match step.effect {
+            Effect::Refused(Refusal::Forgotten) => {
+                self.forgotten.insert((id, index));
+                decided.is_none_or(|(by, _)| by < index)
+            }
+            _ if was_forgotten => false,
+            Effect::Duplicate(verdict) => {
+                decided.is_some_and(|(by, before)| by < index && before == verdict)
+            }
+            Effect::Accepted { .. } | Effect::Refused(_) => {
+                let now = (index, step.effect.verdict());
+                *self.decided.entry(id).or_insert(now) == now
+            }
+        };
+        if right {
+            return Ok(());
+        }
+        Err(Violation {
+            invariant: "verdict-stable",
+            what: format!(
+                "at index {index} transaction {id} got {:?}, after {decided:?} (index, verdict)",
+                step.effect
+            ),
+        })
+    }
 }
 
 #[cfg(test)]

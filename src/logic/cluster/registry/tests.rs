@@ -89,7 +89,7 @@ fn expired_tokens_are_forgotten_and_the_number_of_tokens_is_limited() {
     let Change::CreateToken { id, secret_sha256, expires, part, .. } = token("more", 5000) else {
         unreachable!()
     };
-    let now = 1100 + REMEMBERED;
+    let now = 1100 + TOKEN_RETENTION_SECS;
     registry.change(&Change::CreateToken { id, secret_sha256, expires, part, now }).unwrap();
     assert!(!registry.tokens().contains_key("old"));
 }

@@ -45,7 +45,9 @@ pub(super) fn complete_answer(
     answer: GuardAnswer,
 ) -> GuardAnswer {
     let Report { name, node, .. } = report;
-    let Some(instances) = apps.get(name).and_then(|it| it.instances.as_ref()) else { return answer };
+    let Some(instances) = apps.get(name).and_then(|it| it.instances.as_ref()) else {
+        return answer;
+    };
     let Some(instance) = instances.by_node.get(node) else { return answer };
     let is_present = apps.is_present_definition(name, instance.definition.as_ref());
     // A guard stops its instance as soon as it hears of a later revision of the definition, so it is told of one only
@@ -128,7 +130,9 @@ impl Scheduler {
     ) -> bool {
         let Report { name, node, .. } = report;
         let last_report = self.last_reports.get(&(name.clone(), *node));
-        let Some(since) = last_report.and_then(|last_report| last_report.available_since) else { return false };
+        let Some(since) = last_report.and_then(|last_report| last_report.available_since) else {
+            return false;
+        };
         let has_waited = now.saturating_sub(since) >= backoff(application.failures_on(*node));
         // A drained machine is spared while another one can serve. Otherwise it is better than no instance at all.
         let can_serve = |other: &NodeId| {
@@ -139,7 +143,8 @@ impl Scheduler {
         };
         let is_spared = apps.drained().contains(node) && application.guards.keys().any(can_serve);
         // The first instance of a release starts alone, because it runs the release command.
-        let is_present = |instance: &Instance| apps.is_present_definition(name, instance.definition.as_ref());
+        let is_present =
+            |instance: &Instance| apps.is_present_definition(name, instance.definition.as_ref());
         let awaits_first = apps.unproven_release(name).is_some()
             && (instances.by_node.values().any(is_present)
                 || instances.turn.is_some_and(|turn| turn != *node));
@@ -161,7 +166,8 @@ impl Scheduler {
     ) -> Option<ApplicationChange> {
         let instances = application.instances.as_ref()?;
         let propose = |node, step| Some(change(name, application, Step::Instance(node, step)));
-        let is_present = |instance: &Instance| apps.is_present_definition(name, instance.definition.as_ref());
+        let is_present =
+            |instance: &Instance| apps.is_present_definition(name, instance.definition.as_ref());
         let is_rolling = is_rolling(apps, name);
         let mut all_instances = instances.by_node.values();
         if let Some(lost) =
@@ -200,13 +206,18 @@ impl Scheduler {
             return if is_over { propose(node, InstanceStep::EndTurn) } else { None };
         }
         // No turn begins while an instance of the present definition is still starting.
-        if instances.by_node.values().any(|instance| is_present(instance) && !instance.grant.is_ready) {
+        if instances
+            .by_node
+            .values()
+            .any(|instance| is_present(instance) && !instance.grant.is_ready)
+        {
             return None;
         }
         // Instances that are not ready go first. The active one goes last, so that the floating address moves at most once.
         let outdated = instances.by_node.values().filter(|instance| !is_present(instance));
-        let next = outdated
-            .min_by_key(|instance| (instance.grant.is_ready, instances.active == Some(instance.grant.node)));
+        let next = outdated.min_by_key(|instance| {
+            (instance.grant.is_ready, instances.active == Some(instance.grant.node))
+        });
         let Some(node) = next.map(|instance| instance.grant.node) else {
             let has_passed = is_rolling && !instances.by_node.is_empty();
             return has_passed.then(|| apps.operation_change(name, OperationStep::Pass));
@@ -240,7 +251,8 @@ impl Scheduler {
             (is_drained(node) && !is_drained(other) && !self.has_fault(name, other))
                 || (disk_fault(node) == Some(true) && disk_fault(other) == Some(false))
         };
-        let running = instances.by_node.iter().filter(|(_, instance)| instance.goal == InstanceGoal::Run);
+        let running =
+            instances.by_node.iter().filter(|(_, instance)| instance.goal == InstanceGoal::Run);
         running
             .map(|(node, _)| *node)
             .find(|node| instances.ready().any(|other| is_better(other, *node)))

@@ -96,7 +96,12 @@ impl<'a> Partners<'a> {
 impl Scheduler {
     /// Returns the changes that take an application's partners along with its move.
     // RENAME followers -> partner_moves
-    pub fn followers(&self, apps: &Applications, name: &str, planned: Move) -> Vec<ApplicationChange> {
+    pub fn followers(
+        &self,
+        apps: &Applications,
+        name: &str,
+        planned: Move,
+    ) -> Vec<ApplicationChange> {
         self.ties.partners(apps, name).follow(planned)
     }
 
@@ -151,6 +156,8 @@ impl Scheduler {
         node: NodeId,
     ) -> Option<&'a String> {
         let mut running = partners.settled().filter(|(_, _, grant)| grant.is_ready);
-        running.find(|(name, partner, _)| !self.can_run(now, name, partner, node)).map(|(name, ..)| name)
+        running
+            .find(|(name, partner, _)| !self.can_run(now, name, partner, node))
+            .map(|(name, ..)| name)
     }
 }
