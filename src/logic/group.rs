@@ -34,17 +34,11 @@ pub enum WithdrawnProposal {
     /// None was proposed, or the log has refused them.
     Refused,
     /// The proposal `id` has no verdict yet.
-    Undecided {
-        id: TransactionId,
-        last_frame: u32,
-    },
+    Undecided { id: TransactionId, last_frame: u32 },
     /// The operator's timeout has passed, so their programs get an error although the log may still accept them.
     Indeterminate,
     /// The log has accepted them as the entry `index`, which this node applies like another node's.
-    Accepted {
-        index: u64,
-        last_frame: u32,
-    },
+    Accepted { index: u64, last_frame: u32 },
 }
 
 /// Why a program asks about a frame.
@@ -86,7 +80,8 @@ pub struct GroupProgress {
 impl GroupProgress {
     /// Decides whether a request about this frame succeeds, fails or has to wait.
     pub fn verdict(&self, request: FrameRequest, frame: u32) -> FrameVerdict {
-        let has_frame = |group: &WithdrawnGroup| (group.base_frame + 1..=group.last_frame).contains(&frame);
+        let has_frame =
+            |group: &WithdrawnGroup| (group.base_frame + 1..=group.last_frame).contains(&frame);
         let Some(withdrawn) = self.withdrawn.filter(has_frame) else {
             let is_pending = self.pending.as_ref().is_some_and(|frames| frames.contains(&frame));
             return if is_pending { FrameVerdict::Undecided } else { FrameVerdict::Committed };

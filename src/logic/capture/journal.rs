@@ -12,8 +12,8 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use crate::sqlite::{JournalHeader, SuperJournal, is_page_size, lock_page};
 use crate::sqlite::journal::{HEADER_SIZE, MAGIC, SUPER_TAIL_SIZE};
+use crate::sqlite::{JournalHeader, SuperJournal, is_page_size, lock_page};
 
 /// The page size and the size of the committed database, at the time when the write lock was taken.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -20,9 +20,9 @@ mod spilled;
 mod view;
 mod wal;
 
-pub use wal::{CaptureError, WalCapture, WalEvent, WalTransaction};
 pub use journal::{DatabaseShape, JournalCapture, JournalCommit, JournalEvent, Refusal};
 pub use view::ReadAt;
+pub use wal::{CaptureError, WalCapture, WalEvent, WalTransaction};
 
 #[cfg(test)]
 mod tests;

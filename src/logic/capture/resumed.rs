@@ -1,9 +1,9 @@
 //! Rebuilds a [`WalCapture`] from the WAL after a restart of the daemon, for an application that has kept the write lock
 //! meanwhile.
 
-use super::wal::{CommitFrame, CaptureError, Link, WalCapture, header_of};
 use super::spilled::has_no_salts;
 use super::view::{ReadAt, View};
+use super::wal::{CaptureError, CommitFrame, Link, WalCapture, header_of};
 use crate::sqlite::wal::{FrameHeader, HEADER_SIZE, WalHeader};
 use crate::sqlite::{Salts, WalTip};
 

@@ -13,8 +13,8 @@
 //! SQLite 3.55 writes a frame's page before its header, so nothing shows when a frame without a checksum is complete. But
 //! it rewrites all headers, and its commit is found by the chain of checksums like any other.
 
-use super::wal::{CommitFrame, CaptureError, WalCapture, WalTransaction, header_of};
 use super::view::View;
+use super::wal::{CaptureError, CommitFrame, WalCapture, WalTransaction, header_of};
 use crate::sqlite::Salts;
 use crate::sqlite::wal::{FrameHeader, HEADER_SIZE, WalTip, frame_offset, frame_size};
 

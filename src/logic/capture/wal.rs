@@ -16,9 +16,12 @@
 
 use std::io;
 
-use crate::sqlite::{is_page_size, lock_page};
-use crate::sqlite::wal::{Checksum, FRAME_HEADER_SIZE, FrameHeader, HEADER_SIZE, WalError, WalHeader, WalTip, frame_offset, frame_size};
 use super::view::{ReadAt, View};
+use crate::sqlite::wal::{
+    Checksum, FRAME_HEADER_SIZE, FrameHeader, HEADER_SIZE, WalError, WalHeader, WalTip,
+    frame_offset, frame_size,
+};
+use crate::sqlite::{is_page_size, lock_page};
 
 /// What a write to the WAL means.
 #[derive(Debug, PartialEq, Eq)]
@@ -132,7 +135,9 @@ impl WalCapture {
         if self.committed.is_some() {
             return Ok(false);
         }
-        let (Some(base), Some(view)) = (self.base, View::new(wal, 0, &[])) else { return Ok(false) };
+        let (Some(base), Some(view)) = (self.base, View::new(wal, 0, &[])) else {
+            return Ok(false);
+        };
         let is_written = |frame: &u32| frame_offset(base.page_size, *frame) < self.written_to;
         for frame in (base.frame.saturating_add(1)..u32::MAX).take_while(is_written) {
             if header_of(&view, base.page_size, frame)?.is_some_and(|header| header.commit != 0) {

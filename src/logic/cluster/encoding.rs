@@ -17,8 +17,8 @@ use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
 
-use litefs_py_base::ClusterVersion;
 use super::State;
+use litefs_py_base::ClusterVersion;
 
 /// The first bytes of an encoded state, short for "litefs-py cluster state".
 const MAGIC: [u8; 8] = *b"LFSPYCST";
@@ -127,7 +127,10 @@ impl State {
 }
 
 /// Reads the formats 1 to 6, each of which has added a part at the end. Also returns the bytes that are left.
-fn decode_old_format(format: u32, body: &[u8]) -> Result<(State, &[u8]), litefs_py_base::binary::DecodeError> {
+fn decode_old_format(
+    format: u32,
+    body: &[u8],
+) -> Result<(State, &[u8]), litefs_py_base::binary::DecodeError> {
     let mut parts = Parts { format, rest: body };
     let state = State {
         databases: parts.since(1)?,
@@ -151,7 +154,10 @@ struct Parts<'a> {
 
 impl Parts<'_> {
     /// Reads the next part, which exists since this format. An earlier format gives the part's default.
-    fn since<T: DeserializeOwned + Default>(&mut self, format: u32) -> Result<T, litefs_py_base::binary::DecodeError> {
+    fn since<T: DeserializeOwned + Default>(
+        &mut self,
+        format: u32,
+    ) -> Result<T, litefs_py_base::binary::DecodeError> {
         if self.format < format {
             return Ok(T::default());
         }

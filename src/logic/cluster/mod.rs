@@ -21,6 +21,7 @@
 pub mod applications;
 mod authority;
 mod batches;
+mod change;
 mod claims;
 mod command;
 mod encoding;
@@ -31,7 +32,6 @@ pub mod fuzzing;
 #[cfg(test)]
 mod invariants;
 mod lease;
-mod change;
 mod registry;
 mod settings;
 mod state;
@@ -40,15 +40,15 @@ mod write_locks;
 
 pub use authority::{Authority, Root, Rotation};
 pub use batches::{Batch, LastRecord, LoggedBatch, Marks, ReceivedBatches};
+pub use change::{Change, Refused, Resize};
 pub use claims::{Claim, Claims};
 pub use command::{Command, Commit, Payload, Refusal, Verdict};
-pub use settings::{Cursors, Imported, Setting, Settings, Registration};
 pub use engine::ClusterEngine;
 pub use fingerprint::{Digests, Fingerprint, Positions};
 pub use lease::{End, Holder, Lease, LeaseChange, Tenure};
-pub use change::{Change, Refused, Resize};
 pub(crate) use registry::Registry;
 pub use registry::{Node, Part, TokenState};
+pub use settings::{Cursors, Imported, Registration, Setting, Settings};
 pub use state::{DatabaseState, Effect, State};
 pub use verdicts::KEPT_VERDICTS;
 pub use write_locks::{

@@ -154,7 +154,8 @@ impl Registry {
     pub(super) fn change(&mut self, change: &Change) -> Result<(), Refused> {
         match change {
             Change::CreateToken { id, secret_sha256, expires, part, now } => {
-                self.tokens.retain(|_, token| token.expires.saturating_add(TOKEN_RETENTION_SECS) > *now);
+                self.tokens
+                    .retain(|_, token| token.expires.saturating_add(TOKEN_RETENTION_SECS) > *now);
                 if self.tokens.contains_key(id) {
                     return Err(Refused::TokenExists);
                 }

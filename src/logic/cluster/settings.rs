@@ -1,13 +1,13 @@
 //! The small pieces of configuration in the replicated state: the settings for all nodes, the progress of webhooks, and
 //! the witness.
 
-use std::fmt;
 use std::collections::BTreeMap;
+use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use litefs_py_base::approvals::Approvals;
 use super::Claims;
+use litefs_py_base::approvals::Approvals;
 
 /// The settings that were changed for all nodes, by their keys, such as `backup.keep`.
 pub type Settings = BTreeMap<String, Setting>;

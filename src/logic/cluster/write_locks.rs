@@ -407,7 +407,8 @@ impl WriteLocks {
             }
         }
         for (database, lock) in &mut self.locks {
-            let is_reported = |ticket| reported.iter().any(|lock| *lock == (database.clone(), ticket));
+            let is_reported =
+                |ticket| reported.iter().any(|lock| *lock == (database.clone(), ticket));
             lock.holder.take_if(|hold| {
                 hold.node == node && hold.free_at.is_some() && !is_reported(hold.ticket)
             });

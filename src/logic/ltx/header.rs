@@ -8,8 +8,8 @@
 //! the checksum 0 in this program. In a file, it has the flag alone, or 0 before a snapshot. The functions here convert
 //! between the two.
 
-use litefs_py_base::{Checksum, Position, Txid};
 use super::LtxError;
+use litefs_py_base::{Checksum, Position, Txid};
 
 pub(super) const MAGIC: [u8; 4] = *b"LTX1";
 /// The header flag of a file without database checksums, as Litestream needs (LTX spec: `HeaderFlagNoChecksum`).

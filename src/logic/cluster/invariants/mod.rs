@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use litefs_py_base::{DatabaseName, EntryId, Incarnation, NodeId, Position, TransactionId, Txid};
 use super::{Command, Effect, Refusal, State, Verdict};
+use litefs_py_base::{DatabaseName, EntryId, Incarnation, NodeId, Position, TransactionId, Txid};
 
 /// One entry applied by one node.
 #[derive(Debug, Clone, Copy)]
