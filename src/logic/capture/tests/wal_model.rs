@@ -91,7 +91,7 @@ impl Writer {
         match step {
             Step::Append { pages, commit } => {
                 for (n, (page, fill)) in pages.iter().enumerate() {
-                    let commit = commit.filter(|_| n + 1 == pages.len()).unwrap_or(0);
+                    let commit = if n + 1 == pages.len() { commit.unwrap_or(0) } else { 0 };
                     let tip = self.tip(self.frames.len());
                     let (header, _) = tip.append(*page, commit, &[*fill; PAGE]).unwrap();
                     let at = self.offset(self.frames.len());
@@ -116,7 +116,7 @@ impl Writer {
             Step::Headers { frame, commit } if count > 0 => {
                 for frame in frame % count..count {
                     let (page, fill) = self.frames[frame];
-                    let commit = commit.filter(|_| frame + 1 == count).unwrap_or(0);
+                    let commit = if frame + 1 == count { commit.unwrap_or(0) } else { 0 };
                     let (header, _) = self.tip(frame).append(page, commit, &[fill; PAGE]).unwrap();
                     self.push(self.offset(frame), &header.encode());
                 }

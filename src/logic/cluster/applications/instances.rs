@@ -127,11 +127,11 @@ impl Application {
                 instances.proven_release = instances.proven_release.max(*release);
             }
             InstanceStep::Unready => {
-                instances.change(node, |instance| instance.grant.is_ready = false)
+                instances.change(node, |instance| instance.grant.is_ready = false);
             }
             InstanceStep::Activate => activates = true,
             InstanceStep::Stop => {
-                instances.change(node, |instance| instance.goal = InstanceGoal::Stop)
+                instances.change(node, |instance| instance.goal = InstanceGoal::Stop);
             }
             InstanceStep::Release { failure } => {
                 instances.remove(node);

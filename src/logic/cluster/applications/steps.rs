@@ -480,7 +480,7 @@ impl Transition<'_> {
     fn resume(&mut self, operation: &Operation) {
         match (&mut self.application, operation.found) {
             (Some(application), StateAtPause::Working | StateAtPause::Broken) => {
-                application.start()
+                application.start();
             }
             (Some(application), StateAtPause::Halted) => application.halt(Goal::Halt),
             (None, _) | (_, StateAtPause::Stopped) => {}

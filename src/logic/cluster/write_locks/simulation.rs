@@ -362,7 +362,7 @@ impl World {
             let claimed = new.holder.is_some_and(|node| {
                 !actions.iter().any(|action| is_grant(action, &name(database), node))
             });
-            let served = new.holder.filter(|_| new.holder != old.holder && !claimed);
+            let served = if new.holder != old.holder && !claimed { new.holder } else { None };
             let places: Vec<usize> = served
                 .iter()
                 .chain(&new.waiting)
