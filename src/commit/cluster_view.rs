@@ -9,14 +9,13 @@ use tokio::runtime::Handle as Runtime;
 
 use super::consensus::callers::Callers;
 use super::database::{LostLocks, Shared};
-use super::pending::AllPending;
-use super::pending::DraftSource;
-use super::record_source::RecordSource;
+use super::pending::{AllPending, DraftSource, RecordStore};
 use super::settings::Settings;
 use litefs_py_base::transfer::TransferError;
 use litefs_py_base::{NodeId, QuorumSet, Txid};
 use litefs_py_logic::cluster::LoggedBatch;
 use litefs_py_logic::cluster::applications::Applications;
+use litefs_py_logic::pending::UncommittedRecords;
 
 #[derive(Clone, Copy)]
 pub struct ClusterView<'a> {
@@ -122,9 +121,9 @@ impl<'a> ClusterView<'a> {
         self.shared.batches.lock().last_of(self.me(), directory).map_or(0, |last| last.number)
     }
 
-    /// Rule 134: says where a COMMIT finds the records that it must not overtake. Only the first call counts.
-    pub fn find_records_in(self, source: Weak<dyn RecordSource>) {
-        let _ = self.shared.pending.node.record_source.set(source);
+    /// Says where the applications' queues find their records. Only the first call counts.
+    pub fn find_records_in(self, store: Weak<dyn RecordStore>) {
+        let _ = self.shared.pending.node.record_store.set(store);
     }
 
     /// Says where the output gate finds the writes to open files. Only the first call counts.
@@ -151,6 +150,14 @@ impl<'a> ClusterView<'a> {
         timeout: Duration,
     ) -> Result<bool, TransferError> {
         self.shared.commit_pending(path, timeout).await
+    }
+
+    /// Sends these records, and returns whether all of them are committed or set aside. Works with any executor.
+    pub async fn commit_records(
+        self,
+        records: &[UncommittedRecords],
+    ) -> Result<bool, TransferError> {
+        self.shared.commit_records(records).await
     }
 
     /// Runs `add`, which makes a record of this epoch, as one step of the application's history. It is told whether the

@@ -54,7 +54,6 @@ mod own_database;
 mod own_epochs;
 mod own_proposals;
 mod pending;
-mod record_source;
 mod replica;
 mod retry;
 mod service;
@@ -80,9 +79,9 @@ pub use ordinary_files::Except;
 pub use own_database::{OwnOutcome, WriteReservation};
 pub use own_epochs::{KERNEL_DELAY, SOLE_WRITER_CACHE_EXPIRY, SOLE_WRITER_CACHE_TIME};
 pub use own_proposals::Undecided;
-pub use pending::DraftSource;
-pub use pending::{AllPending, PendingChanges, Suspension, Unsettled};
-pub use record_source::{EarlierRecords, RecordSource};
+pub use pending::{
+    AllPending, AnnouncedBatch, DraftSource, PendingChanges, RecordStore, Suspension, Unsettled,
+};
 pub use service::{Fetching, Service};
 pub use settings::{NODE_SILENT, Settings};
 pub use stop::before_stopping;

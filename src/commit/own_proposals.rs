@@ -1,5 +1,4 @@
-//! Proposes the daemon's own commands, such as the records of this node's changes of files. The crate `files` makes
-//! those, and folds them into the tree.
+//! Proposes the daemon's own commands, which no program has written into a database.
 
 use std::sync::mpsc::RecvTimeoutError;
 use std::sync::{Arc, OnceLock};
@@ -14,7 +13,7 @@ use super::database::Shared;
 use super::unavailable::unavailable;
 use litefs_py_base::TransactionId;
 use litefs_py_base::transfer::TransferError;
-use litefs_py_logic::cluster::{Batch, Command, Verdict};
+use litefs_py_logic::cluster::{Command, Verdict};
 
 /// A proposal that had no verdict when the wait for it ended. It is being abandoned, and may be committed nevertheless.
 #[derive(Debug, Clone, Default)]
@@ -48,25 +47,8 @@ impl<'a> OwnProposals<'a> {
         Self { shared }
     }
 
-    /// Returns whether the log has accepted the batch. After an error it may still do that. Works with any executor.
-    pub async fn commit_batch(
-        self,
-        batch: Batch,
-        timeout: Duration,
-    ) -> Result<bool, TransferError> {
-        self.is_accepted(|id| Command::Records { id, batch }, timeout).await
-    }
-
     /// Tells the cluster that the tree has all records up to the entry `index`.
     pub async fn commit_folded(self, index: u64, timeout: Duration) -> Result<(), TransferError> {
-        self.is_accepted(|id| Command::Folded { id, index }, timeout).await.map(drop)
-    }
-
-    async fn is_accepted(
-        self,
-        make: impl FnOnce(TransactionId) -> Command,
-        timeout: Duration,
-    ) -> Result<bool, TransferError> {
         if !self.shared.hears_majority() {
             return Err(unavailable("no quorum answers in time"));
         }
@@ -74,6 +56,7 @@ impl<'a> OwnProposals<'a> {
         let on_silence = tell.clone();
         // Nobody listens for a verdict that comes late.
         let on_event = Box::new(move |_, event| _ = tell.send(event));
+        let make = |id| Command::Folded { id, index };
         self.shared.proposer.submit_from_outside(make, WaitLimit::after(timeout), on_event);
         let shared = Arc::clone(self.shared);
         let watch = self.shared.runtime.spawn(async move {
@@ -85,7 +68,7 @@ impl<'a> OwnProposals<'a> {
         let event = told.recv().await;
         watch.abort();
         match event {
-            Some(Event::Verdict { verdict, .. }) => Ok(matches!(verdict, Verdict::Accepted { .. })),
+            Some(Event::Verdict { .. }) => Ok(()),
             _ => Err(Undecided::default().into()),
         }
     }

@@ -3,6 +3,7 @@
 //! The content of a large file is sent ahead. One transaction then changes the entry, so other nodes see only whole
 //! versions. An attempt with an unknown outcome can be retried, because the tree recognises the draft by its stamp.
 
+use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -73,6 +74,28 @@ enum Outcome {
     Nameless,
 }
 
+/// The ways in which a draft can reach a quorum, from the cheapest to the most general one.
+enum Route {
+    /// A small change in the directory of a running application becomes a record.
+    Record(SmallChange),
+    /// A small change that has patches becomes one transaction of the tree.
+    Patches(SmallChange),
+    /// What was appended is added to the newest version, whoever has made that.
+    Append,
+    /// The draft is sent as pieces and blocks, and then published, merged or set aside. This works for every draft.
+    Replacement,
+}
+
+impl Route {
+    /// The route for a draft that is no small change of the newest version.
+    fn for_large(work: Work) -> Self {
+        if work == Work::Appended { Self::Append } else { Self::Replacement }
+    }
+}
+
+/// What a route has led to: the outcome, or the route to try next.
+type Step = ControlFlow<Outcome, Route>;
+
 /// What one attempt knows of the draft. Nobody changes the draft meanwhile.
 struct Attempt {
     open: Arc<OpenFile>,
@@ -113,6 +136,14 @@ impl Attempt {
         let keeps_nothing = edits.cut == Some(0) || newest.size == 0 || newest.is_whole_file();
         let is_whole = self.state.work().is_whole_file() && keeps_nothing;
         if is_whole { stamp_of_whole_file(own.stamp) } else { own.stamp }
+    }
+
+    fn kind_of_small(&self, change: &SmallChange) -> Kind {
+        if self.state.entry.size == 0 {
+            Kind::NewName
+        } else {
+            Kind::Content(change.bytes() as u64)
+        }
     }
 
     fn give_attributes(&self, entry: &mut Entry) {
@@ -337,23 +368,42 @@ impl Publisher {
             return Ok(Outcome::Nameless);
         }
         let work = state.work();
-        if work != Work::SharedMemory
-            && let Some(outcome) = self.send_small(&attempt).await?
-        {
-            return Ok(outcome);
+        let small = match work {
+            Work::SharedMemory => None,
+            _ => SmallChange::of(&self.tree, &mut open.draft.lock()).ok().flatten(),
+        };
+        let mut route = match small {
+            Some(change) => Route::Record(change),
+            None => Route::for_large(work),
+        };
+        loop {
+            let step = match route {
+                Route::Record(change) => self.send_record(&attempt, change).await?,
+                Route::Patches(change) => self.send_patches(&attempt, change).await?,
+                Route::Append => self.append(&attempt).await?,
+                Route::Replacement => return self.replace_and_retry(writer, &attempt).await,
+            };
+            match step {
+                Break(outcome) => return Ok(outcome),
+                Continue(next) => route = next,
+            }
         }
-        if work == Work::Appended
-            && let Some(outcome) = self.append(&attempt).await?
-        {
-            return Ok(outcome);
-        }
+    }
+
+    /// Takes [`Route::Replacement`], and tries again if pieces have expired or the voters have changed meanwhile.
+    async fn replace_and_retry(
+        self: &Arc<Self>,
+        writer: &WriterGuard<'_>,
+        attempt: &Arc<Attempt>,
+    ) -> Result<Outcome> {
+        let Attempt { open, state, .. } = &**attempt;
         // A piece that the tree already had may expire meanwhile, and the second attempt sends it. If this node lacks
         // it too, it is lost.
         let mut attempts = 0;
         let mut deadline = None;
         let mut lost = Vec::new();
         while attempts < 2 {
-            match self.replace(&attempt).await {
+            match self.replace(attempt).await {
                 Err(FileError::PieceGone) => attempts += 1,
                 // The timeout begins with the first retry, because sending a large file may take longer than that.
                 Err(FileError::VotersChanged) if deadline.is_none_or(|at| Instant::now() < at) => {
@@ -375,7 +425,7 @@ impl Publisher {
                 "unchanged parts of a file with unreplicated writes have expired; its copy in lost+found has zeros in their place"
             );
         }
-        self.replace(&attempt).await
+        self.replace(attempt).await
     }
 
     /// The entry that may take the draft as its next version.
@@ -400,45 +450,52 @@ impl Publisher {
         Ok((!is_hidden && is_granted).then_some(entry))
     }
 
-    /// Publishes a small change of the newest version: as a record in the directory of a running application, and else in a
-    /// transaction if it has patches. `None`: the draft has to be sent as pieces and blocks.
-    async fn send_small(self: &Arc<Self>, attempt: &Arc<Attempt>) -> Result<Option<Outcome>> {
+    /// Takes [`Route::Record`].
+    async fn send_record(&self, attempt: &Attempt, change: SmallChange) -> Result<Step> {
         let own = &attempt.state.entry;
-        let Ok(Some(change)) = SmallChange::of(&self.tree, &mut attempt.open.draft.lock()) else {
-            return Ok(None);
+        let Some(writer) = self.recorder.writer_of(own.id) else {
+            return Ok(Continue(Route::Patches(change)));
         };
-        let kind = if own.size == 0 { Kind::NewName } else { Kind::Content(change.bytes() as u64) };
-        if let Some(writer) =
-            self.recorder.writer_of(own.id).filter(|_| !attempt.is_late && attempt.is_alone)
-        {
-            let is_call = matches!(attempt.cause, Cause::Call(_));
-            let promise = if is_call { Promise::Behind } else { Promise::Awaited };
-            let scope = Scope { entries: &[own.id], kind, promise, above: own.version };
-            let publish = |tables: &Tables<'_>| self.apply_small(tables, attempt, &change);
-            if let Some(outcome) = self.recorder.record(&writer, &scope, &publish).await? {
-                return Ok(outcome);
-            }
+        if attempt.is_late || !attempt.is_alone {
+            return Ok(Continue(Route::Patches(change)));
         }
+        let is_call = matches!(attempt.cause, Cause::Call(_));
+        let promise = if is_call { Promise::Behind } else { Promise::Awaited };
+        let kind = attempt.kind_of_small(&change);
+        let scope = Scope { entries: &[own.id], kind, promise, above: own.version };
+        let publish = |tables: &Tables<'_>| self.apply_small(tables, attempt, &change);
+        let recorded = self.recorder.record(&writer, &scope, &publish).await?;
+        Ok(recorded.unwrap_or(Continue(Route::Patches(change))))
+    }
+
+    /// Takes [`Route::Patches`].
+    async fn send_patches(
+        self: &Arc<Self>,
+        attempt: &Arc<Attempt>,
+        change: SmallChange,
+    ) -> Result<Step> {
+        let own = &attempt.state.entry;
         let is_newest = |entry: Entry| entry.version == own.version;
         if !change.has_patches() || !self.tree.named(own.id)?.is_some_and(is_newest) {
-            return Ok(None);
+            return Ok(Continue(Route::for_large(attempt.state.work())));
         }
+        let kind = attempt.kind_of_small(&change);
         let (me, attempt) = (Arc::clone(self), Arc::clone(attempt));
         self.queue.submit(kind, move |tables| me.apply_small(tables, &attempt, &change)).await
     }
 
-    /// `None`: the file has another version than the draft began with, or must not take the draft.
+    /// Makes the change, unless the file has another version than the draft began with, or must not take the draft.
     fn apply_small(
         &self,
         tables: &Tables<'_>,
         attempt: &Attempt,
         change: &SmallChange,
-    ) -> Result<Option<Outcome>> {
+    ) -> Result<Step> {
         let state = &attempt.state;
         let own = &state.entry;
         let Some(old) = self.target(tables, attempt)?.filter(|old| old.version == own.version)
         else {
-            return Ok(None);
+            return Ok(Continue(Route::for_large(state.work())));
         };
         let mut entry = Entry { size: own.size, stamp: attempt.stamp_after(&old), ..old };
         attempt.give_attributes(&mut entry);
@@ -455,11 +512,11 @@ impl Publisher {
             path: tables.entries().path(own.id)?,
         }))?;
         entry.ctime_ns = tables.now_ns();
-        Ok(Some(Outcome::Published(Version { entry, pieces })))
+        Ok(Break(Outcome::Published(Version { entry, pieces })))
     }
 
-    /// Adds what was appended to the newest version, whoever made that. `None`: the draft has to be set aside.
-    async fn append(self: &Arc<Self>, attempt: &Arc<Attempt>) -> Result<Option<Outcome>> {
+    /// Takes [`Route::Append`].
+    async fn append(self: &Arc<Self>, attempt: &Arc<Attempt>) -> Result<Step> {
         let size = attempt.state.entry.size;
         let kind =
             Kind::Content(size.saturating_sub(attempt.state.base_size).min(APPEND_BYTES_MAX));
@@ -491,9 +548,11 @@ impl Publisher {
                 };
                 Ok(Some((end, outcome)))
             });
-            let step = step.await?;
-            if step.as_ref().is_none_or(|(end, _)| *end >= size) {
-                return Ok(step.map(|(_, outcome)| outcome));
+            match step.await? {
+                Some((end, outcome)) if end >= size => return Ok(Break(outcome)),
+                Some(_) => {}
+                // The file must not take the draft, and only a replacement can set it aside.
+                None => return Ok(Continue(Route::Replacement)),
             }
         }
     }

@@ -43,9 +43,10 @@ impl Files {
         std::thread::Builder::new()
             .name("files-writeback".into())
             .spawn(panics::watch(|| block_on(Writeback::write_back(writeback))))?;
-        self.committer.start()?;
+        self.committer.send_inherited();
         let mut timer = FoldTimer::default();
         self.every(FOLD_PERIOD, "files-fold", move |files| {
+            files.committer.send_stranded();
             files.epochs.fence_lost_versions()?;
             timer.fold_if_due(&files.tree, &files.queue)
         })?;

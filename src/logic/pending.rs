@@ -2,7 +2,9 @@
 //!
 //! Each commit and each record gets the next *number*. One *bundle* at a time is on its way to the log. It has all commits
 //! that were made since the last one, in all databases, and all records up to the same moment. The log accepts or refuses it
-//! as a whole, so what survives is always a prefix of the application's history (Rules 201 and 202).
+//! as a whole, so what survives is always a prefix of the application's history (Rule 201).
+//!
+//! Records travel without a commit only while no commit is pending. A bundle may overtake them, because it has them too.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,6 +18,12 @@ pub const AGE_MAX: Duration = Duration::from_millis(100);
 
 /// No bundle waits longer than this for more commits.
 pub const SEND_DELAY: Duration = Duration::from_millis(10);
+
+/// Rule 136: a record that no call waits for is sent after this time. That leaves 80 of the promised 100 ms for the quorum.
+pub const RECORD_DELAY: Duration = Duration::from_millis(20);
+
+/// The pause before records are sent again after a failure, unless a call waits for them.
+const RECORD_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The resolution of tokio's timers. A shorter pause cannot be measured, so no bundle waits for one.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
@@ -96,6 +104,32 @@ pub struct Progress {
     pub settled: u64,
     /// The log has refused a bundle, so no later commit will be committed.
     pub is_refused: bool,
+    /// Each record up to this one is committed, or set aside as lost. Records have numbers of their own, which the tree of
+    /// files gives them, and which rise in the order of the changes.
+    pub decided_record: i64,
+    /// How often records were sent without a commit, and stayed undecided.
+    pub record_failures: u64,
+}
+
+/// The records of an epoch that this node has made, and does not know to be committed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct UncommittedRecords {
+    pub epoch: u64,
+    pub last_number: i64,
+    pub bytes: usize,
+    /// For how long the oldest one has waited whose call may have returned. `None`: all may wait for a later change.
+    pub age: Option<Duration>,
+}
+
+/// The state of the records that are sent without a commit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+enum RecordSending {
+    #[default]
+    Idle,
+    UnderWay,
+    Failed {
+        retry_at: Duration,
+    },
 }
 
 /// What the last accepted bundle says about the next one.
@@ -130,6 +164,9 @@ pub struct Pending {
     /// An operation waits for the commits up to this number.
     wanted_by_operation: u64,
     wanted_by_answer: u64,
+    /// An operation waits for the records up to this one.
+    wanted_record: i64,
+    record_sending: RecordSending,
     round: Round,
     burst: Option<Burst>,
     progress: Progress,
@@ -220,7 +257,10 @@ impl Pending {
         let unsent = self.unsent.as_ref().filter(|_| self.sent.is_none())?;
         let Round { sent_at, accepted_at, crowd, pace } = self.round;
         let start = unsent.since.max(accepted_at);
-        if unsent.first_commit <= self.wanted_by_operation || unsent.bytes > bytes_max / 2 {
+        if unsent.first_commit <= self.wanted_by_operation
+            || self.is_record_wanted()
+            || unsent.bytes > bytes_max / 2
+        {
             return Some(start);
         }
         if unsent.first_commit > self.wanted_by_answer {
@@ -285,6 +325,63 @@ impl Pending {
     /// A quorum has all changes up to this number.
     pub fn settle(&mut self, number: u64) {
         self.progress.settled = self.progress.settled.max(number);
+    }
+
+    /// Notes that an operation is going to wait for the records up to this one, which exists already.
+    pub fn want_record(&mut self, number: i64) {
+        self.wanted_record = self.wanted_record.max(number);
+    }
+
+    fn is_record_wanted(&self) -> bool {
+        self.wanted_record > self.progress.decided_record
+    }
+
+    /// Whether records may be sent without a commit now. They must not overtake one.
+    pub fn may_send_records(&self) -> bool {
+        !self.has_commits() && self.record_sending != RecordSending::UnderWay
+    }
+
+    /// When these records are due, if [`Self::may_send_records`]. `None`: nothing has to be sent.
+    pub fn records_due(&self, records: UncommittedRecords, now: Duration) -> Option<Duration> {
+        if self.is_record_wanted() {
+            return Some(now);
+        }
+        if records.last_number <= self.progress.decided_record {
+            return None;
+        }
+        let due = now + RECORD_DELAY.saturating_sub(records.age?);
+        match self.record_sending {
+            RecordSending::Failed { retry_at } => Some(due.max(retry_at)),
+            RecordSending::Idle | RecordSending::UnderWay => Some(due),
+        }
+    }
+
+    /// Notes that records are sent without a commit, until [`Self::finish_records`] or [`Self::fail_records`].
+    pub fn send_records(&mut self) {
+        self.record_sending = RecordSending::UnderWay;
+    }
+
+    /// Notes that the records which were sent without a commit are decided.
+    pub fn finish_records(&mut self, last_number: i64) {
+        self.record_sending = RecordSending::Idle;
+        self.decide_records(last_number);
+    }
+
+    /// Notes that the records which were sent without a commit are still undecided. That ends the wait of all operations.
+    pub fn fail_records(&mut self, now: Duration) {
+        self.record_sending = RecordSending::Failed { retry_at: now + RECORD_RETRY_DELAY };
+        self.wanted_record = self.progress.decided_record;
+        self.progress.record_failures += 1;
+    }
+
+    /// Notes that each record up to this one is committed or set aside.
+    pub fn decide_records(&mut self, last_number: i64) {
+        self.progress.decided_record = self.progress.decided_record.max(last_number);
+    }
+
+    /// Notes that no record is uncommitted any more, because a transaction has taken them along.
+    pub fn decide_all_records(&mut self) {
+        self.decide_records(self.wanted_record);
     }
 }
 

@@ -31,7 +31,6 @@ use crate::consensus::stage::StagedPayload;
 use crate::consensus::wait_limit::WaitLimit;
 use crate::counters::count;
 use crate::file_api::{Errno, FileKind};
-use crate::record_source::EarlierRecords;
 use crate::settings::STALL_TIMEOUT;
 use litefs_py_base::{DatabaseName, EntryId, Incarnation, Position, TransactionId, panics};
 use litefs_py_logic::cluster::{Batch, Command, Commit, Payload, Refusal, Verdict};
@@ -544,10 +543,13 @@ fn prepare_proposal(
     timeout: Option<Duration>,
     locks_directory: bool,
 ) -> (Option<BoxFuture<'static, bool>>, Option<Batch>) {
-    let (records, batch) = match shared.records_before(name) {
-        EarlierRecords::None => (None, None),
-        EarlierRecords::Attached(batch) => (None, Some(batch)),
-        EarlierRecords::Separate(committed) => (Some(committed), None),
+    let (records, batch) = match shared.pending.batch_for_commit(name) {
+        Ok(batch) => (None, batch),
+        Err(earlier) => {
+            let shared = Arc::clone(shared);
+            let committed = async move { shared.commit_records(&earlier).await.unwrap_or(false) };
+            (Some(committed.boxed()), None)
+        }
     };
     let staged = StagedPayload::of(payload);
     let confirms = locks_directory && timeout.is_none();

@@ -24,7 +24,6 @@ use crate::consensus::propose::{self, OnEvent};
 use crate::consensus::wait_limit::WaitLimit;
 use crate::counters::count;
 use crate::file_api::{Errno, Reply, WalRead};
-use crate::record_source::EarlierRecords;
 use litefs_py_base::{EntryId, TransactionId};
 use litefs_py_logic::capture::WalTransaction;
 use litefs_py_logic::cluster::{Command, Commit, Refusal, Verdict};
@@ -125,7 +124,7 @@ impl Database {
             && Source::Write { transaction, offset, data }.changes_only_counters(&self.store)
             // The proposal must not overtake earlier changes (Rules 134 and 201), and does not wait for them.
             && self.shared.pending.commit_before(path).is_none()
-            && matches!(self.shared.records_before(&self.name), EarlierRecords::None)
+            && !self.shared.pending.has_records_before(&self.name)
     }
 
     /// Performs the write that completes a transaction, which belongs to the group from then on.

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures::FutureExt;
-use futures::future::{BoxFuture, OptionFuture};
+use futures::future::{BoxFuture, Either, OptionFuture, select};
 use parking_lot::RwLock;
 use tokio::runtime::Handle as Runtime;
 use tokio::sync::watch;
@@ -23,7 +23,6 @@ use crate::consensus::propose::Proposer;
 use crate::counters::Counters;
 use crate::long_work::LongWork;
 use crate::pending::{AllPending, Surroundings};
-use crate::record_source::EarlierRecords;
 use crate::settings::{LiveSettings, Settings};
 use crate::stop::stop_to_recover;
 use crate::unavailable::unavailable;
@@ -32,6 +31,10 @@ use litefs_py_base::procfs::Interruption;
 use litefs_py_base::transfer::TransferError;
 use litefs_py_base::{Boot, DatabaseName, EntryId, NodeId, hex};
 use litefs_py_logic::cluster::applications::Applications;
+use litefs_py_logic::pending::UncommittedRecords;
+
+/// How long a call waits for records while a quorum answers. They may first have to wait for the records before them.
+const RECORDS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Looks up the name of a node.
 pub type Names = Box<dyn Fn(NodeId) -> Option<String> + Send + Sync>;
@@ -103,7 +106,7 @@ impl Shared {
             started,
             applied: applied.subscribe(),
             applications: applications.subscribe(),
-            record_source: OnceLock::new(),
+            record_store: OnceLock::new(),
             draft_source: OnceLock::new(),
         };
         Arc::new(Self {
@@ -229,20 +232,44 @@ impl Shared {
         timeout: Duration,
     ) -> Result<bool, TransferError> {
         let Some(committed) = self.pending.commit_before(path) else { return Ok(true) };
+        self.while_quorum_answers(committed, timeout).await
+    }
+
+    /// Sends these records, and returns whether all of them are committed or set aside. Works with any executor.
+    ///
+    /// # Errors
+    /// No quorum answers, or it has not decided in time.
+    pub async fn commit_records(
+        &self,
+        records: &[UncommittedRecords],
+    ) -> Result<bool, TransferError> {
+        if records.is_empty() {
+            return Ok(true);
+        }
+        self.while_quorum_answers(self.pending.want_records(records), RECORDS_TIMEOUT).await
+    }
+
+    async fn while_quorum_answers(
+        &self,
+        decided: BoxFuture<'static, bool>,
+        timeout: Duration,
+    ) -> Result<bool, TransferError> {
         let group = Arc::clone(&self.group);
         let silence = async move {
             while group.silence() < SILENCE_MAX {
                 tokio::time::sleep(SILENCE_POLL_INTERVAL).await;
             }
         };
-        let decided = self.runtime.spawn(async move {
-            tokio::select! {
-                biased;
-                is_committed = committed => Some(is_committed),
-                _ = tokio::time::timeout(timeout, silence) => None,
+        // Only the timers need tokio, so the verdict wakes the caller directly.
+        let given_up =
+            self.runtime.spawn(async move { tokio::time::timeout(timeout, silence).await });
+        match select(decided, given_up).await {
+            Either::Left((is_committed, given_up)) => {
+                given_up.abort();
+                Ok(is_committed)
             }
-        });
-        decided.await.ok().flatten().ok_or_else(|| unavailable("no quorum answers in time"))
+            Either::Right(_) => Err(unavailable("no quorum answers in time")),
+        }
     }
 
     /// Rule 201: extends the preparation of a proposal about this database, so that it does not overtake a pending commit. If
@@ -260,11 +287,6 @@ impl Shared {
             OptionFuture::from(preparation).await != Some(false)
                 && tokio::time::timeout(timeout.unwrap_or(Duration::MAX), decided).await.is_ok()
         }))
-    }
-
-    pub(crate) fn records_before(&self, database: &DatabaseName) -> EarlierRecords {
-        let source = self.pending.node.records();
-        source.map_or(EarlierRecords::None, |source| source.records_before(database))
     }
 
     /// The time since the start, which is the gates' clock.

@@ -11,10 +11,12 @@ use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 
 use super::changes::{Inherited, PendingChanges};
+use super::record_store::BATCH_BYTES_MAX;
 use super::surroundings::Surroundings;
 use litefs_py_base::applications::is_within;
 use litefs_py_base::{DatabaseName, TransactionId};
-use litefs_py_logic::pending::Waiter;
+use litefs_py_logic::cluster::Batch;
+use litefs_py_logic::pending::{UncommittedRecords, Waiter};
 use litefs_py_mesh::output_gate::{CountersFile, counters_path, find_counters};
 
 /// Each suspension names its database, or `None` for all of them.
@@ -59,8 +61,16 @@ impl AllPending {
         self.by_epoch.lock().values().cloned().collect()
     }
 
+    /// The queue of an epoch whose changes are counted for an output gate.
     pub fn of(&self, epoch: u64) -> Option<Arc<PendingChanges>> {
-        self.by_epoch.lock().get(&epoch).cloned()
+        let changes = self.by_epoch.lock().get(&epoch).cloned();
+        changes.filter(|changes| changes.is_counted())
+    }
+
+    /// The queue of any epoch, which is made on demand.
+    fn queue(&self, epoch: u64) -> Arc<PendingChanges> {
+        let new = || PendingChanges::new(epoch, &self.node, None);
+        Arc::clone(self.by_epoch.lock().entry(epoch).or_insert_with(new))
     }
 
     /// Begins to count the changes of an epoch, for the output gate.
@@ -69,18 +79,20 @@ impl AllPending {
     /// The file of the counters cannot be made.
     pub fn open(&self, epoch: u64) -> io::Result<Arc<PendingChanges>> {
         let mut all = self.by_epoch.lock();
-        if let Some(changes) = all.get(&epoch) {
-            return Ok(Arc::clone(changes));
+        let changes =
+            all.entry(epoch).or_insert_with(|| PendingChanges::new(epoch, &self.node, None));
+        if !changes.is_counted() {
+            let file = CountersFile::create(&counters_path(&self.socket, epoch))?;
+            changes.begin_counting(Some(file));
         }
-        let counters = CountersFile::create(&counters_path(&self.socket, epoch))?;
-        let changes = PendingChanges::new(epoch, &self.node, Some(counters));
-        Ok(Arc::clone(all.entry(epoch).or_insert(changes)))
+        Ok(Arc::clone(changes))
     }
 
     /// Like [`Self::of`], for an epoch whose counters may have been removed beneath its guard.
     pub fn of_any(&self, epoch: u64) -> Arc<PendingChanges> {
-        let new = || PendingChanges::new(epoch, &self.node, None);
-        Arc::clone(self.by_epoch.lock().entry(epoch).or_insert_with(new))
+        let changes = self.queue(epoch);
+        changes.begin_counting(None);
+        changes
     }
 
     /// Whether this daemon has found the pending commits of that epoch, as it does unless the machine was rebooted.
@@ -152,6 +164,59 @@ impl AllPending {
         let waits: Vec<_> =
             all.iter().filter_map(|changes| changes.want(u64::MAX, Waiter::Operation)).collect();
         (!waits.is_empty()).then(|| join_all(waits).map(|all| !all.contains(&false)).boxed())
+    }
+
+    /// The uncommitted records that a change at this path must not overtake (Rule 134), each with its directory. In the
+    /// directory of an application these are its own, and elsewhere all.
+    fn records_with_directories(&self, path: &[u8]) -> Vec<(String, UncommittedRecords)> {
+        let mut all = self.node.records().map_or_default(|store| store.uncommitted());
+        if !all.is_empty() && self.node.applications.borrow().owner_of(path).is_some() {
+            all.retain(|(directory, _)| is_within(path, directory.as_bytes()));
+        }
+        all
+    }
+
+    /// The uncommitted records that a sync of this path has to wait for.
+    pub fn records_before(&self, path: &[u8]) -> Vec<UncommittedRecords> {
+        self.records_with_directories(path).into_iter().map(|(_, records)| records).collect()
+    }
+
+    /// Whether a call has returned whose record a COMMIT of this database must not overtake.
+    pub(crate) fn has_records_before(&self, database: &DatabaseName) -> bool {
+        self.records_before(database.as_str().as_bytes()).iter().any(|it| it.age.is_some())
+    }
+
+    /// Returns the batch that a COMMIT of this database takes along in its own entry, or else the records that it has to
+    /// wait for. It takes along only those of its own application. file-before-row does not depend on their announcement,
+    /// so the COMMIT does not wait for that.
+    pub(crate) fn batch_for_commit(
+        &self,
+        database: &DatabaseName,
+    ) -> Result<Option<Batch>, Vec<UncommittedRecords>> {
+        let path = database.as_str().as_bytes();
+        let mut earlier = self.records_with_directories(path);
+        earlier.retain(|(_, records)| records.age.is_some());
+        match earlier.as_slice() {
+            [] => Ok(None),
+            [(directory, own)]
+                if is_within(path, directory.as_bytes()) && own.bytes <= BATCH_BYTES_MAX =>
+            {
+                let announced = self.node.records().and_then(|it| it.announce_batch(own.epoch));
+                Ok(announced.map(|announced| announced.batch))
+            }
+            _ => Err(earlier.into_iter().map(|(_, records)| records).collect()),
+        }
+    }
+
+    /// Makes sure that the records of this epoch are sent in time, although no call waits for them.
+    pub fn send_records_soon(&self, epoch: u64) {
+        self.queue(epoch).send_records_soon();
+    }
+
+    /// Sends these records at once. The future says whether all of them are committed or set aside.
+    pub(crate) fn want_records(&self, all: &[UncommittedRecords]) -> BoxFuture<'static, bool> {
+        let waits = all.iter().map(|it| self.queue(it.epoch).want_record(it.last_number));
+        join_all(waits).map(|all| !all.contains(&false)).boxed()
     }
 
     /// For how long the oldest commit has been pending.

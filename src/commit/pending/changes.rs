@@ -1,25 +1,26 @@
-//! The pending changes of one application in one epoch: it sends their bundles, and passes each verdict on.
+//! The queue of one application's commits and records in one epoch. It sends them, and passes each verdict on.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures::future::BoxFuture;
-use tokio::sync::watch;
+use futures::future::{BoxFuture, join};
+use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, sleep_until};
 
 use super::draft_writes::DraftWrites;
 use super::port::{Part, PendingDatabase};
+use super::record_store::{AnnouncedBatch, BATCH_BYTES_MAX, RecordStore};
 use super::surroundings::Surroundings;
 use crate::consensus::propose::{Event, OnEvent};
 use crate::consensus::wait_limit::WaitLimit;
 use litefs_py_base::{DatabaseName, EntryId, TransactionId, panics};
 use litefs_py_logic::cluster::{Batch, Command, Refusal, Verdict};
-use litefs_py_logic::pending::{Frames, Pending, Progress, SEND_DELAY, Waiter};
+use litefs_py_logic::pending::{Frames, Pending, Progress, SEND_DELAY, UncommittedRecords, Waiter};
 use litefs_py_mesh::output_gate::{CountersFile, OutputGate};
 use litefs_py_store::DiskMutex;
 
-/// Commits that have no verdict after this time are synced to this node's disk.
+/// Changes that have no verdict after this time are synced to this node's disk.
 const OVERDUE_TIME: Duration = Duration::from_secs(1);
 
 /// The pause before the output gate tries again to commit the records.
@@ -48,22 +49,32 @@ pub struct Inherited {
 
 type Parts = Vec<(Arc<dyn PendingDatabase>, Part)>;
 
+/// Whether records and writes to open files are counted for an output gate.
+enum Counting {
+    /// The application has no gate, and so no pending commits.
+    Off,
+    /// The guard reads the counters from this file.
+    Shared(CountersFile),
+    /// The file of the counters was removed beneath the guard.
+    Private,
+}
+
 struct State {
     pending: Pending,
     draft_writes: DraftWrites,
     /// The databases that have pending commits.
     databases: BTreeMap<DatabaseName, Weak<dyn PendingDatabase>>,
-    counters: Option<CountersFile>,
+    counting: Counting,
     /// The guard has the output gate, and the application has `--write-behind=all`.
     takes_commits: bool,
-    /// When the earliest timer looks at the unsent bundle again.
+    /// When the earliest timer looks at the unsent changes again.
     timer: Option<Duration>,
     sent_id: Option<TransactionId>,
 }
 
 /// # Life cycle
 ///
-/// [`super::AllPending`] makes it when a guard with write-behind gets its grant, or when the previous daemon has left one.
+/// [`super::AllPending`] makes it for the first record or the output gate of an epoch, or when the previous daemon has left one.
 /// It is dropped when the epoch has ended and no commit is pending.
 ///
 /// # Invariants
@@ -92,7 +103,7 @@ impl PendingChanges {
             pending,
             draft_writes: DraftWrites::resume(made, settled),
             databases: BTreeMap::new(),
-            counters,
+            counting: counters.map_or(Counting::Off, Counting::Shared),
             takes_commits: false,
             timer: None,
             sent_id: None,
@@ -113,20 +124,38 @@ impl PendingChanges {
         self.node.settings.now().staged_above
     }
 
-    /// Changes the state, tells the guard and those who wait, and sends what is due.
+    /// Changes the state, and acts on the result.
     fn change<T>(self: &Arc<Self>, work: impl FnOnce(&mut State) -> T) -> T {
         let state = &mut *self.state.lock();
         let value = work(state);
+        self.act_on(state);
+        value
+    }
+
+    /// Tells the guard and those who wait of the state, and sends what is due.
+    fn act_on(self: &Arc<Self>, state: &mut State) {
         state.share_counters();
+        self.send_if_due(state);
         let progress = state.pending.progress();
         self.progress.send_if_modified(|told| std::mem::replace(told, progress) != progress);
-        self.send_if_due(state);
-        value
+    }
+
+    /// Whether the changes are counted for an output gate.
+    pub(super) fn is_counted(&self) -> bool {
+        !matches!(self.state.lock().counting, Counting::Off)
+    }
+
+    /// Begins to count the changes, unless they are counted already. A guard reads the counters from `file`.
+    pub(super) fn begin_counting(&self, file: Option<CountersFile>) {
+        let counting = &mut self.state.lock().counting;
+        if matches!(counting, Counting::Off) {
+            *counting = file.map_or(Counting::Private, Counting::Shared);
+        }
     }
 
     /// The id of the file from which the guard reads the counters.
     pub fn gate_id(&self) -> Option<u32> {
-        self.state.lock().counters.as_ref().map(|file| file.counters.id())
+        self.state.lock().counters().map(|file| file.counters.id())
     }
 
     pub fn allow_commits(&self) {
@@ -204,25 +233,21 @@ impl PendingChanges {
         });
         let Some(id) = sent_id else { return };
         let Some(parts) = parts_of(sent) else { return self.refuse() };
-        self.node.proposer.settle(id, None, WaitLimit::NONE, self.on_event(Arc::new(parts)));
+        self.node.proposer.settle(id, None, WaitLimit::NONE, self.on_event(Arc::new(parts), 0));
     }
 
+    /// Sends what is due now, or sets the timer for it.
     fn send_if_due(self: &Arc<Self>, state: &mut State) {
-        let Some(due) = state.pending.due(self.bytes_max()) else { return };
         let now = self.now();
         let due = match self.node.records() {
-            Some(records) if due <= now => {
-                state.pending.send(now);
-                // Rule 201: no change is added between these two calls.
-                let batch = records.batch_of(self.epoch);
-                let (me, frames) = (Arc::clone(self), state.sent_frames());
-                self.node.runtime.spawn_blocking(panics::watch(move || me.send(frames, batch)));
-                return;
+            Some(store) if state.pending.may_send_records() => {
+                self.send_records_if_due(state, &*store, now)
             }
-            Some(_) => due,
+            Some(store) => self.send_bundle_if_due(state, &*store, now),
             // After a start, the commits wait until the files have loaded their records.
-            None => now + SEND_DELAY,
+            None => state.pending.due(self.bytes_max()).map(|_| now + SEND_DELAY),
         };
+        let Some(due) = due else { return };
         if state.timer.is_none_or(|timer| due < timer) {
             state.timer = Some(due);
             let me = Arc::clone(self);
@@ -233,9 +258,94 @@ impl PendingChanges {
         }
     }
 
+    /// Sends the unsent commits with all records, or returns the later time at which they are due.
+    fn send_bundle_if_due(
+        self: &Arc<Self>,
+        state: &mut State,
+        store: &dyn RecordStore,
+        now: Duration,
+    ) -> Option<Duration> {
+        let due = state.pending.due(self.bytes_max())?;
+        if due > now {
+            return Some(due);
+        }
+        state.pending.send(now);
+        // Rule 201: no change is added between these two calls.
+        let batch = store.announce_batch(self.epoch).map(|announced| announced.batch);
+        if batch.is_none() {
+            state.pending.decide_all_records();
+        }
+        let (me, frames) = (Arc::clone(self), state.sent_frames());
+        self.node.runtime.spawn_blocking(panics::watch(move || me.send(frames, batch)));
+        None
+    }
+
+    /// Sends the records without a commit, or returns the later time at which they are due.
+    fn send_records_if_due(
+        self: &Arc<Self>,
+        state: &mut State,
+        store: &dyn RecordStore,
+        now: Duration,
+    ) -> Option<Duration> {
+        let Some(records) = self.uncommitted_records(store) else {
+            state.pending.decide_all_records();
+            return None;
+        };
+        let due = state.pending.records_due(records, now)?;
+        if due > now {
+            return Some(due);
+        }
+        state.pending.send_records();
+        let batch =
+            if records.bytes <= BATCH_BYTES_MAX { store.announce_batch(self.epoch) } else { None };
+        let last_number = batch.as_ref().map_or(records.last_number, |it| it.batch.last_number);
+        let me = Arc::clone(self);
+        self.node.runtime.spawn(async move {
+            let is_decided = tokio::select! {
+                biased;
+                is_decided = me.log_or_fold(batch) => is_decided,
+                () = me.keep_records_while(|_| true) => false,
+            };
+            if is_decided {
+                me.change(|state| state.pending.finish_records(last_number));
+            } else {
+                me.change(|state| state.pending.fail_records(me.now()));
+                me.keep_records().await;
+            }
+        });
+        None
+    }
+
+    fn uncommitted_records(&self, store: &dyn RecordStore) -> Option<UncommittedRecords> {
+        let mut all = store.uncommitted().into_iter().map(|(_, records)| records);
+        all.find(|records| records.epoch == self.epoch)
+    }
+
+    /// Proposes the batch. If there is none or the log refuses it, the records are folded into the tree, which sets them aside
+    /// if the epoch has ended. Returns whether they are decided.
+    async fn log_or_fold(&self, batch: Option<AnnouncedBatch>) -> bool {
+        // A proposal would keep a node without a quorum from stopping at once.
+        self.node.proposer.contact.until_heard().await;
+        if let Some(AnnouncedBatch { batch, announced }) = batch {
+            let (sender, event) = oneshot::channel();
+            let mut sender = Some(sender);
+            let on_event = Box::new(move |_, event| drop(sender.take().map(|it| it.send(event))));
+            let make = move |id| Command::Records { id, batch };
+            self.node.proposer.submit(None, make, WaitLimit::NONE, on_event);
+            if let Ok(Event::Verdict { verdict: Verdict::Accepted { .. }, .. }) =
+                join(event, announced).await.0
+            {
+                return true;
+            }
+        }
+        let Some(store) = self.node.records() else { return false };
+        store.fold().await
+    }
+
     fn send(self: &Arc<Self>, frames: Vec<SentFrames>, batch: Option<Batch>) {
         let Some(parts) = parts_of(frames).map(Arc::new) else { return self.refuse() };
-        let on_event = self.on_event(Arc::clone(&parts));
+        let last_record = batch.as_ref().map_or(0, |batch| batch.last_number);
+        let on_event = self.on_event(Arc::clone(&parts), last_record);
         let me = Arc::clone(self);
         let make = move |id| {
             parts.iter().for_each(|(database, part)| database.note_sent(id, part.tip));
@@ -247,7 +357,8 @@ impl PendingChanges {
         self.node.proposer.submit(None, make, WaitLimit::NONE, on_event);
     }
 
-    fn on_event(self: &Arc<Self>, parts: Arc<Parts>) -> OnEvent {
+    /// Handles the verdict on a bundle. `last_record` is 0 if the bundle is not known to have records.
+    fn on_event(self: &Arc<Self>, parts: Arc<Parts>, last_record: i64) -> OnEvent {
         let me = Arc::clone(self);
         Box::new(move |id, event| match event {
             Event::Verdict { verdict: Verdict::Accepted { index, .. }, entry, .. } => {
@@ -257,6 +368,7 @@ impl PendingChanges {
                 me.change(|State { pending, databases, sent_id, .. }| {
                     *sent_id = None;
                     pending.accept(me.now());
+                    pending.decide_records(last_record);
                     databases.retain(|name, _| pending.has_commits_of(name));
                 });
             }
@@ -289,9 +401,29 @@ impl PendingChanges {
         self.node.runtime.spawn(async move {
             sleep(OVERDUE_TIME).await;
             if me.sent_id() == Some(id) {
-                tokio::task::spawn_blocking(move || me.keep());
+                let queue = Arc::clone(&me);
+                let _panicked = tokio::task::spawn_blocking(move || queue.keep()).await;
+                me.keep_records().await;
+                me.keep_records_while(|state| state.sent_id == Some(id)).await;
             }
         });
+    }
+
+    /// Syncs the records to this node's disk once a second, until the sending that holds them up is no longer open.
+    async fn keep_records_while(&self, is_open: impl Fn(&State) -> bool) {
+        loop {
+            sleep(OVERDUE_TIME).await;
+            if !is_open(&self.state.lock()) {
+                return;
+            }
+            self.keep_records().await;
+        }
+    }
+
+    async fn keep_records(&self) {
+        if let Some(store) = self.node.records() {
+            let _panicked = tokio::task::spawn_blocking(move || store.keep()).await;
+        }
     }
 
     /// Makes the pending commits survive a power loss. Blocks.
@@ -331,6 +463,30 @@ impl PendingChanges {
             let decided = progress.wait_for(|it| it.committed >= commit || it.is_refused).await;
             decided.is_ok_and(|it| it.committed >= commit)
         }))
+    }
+
+    /// Makes sure that the records so far are sent in time, although no call waits for them.
+    pub(super) fn send_records_soon(self: &Arc<Self>) {
+        let state = &mut *self.state.lock();
+        // A timer looks at the records in any case.
+        if state.timer.is_none() {
+            self.act_on(state);
+        }
+    }
+
+    /// Hurries the records up to this one. The future says whether they are decided, that is, committed or set aside.
+    /// Otherwise an attempt has failed, and they are sent again later.
+    pub(super) fn want_record(self: &Arc<Self>, number: i64) -> BoxFuture<'static, bool> {
+        let failures = self.change(|state| {
+            state.pending.want_record(number);
+            state.pending.progress().record_failures
+        });
+        let mut progress = self.progress.subscribe();
+        Box::pin(async move {
+            let is_over =
+                |it: &Progress| it.decided_record >= number || it.record_failures > failures;
+            progress.wait_for(is_over).await.is_ok_and(|it| it.decided_record >= number)
+        })
     }
 
     /// Returns when a quorum has all changes up to `mark`, with the number up to which it has them.
@@ -390,14 +546,18 @@ impl PendingChanges {
         if let Some(committed) = self.want(made, Waiter::Operation) {
             committed.await;
         }
-        let records = self.node.records().ok_or(Unsettled::NotYet)?;
-        // A commit of records must not be cancelled halfway.
-        let is_logged = self.node.runtime.spawn(records.commit_epoch(self.epoch)).await;
+        let store = self.node.records().ok_or(Unsettled::NotYet)?;
+        let records = self.uncommitted_records(&*store);
+        drop(store);
+        let is_decided = match records {
+            Some(records) => self.want_record(records.last_number).await,
+            None => true,
+        };
         // Only while the grant lasts does the absence of records mean that they are committed.
         if self.is_refused() || self.node.has_ended(self.epoch) {
             return Err(Unsettled::Lost);
         }
-        if !is_logged.is_ok_and(|is_logged| is_logged) || !self.node.is_granted(self.epoch) {
+        if !is_decided || !self.node.is_granted(self.epoch) {
             return Err(Unsettled::NotYet);
         }
         self.change(|state| state.pending.settle(made));
@@ -405,7 +565,9 @@ impl PendingChanges {
     }
 
     pub(super) fn remove_counters(&self) {
-        self.state.lock().counters.iter().for_each(CountersFile::remove);
+        if let Some(file) = self.state.lock().counters() {
+            file.remove();
+        }
     }
 }
 
@@ -417,8 +579,15 @@ impl State {
         self.pending.progress().settled.min(self.draft_writes.settled())
     }
 
+    fn counters(&self) -> Option<&CountersFile> {
+        match &self.counting {
+            Counting::Shared(file) => Some(file),
+            Counting::Off | Counting::Private => None,
+        }
+    }
+
     fn share_counters(&self) {
-        if let Some(counters) = &self.counters {
+        if let Some(counters) = self.counters() {
             counters.set(self.pending.made(), self.settled());
         }
     }

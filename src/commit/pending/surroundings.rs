@@ -7,8 +7,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::draft_writes::DraftSource;
+use super::record_store::RecordStore;
 use crate::consensus::propose::Proposer;
-use crate::record_source::RecordSource;
 use crate::settings::LiveSettings;
 use litefs_py_base::EntryId;
 use litefs_py_logic::cluster::applications::Applications;
@@ -21,14 +21,14 @@ pub struct Surroundings {
     pub applied: watch::Receiver<EntryId>,
     pub applications: watch::Receiver<Arc<Applications>>,
     /// The records that this node has made, which a COMMIT must not overtake (Rule 134).
-    pub record_source: OnceLock<Weak<dyn RecordSource>>,
+    pub record_store: OnceLock<Weak<dyn RecordStore>>,
     /// The open files of this node, whose writes an answer must not overtake.
     pub draft_source: OnceLock<Weak<dyn DraftSource>>,
 }
 
 impl Surroundings {
-    pub fn records(&self) -> Option<Arc<dyn RecordSource>> {
-        self.record_source.get().and_then(Weak::upgrade)
+    pub fn records(&self) -> Option<Arc<dyn RecordStore>> {
+        self.record_store.get().and_then(Weak::upgrade)
     }
 
     pub fn drafts(&self) -> Option<Arc<dyn DraftSource>> {

@@ -15,6 +15,7 @@ use crate::tables::FileId;
 use litefs_py_base::NodeId;
 use litefs_py_base::applications::is_within;
 use litefs_py_logic::cluster::{Batch, Marks};
+use litefs_py_logic::pending::UncommittedRecords;
 
 /// A longer journal is written anew, without the records that the tree has.
 const JOURNAL_BYTES_MAX: u64 = 8 << 20;
@@ -38,6 +39,16 @@ impl Uncommitted {
     pub fn age(&self) -> Option<Duration> {
         let oldest = self.records.iter().find(|record| record.promise != Promise::Later);
         oldest.map(|record| record.made_at.elapsed())
+    }
+
+    /// What the application's queue needs for deciding when they are sent.
+    pub fn summary(&self) -> UncommittedRecords {
+        UncommittedRecords {
+            epoch: self.writer.epoch,
+            last_number: self.last_number(),
+            bytes: self.bytes(),
+            age: self.age(),
+        }
     }
 
     /// Whether the call of one of them has succeeded.

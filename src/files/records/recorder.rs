@@ -164,7 +164,7 @@ impl Recorder {
             return Ok(None);
         };
         if promise == Promise::Behind {
-            self.committer.commit_soon();
+            self.committer.commit_soon(writer);
         }
         Ok(Some((value, (promise == Promise::Awaited).then_some(number))))
     }

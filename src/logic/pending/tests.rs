@@ -99,7 +99,7 @@ fn an_abandoned_bundle_is_sent_again_with_the_later_commits() {
     pending.abandon();
     assert_eq!(pending.send(START).unwrap().databases[&name("a")].latest, [(2, 1), (3, 2)].into());
     pending.accept(START);
-    assert_eq!(pending.progress(), Progress { committed: 9, settled: 9, is_refused: false });
+    assert_eq!(pending.progress(), Progress { committed: 9, settled: 9, ..Progress::default() });
 }
 
 #[test]
@@ -108,4 +108,51 @@ fn the_bundle_of_the_previous_daemon_settles_no_record() {
     pending.add_sent_commit(&name("a"), frames(2, 1), START);
     pending.accept(START);
     assert_eq!(pending.progress().settled, 5);
+}
+
+fn records(last_number: i64, age: Option<Duration>) -> UncommittedRecords {
+    UncommittedRecords { epoch: 1, last_number, bytes: 10, age }
+}
+
+#[test]
+fn records_are_sent_after_a_delay_unless_an_operation_waits_for_them() {
+    let at = Duration::from_millis;
+    let mut pending = Pending::default();
+    assert_eq!(pending.records_due(records(7, Some(at(5))), at(100)), Some(at(115)));
+    assert_eq!(pending.records_due(records(7, None), at(100)), None);
+    pending.want_record(7);
+    assert_eq!(pending.records_due(records(7, None), at(100)), Some(at(100)));
+    pending.send_records();
+    assert!(!pending.may_send_records());
+    pending.finish_records(7);
+    assert!(pending.may_send_records());
+    assert_eq!(pending.records_due(records(7, Some(at(50))), at(100)), None);
+}
+
+#[test]
+fn records_behind_a_pending_commit_hurry_its_bundle_and_never_travel_alone() {
+    let mut pending = Pending::default();
+    pending.add_commit(&name("a"), frames(2, 1), START);
+    pending.want_record(7);
+    assert!(!pending.may_send_records());
+    assert_eq!(pending.due(BYTES_MAX), Some(START));
+    pending.send(START);
+    assert!(!pending.may_send_records());
+    pending.accept(START);
+    pending.decide_records(7);
+    pending.add_commit(&name("a"), frames(2, 2), START);
+    assert_eq!(pending.due(BYTES_MAX), Some(SEND_DELAY));
+}
+
+#[test]
+fn after_a_failure_only_a_new_operation_ends_the_pause() {
+    let mut pending = Pending::default();
+    let old = records(7, Some(RECORD_DELAY));
+    pending.want_record(7);
+    pending.send_records();
+    pending.fail_records(START);
+    assert_eq!(pending.progress().record_failures, 1);
+    assert_eq!(pending.records_due(old, START), Some(RECORD_RETRY_DELAY));
+    pending.want_record(7);
+    assert_eq!(pending.records_due(old, START), Some(START));
 }

@@ -16,7 +16,7 @@ use litefs_py_logic::cluster::applications::{ApplicationChange, Step};
 use litefs_py_logic::cluster::{
     Batch, Change, Command, Commit, Effect, Payload, Refusal, State, Verdict,
 };
-use litefs_py_logic::pending::{Frames, Pending, Waiter};
+use litefs_py_logic::pending::{Frames, Pending};
 use litefs_py_logic::sqlite::{Salts, WalTip};
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
@@ -76,8 +76,6 @@ struct World {
     /// A bundle that is taken, with its records.
     taken: Option<Proposal>,
     sent_sequence: Option<u64>,
-    /// A batch that waits for this commit.
-    waiting_batch: Option<(usize, u64)>,
     on_the_way: BTreeSet<Proposal>,
     proposals: u64,
     /// The changes that the log has.
@@ -230,7 +228,6 @@ impl World {
         }
         self.on_the_way.extend(self.sent_sequence.map(|sequence| Proposal::Abandon { sequence }));
         self.taken = None;
-        self.waiting_batch = None;
         self.has_crashed = true;
     }
 }
@@ -250,7 +247,6 @@ impl Model for Commits {
             heads: [(1, 0); 2],
             taken: None,
             sent_sequence: None,
-            waiting_batch: None,
             on_the_way: BTreeSet::new(),
             proposals: 0,
             logged: BTreeSet::new(),
@@ -326,11 +322,10 @@ impl Model for Commits {
             }
             Action::TakeBatch => {
                 next.next_sequence();
-                let commit = next
-                    .pending
-                    .want(u64::MAX, Waiter::Operation)
-                    .filter(|_| self.0 != Some(Break::RecordsOvertake));
-                next.waiting_batch = Some((world.last_record()?, commit.unwrap_or(0)));
+                if !world.pending.may_send_records() && self.0 != Some(Break::RecordsOvertake) {
+                    return None;
+                }
+                next.on_the_way.insert(Proposal::Batch { last_record: world.last_record()? });
             }
             Action::Append(proposal) => {
                 next.on_the_way.remove(&proposal);
@@ -339,12 +334,6 @@ impl Model for Commits {
             Action::LearnVerdict => next.learn(world.state.verdict(id(world.sent_sequence?))?),
             Action::Crash => next.crash(),
             Action::Expire => next.take(Step::Release { failure: None }),
-        }
-        let progress = next.pending.progress();
-        let is_decided =
-            |(_, commit): &mut (usize, u64)| progress.committed >= *commit || progress.is_refused;
-        if let Some((last_record, _)) = next.waiting_batch.take_if(is_decided) {
-            next.on_the_way.insert(Proposal::Batch { last_record });
         }
         Some(next)
     }
