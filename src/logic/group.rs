@@ -27,8 +27,8 @@ pub struct WithdrawnGroup {
     pub proposal: WithdrawnProposal,
 }
 
-/// What the log says about the commits that had already been proposed when their group was withdrawn. Those end with the
-/// frame `last_frame`, and the later commits of the group have failed.
+/// What the log says about the commits that had already been proposed when their group was withdrawn. Those end with
+/// the frame `last_frame`, and the later commits of the group have failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum WithdrawnProposal {
     /// None was proposed, or the log has refused them.

@@ -1,5 +1,5 @@
-//! The formats and decisions of the replication engine as pure code: no I/O, no clock and no tokio. A test can therefore
-//! drive a million steps in a second, and the model checker in `tests/model` runs this same code.
+//! The formats and decisions of the replication engine as pure code: no I/O, no clock and no tokio. A test can
+//! therefore drive a million steps in a second, and the model checker in `tests/model` runs this same code.
 //!
 //! | Module | Job |
 //! |---|---|

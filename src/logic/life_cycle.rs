@@ -17,8 +17,8 @@
 //! ```
 //!
 //! Before a lock or a write, the crates `files` and `mount` observe the form, pass the [`Call`] to [`Form::step`], and
-//! carry out the resulting [`Step`]. [`Reach`] covers a related question: whether a connection to a database can see the
-//! WAL beside it.
+//! carry out the resulting [`Step`]. [`Reach`] covers a related question: whether a connection to a database can see
+//! the WAL beside it.
 
 use serde::{Deserialize, Serialize};
 
@@ -95,7 +95,8 @@ pub enum DatabaseUse {
 pub enum Call {
     /// The program locks some of SQLite's lock bytes.
     SqliteLock,
-    /// The program takes an exclusive lock that SQLite never takes, so it means to write in its own way. Turso does that.
+    /// The program takes an exclusive lock that SQLite never takes, so it means to write in its own way. Turso does
+    /// that.
     OtherWriteLock,
     /// The program writes a header as SQLite does.
     SqliteHeader,
@@ -116,8 +117,8 @@ impl Call {
         }
     }
 
-    /// Classifies a write. An encrypted database can leave the first 32 bytes readable, so the unused bytes of the header
-    /// are checked too.
+    /// Classifies a write. An encrypted database can leave the first 32 bytes readable, so the unused bytes of the
+    /// header are checked too.
     // RENAME of_write -> from_write
     pub fn of_write(offset: u64, bytes: &[u8]) -> Self {
         let is_plain = || {
@@ -162,7 +163,8 @@ impl Form {
             },
             Self::EmptyDatabase(file_use, used) => match (call, file_use, used) {
                 (Call::Change, _, DatabaseUse::Locked) => Step::Stay,
-                // Somebody has used the file meanwhile. Those who hold a lock have seen it empty, and have to begin again.
+                // Somebody has used the file meanwhile. Those who hold a lock have seen it empty, and have to begin
+                // again.
                 (_, FileUse::Used, DatabaseUse::Locked) => Step::Refuse,
                 (_, FileUse::Used, _) | (Call::OtherHeader, ..) => Step::ToFile,
                 (Call::SqliteLock, ..) => Step::Stay,
@@ -204,7 +206,8 @@ pub enum Reach {
 pub enum Evidence {
     /// The handle asks for SHARED, which its owner does not hold.
     BeginsToRead,
-    /// The handle gets SHARED while the database has a rollback journal. Nobody else can change the mode until it unlocks.
+    /// The handle gets SHARED while the database has a rollback journal. Nobody else can change the mode until it
+    /// unlocks.
     ReadsWithJournal,
     /// The handle's process looks for a file beside the database.
     LooksBeside,

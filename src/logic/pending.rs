@@ -1,10 +1,18 @@
-//! The changes of one application that have returned before a quorum has them, in one epoch.
+//! Decides when the write-behind changes of one application are sent to the Raft log.
 //!
-//! Each commit and each record gets the next *number*. One *bundle* at a time is on its way to the log. It has all commits
-//! that were made since the last one, in all databases, and all records up to the same moment. The log accepts or refuses it
-//! as a whole, so what survives is always a prefix of the application's history (Rule 201).
+//! With write-behind, a change returns to the application before a quorum has it, and is *pending* until the log's
+//! *verdict* accepts or refuses it. A change is an SQLite commit, or a *record*, which describes one change of an
+//! ordinary file. [`Pending`] is the bookkeeping for one *epoch*, the time for which the application runs on this node.
+//! It has no clock and no I/O: the crate `commit` tells it what has happened, and asks it what is due. All times count
+//! from the node's start.
 //!
-//! Records travel without a commit only while no commit is pending. A bundle may overtake them, because it has them too.
+//! Each commit and each record gets the next *number*. One [`Bundle`] at a time is on its way to the log. It has all
+//! commits that were made since the last one, in all databases, and all records up to the same moment. The log accepts
+//! or refuses it as a whole, so what survives is always a prefix of the application's history, and no row survives
+//! without the file before it.
+//!
+//! Records travel without a commit only while no commit is pending. A bundle may overtake them, because it has them
+//! too.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,13 +21,15 @@ use crate::capture::WalTransaction;
 use crate::sqlite::WalTip;
 use litefs_py_base::DatabaseName;
 
-/// Rule 204: a commit waits for its verdict if an earlier one has been pending for this long.
+/// A commit waits for its verdict if an earlier one has been pending for this long. Otherwise a partitioned node would
+/// acknowledge seconds of work.
 pub const AGE_MAX: Duration = Duration::from_millis(100);
 
 /// No bundle waits longer than this for more commits.
 pub const SEND_DELAY: Duration = Duration::from_millis(10);
 
-/// Rule 136: a record that no call waits for is sent after this time. That leaves 80 of the promised 100 ms for the quorum.
+/// A record that no call waits for is sent after this time. Users are promised that it reaches a quorum within 100 ms,
+/// so that leaves 80 ms for the round trip.
 pub const RECORD_DELAY: Duration = Duration::from_millis(20);
 
 /// The pause before records are sent again after a failure, unless a call waits for them.
@@ -28,24 +38,27 @@ const RECORD_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The resolution of tokio's timers. A shorter pause cannot be measured, so no bundle waits for one.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 
-/// Who waits for pending commits.
+/// The kind of caller that waits for pending commits, which decides how urgently they are sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Waiter {
-    /// A sync, or a change that must not overtake them. It may hold a lock that the next commit needs.
+    /// A sync, or a change that must not overtake the commits. It may hold a lock that the next commit needs.
     Operation,
-    /// An answer at the output gate. The application goes on meanwhile.
+    /// The application's response to a client, which is held back until a quorum has the commits before it. The
+    /// application goes on meanwhile.
     Answer,
 }
 
-/// Consecutive commits of one database, as one transaction.
+/// The WAL frames of consecutive commits in one database, merged into one transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Frames {
-    /// The last frame of each page.
+    /// For each changed page, the last frame that holds it.
     pub latest: BTreeMap<u32, u32>,
+    /// The end of the WAL after the last of the commits.
     pub tip: WalTip,
 }
 
 impl Frames {
+    // RENAME of -> from_transaction
     pub fn of(transaction: &WalTransaction) -> Self {
         Self { latest: transaction.latest.iter().copied().collect(), tip: transaction.tip }
     }
@@ -55,17 +68,20 @@ impl Frames {
     }
 }
 
+/// The pending commits that go into one entry of the log.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Bundle {
     pub databases: BTreeMap<DatabaseName, Frames>,
-    /// The size of their pages.
+    /// The size of all changed pages, in bytes.
     bytes: u64,
-    /// When its first commit was made, since the node's start.
+    /// When the first commit was made.
     since: Duration,
+    /// How many commits the bundle has.
     commits: u32,
+    /// The numbers of its first and its last commit.
     first_commit: u64,
     last_commit: u64,
-    /// It has all changes up to this number.
+    /// Once the bundle is sent, it has all changes up to this number, including records.
     last_change: u64,
 }
 
@@ -82,6 +98,7 @@ impl Bundle {
         }
     }
 
+    /// Merges a later commit into the bundle.
     fn add(&mut self, name: &DatabaseName, mut later: Frames) {
         if let Some(frames) = self.databases.get_mut(name) {
             self.bytes -= frames.bytes();
@@ -95,17 +112,17 @@ impl Bundle {
     }
 }
 
-/// How far the changes have come.
+/// How far the log has decided on the changes. Those who wait for a change watch this.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Progress {
     /// A quorum has all commits up to this number.
     pub committed: u64,
     /// A quorum has all commits and all records up to this number.
     pub settled: u64,
-    /// The log has refused a bundle, so no later commit will be committed.
+    /// Whether the log has refused a bundle, after which no later commit will be committed.
     pub is_refused: bool,
-    /// Each record up to this one is committed, or set aside as lost. Records have numbers of their own, which the tree of
-    /// files gives them, and which rise in the order of the changes.
+    /// Each record up to this one is committed, or set aside as lost. For this, records have a second numbering, which
+    /// comes from the database of the directory tree, and which also rises in the order of the changes.
     pub decided_record: i64,
     /// How often records were sent without a commit, and stayed undecided.
     pub record_failures: u64,
@@ -117,7 +134,8 @@ pub struct UncommittedRecords {
     pub epoch: u64,
     pub last_number: i64,
     pub bytes: usize,
-    /// For how long the oldest one has waited whose call may have returned. `None`: all may wait for a later change.
+    /// For how long the oldest record has waited whose call may have returned. `None` means that all of them may wait
+    /// for a later change.
     pub age: Option<Duration>,
 }
 
@@ -132,22 +150,25 @@ enum RecordSending {
     },
 }
 
-/// What the last accepted bundle says about the next one.
+/// Measurements of the last round trip to the log, from which [`Pending::due`] estimates how long to wait for more
+/// commits.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 struct Round {
     sent_at: Duration,
     accepted_at: Duration,
-    /// The commits that were pending at its verdict. That many clients are at work, if each waits for its answer.
-    crowd: u32,
+    /// The number of commits that were pending at the verdict. That many clients are at work, if each waits for its
+    /// response.
+    clients: u32,
     /// The time from one commit to the next, in the last burst that had several.
-    pace: Duration,
+    commit_interval: Duration,
 }
 
-/// The commits since the last verdict.
+/// The times of the first and the last commit since the last verdict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct Burst {
     since: Duration,
     until: Duration,
+    /// The number of intervals between those commits.
     gaps: u32,
 }
 
@@ -160,9 +181,10 @@ struct Burst {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Pending {
     /// The number of the newest change.
-    made: u64,
-    /// An operation waits for the commits up to this number.
+    newest_change: u64,
+    /// A [`Waiter::Operation`] waits for the commits up to this number.
     wanted_by_operation: u64,
+    /// A [`Waiter::Answer`] waits for the commits up to this number.
     wanted_by_answer: u64,
     /// An operation waits for the records up to this one.
     wanted_record: i64,
@@ -170,18 +192,26 @@ pub struct Pending {
     round: Round,
     burst: Option<Burst>,
     progress: Progress,
+    /// The bundle that waits for its verdict.
     sent: Option<Bundle>,
+    /// The bundle that collects the later commits.
     unsent: Option<Bundle>,
 }
 
 impl Pending {
-    /// Continues with the numbers of the previous daemon.
-    pub fn resume(made: u64, settled: u64) -> Self {
-        Self { made, progress: Progress { settled, ..Progress::default() }, ..Self::default() }
+    /// Continues with the numbers of the previous daemon, after a restart.
+    pub fn resume(newest_change: u64, settled: u64) -> Self {
+        Self {
+            newest_change,
+            progress: Progress { settled, ..Progress::default() },
+            ..Self::default()
+        }
     }
 
+    /// Returns the number of the newest change.
+    // RENAME made -> newest_change
     pub fn made(&self) -> u64 {
-        self.made
+        self.newest_change
     }
 
     pub fn progress(&self) -> Progress {
@@ -200,44 +230,47 @@ impl Pending {
         self.bundles().any(|bundle| bundle.databases.contains_key(name))
     }
 
-    /// For how long the oldest commit has been pending.
+    /// Returns for how long the oldest commit has been pending, or `None` if none is.
     pub fn age(&self, now: Duration) -> Option<Duration> {
         self.bundles().next().map(|oldest| now.saturating_sub(oldest.since))
     }
 
-    /// Rule 204: whether a commit of this size may be pending. No bundle grows beyond `bytes_max`.
+    /// Whether a commit of this size may be pending. It has to wait for its verdict instead after a refusal, if an
+    /// earlier commit is older than [`AGE_MAX`], or if the bundle would grow beyond `bytes_max`.
     pub fn admits(&self, bytes: u64, bytes_max: u64, now: Duration) -> bool {
         !self.progress.is_refused
             && self.age(now).is_none_or(|age| age < AGE_MAX)
             && self.unsent.as_ref().map_or(0, |unsent| unsent.bytes) + bytes <= bytes_max
     }
 
+    /// Gives a change of a file its number. Its content is stored elsewhere.
     pub fn add_record(&mut self) {
-        self.made += 1;
+        self.newest_change += 1;
     }
 
+    /// Adds a commit to the unsent bundle.
     pub fn add_commit(&mut self, name: &DatabaseName, frames: Frames, now: Duration) {
-        self.made += 1;
-        let unsent = self.unsent.get_or_insert_with(|| Bundle::new(self.made, now));
+        self.newest_change += 1;
+        let unsent = self.unsent.get_or_insert_with(|| Bundle::new(self.newest_change, now));
         unsent.add(name, frames);
-        unsent.last_commit = self.made;
+        unsent.last_commit = self.newest_change;
         unsent.commits += 1;
         let burst = self.burst.get_or_insert(Burst { since: now, until: now, gaps: 0 });
         burst.gaps += u32::from(now > burst.since);
         burst.until = now;
     }
 
-    /// Adds commits that the previous daemon has sent. Which records went with them is not known. Call it for all databases
-    /// before the first [`Self::add_commit`].
+    /// Adds commits that the previous daemon has sent. Which records went with them is not known. Call this for all
+    /// databases before the first [`Self::add_commit`].
     pub fn add_sent_commit(&mut self, name: &DatabaseName, frames: Frames, now: Duration) {
-        self.made += 1;
-        let sent = self.sent.get_or_insert_with(|| Bundle::new(self.made, now));
+        self.newest_change += 1;
+        let sent = self.sent.get_or_insert_with(|| Bundle::new(self.newest_change, now));
         sent.add(name, frames);
-        sent.last_commit = self.made;
+        sent.last_commit = self.newest_change;
     }
 
-    /// Somebody is going to wait for the commits up to the change `number`. Returns the commit whose verdict decides on
-    /// them, or `None` if none of them is pending.
+    /// Records that `waiter` is going to wait for the commits up to the change `number`. Returns the commit whose
+    /// verdict decides on them, or `None` if none of them is pending.
     pub fn want(&mut self, number: u64, waiter: Waiter) -> Option<u64> {
         let commit = self.bundles().rfind(|bundle| bundle.first_commit <= number)?.last_commit;
         let wanted = match waiter {
@@ -248,14 +281,21 @@ impl Pending {
         Some(commit)
     }
 
-    /// When the unsent bundle is due. `None`: there is none, or it waits for the verdict on the sent one.
+    /// Returns when the unsent bundle should be sent, or `None` if there is none or the sent one has no verdict yet.
     ///
-    /// If it leaves with the first answer, clients that wait for their answers split into two groups that take turns, and each
-    /// waits for two round trips. That is the best order if the application needs more than a round trip for all of them.
-    /// Otherwise the bundle waits for the rest of the crowd, unless the commits pause for a quarter of a round trip.
+    /// The bundle leaves at once if an operation waits for it or it is half full, and after [`SEND_DELAY`] if nobody
+    /// waits.
+    ///
+    /// If only responses wait, it may pay to collect more commits. A bundle that leaves with the first response splits
+    /// the clients into two groups that take turns, so each waits for two round trips. That is the best order if the
+    /// application needs more than a round trip to serve all clients. Otherwise the bundle waits for the other clients'
+    /// commits, for at most a round trip, and only until the commits pause for a quarter of one.
     pub fn due(&self, bytes_max: u64) -> Option<Duration> {
-        let unsent = self.unsent.as_ref().filter(|_| self.sent.is_none())?;
-        let Round { sent_at, accepted_at, crowd, pace } = self.round;
+        if self.sent.is_some() {
+            return None;
+        }
+        let unsent = self.unsent.as_ref()?;
+        let Round { sent_at, accepted_at, clients, commit_interval } = self.round;
         let start = unsent.since.max(accepted_at);
         if unsent.first_commit <= self.wanted_by_operation
             || self.is_record_wanted()
@@ -266,20 +306,21 @@ impl Pending {
         if unsent.first_commit > self.wanted_by_answer {
             return Some(start + SEND_DELAY);
         }
-        let patience = accepted_at.saturating_sub(sent_at).min(SEND_DELAY);
-        let pause = patience / 4;
-        if unsent.commits >= crowd || pace * crowd > patience || pause < PAUSE_MIN {
+        let wait_max = accepted_at.saturating_sub(sent_at).min(SEND_DELAY);
+        let pause = wait_max / 4;
+        if unsent.commits >= clients || commit_interval * clients > wait_max || pause < PAUSE_MIN {
             return Some(start);
         }
-        Some((self.burst.map_or(start, |burst| burst.until) + pause).min(start + patience))
+        Some((self.burst.map_or(start, |burst| burst.until) + pause).min(start + wait_max))
     }
 
-    /// Takes the unsent bundle. Rule 201: the caller takes the records before another change is added.
+    /// Marks the unsent bundle as sent and returns it, unless another one is on its way. The caller has to collect the
+    /// records before another change is added, so that both reach up to the same moment.
     pub fn send(&mut self, now: Duration) -> Option<&Bundle> {
         if self.sent.is_some() {
             return None;
         }
-        let bundle = Bundle { last_change: self.made, ..self.unsent.take()? };
+        let bundle = Bundle { last_change: self.newest_change, ..self.unsent.take()? };
         self.round.sent_at = now;
         Some(self.sent.insert(bundle))
     }
@@ -288,23 +329,24 @@ impl Pending {
         self.sent.as_ref()
     }
 
-    /// The log has accepted the sent bundle.
+    /// Records that the log has accepted the sent bundle.
     pub fn accept(&mut self, now: Duration) {
         if let Some(sent) = self.sent.take() {
-            let pace = self
+            let interval = self
                 .burst
                 .take()
-                .and_then(|it| it.until.saturating_sub(it.since).checked_div(it.gaps));
-            self.round.pace = pace.unwrap_or(self.round.pace);
+                .and_then(|burst| burst.until.saturating_sub(burst.since).checked_div(burst.gaps));
+            self.round.commit_interval = interval.unwrap_or(self.round.commit_interval);
             self.round.accepted_at = now;
-            self.round.crowd = sent.commits + self.unsent.as_ref().map_or(0, |it| it.commits);
+            self.round.clients =
+                sent.commits + self.unsent.as_ref().map_or(0, |unsent| unsent.commits);
             self.progress.committed = sent.last_commit;
             self.settle(sent.last_change);
         }
     }
 
-    /// The sent bundle will never be in the log. Its commits are sent again, together with the later ones, because the
-    /// records that are taken then may follow those.
+    /// Records that the sent bundle will never be in the log. Its commits are sent again, together with the later ones,
+    /// because the records that are collected then may follow those.
     pub fn abandon(&mut self) {
         let Some(mut bundle) = self.sent.take() else { return };
         if let Some(later) = self.unsent.take() {
@@ -315,14 +357,14 @@ impl Pending {
         self.unsent = Some(bundle);
     }
 
-    /// Rule 205: the later commits are built on the refused ones, so they are lost too.
+    /// Records that the log has refused the sent bundle. The later commits are built on it, so they are lost too.
     pub fn refuse(&mut self) {
         self.progress.is_refused = true;
         self.sent = None;
         self.unsent = None;
     }
 
-    /// A quorum has all changes up to this number.
+    /// Records that a quorum has all changes up to this number.
     pub fn settle(&mut self, number: u64) {
         self.progress.settled = self.progress.settled.max(number);
     }
@@ -341,7 +383,8 @@ impl Pending {
         !self.has_commits() && self.record_sending != RecordSending::UnderWay
     }
 
-    /// When these records are due, if [`Self::may_send_records`]. `None`: nothing has to be sent.
+    /// Returns when these records should be sent, provided that [`Self::may_send_records`]. `None` means that nothing
+    /// has to be sent.
     pub fn records_due(&self, records: UncommittedRecords, now: Duration) -> Option<Duration> {
         if self.is_record_wanted() {
             return Some(now);
@@ -367,7 +410,8 @@ impl Pending {
         self.decide_records(last_number);
     }
 
-    /// Notes that the records which were sent without a commit are still undecided. That ends the wait of all operations.
+    /// Notes that the records which were sent without a commit are still undecided. That ends the wait of all
+    /// operations.
     pub fn fail_records(&mut self, now: Duration) {
         self.record_sending = RecordSending::Failed { retry_at: now + RECORD_RETRY_DELAY };
         self.wanted_record = self.progress.decided_record;

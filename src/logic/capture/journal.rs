@@ -173,8 +173,8 @@ impl JournalCapture {
         JournalEvent::Pass
     }
 
-    /// Handles a truncation of the database. One after the commit point, as in VACUUM, is not a transaction, because the
-    /// header already has the committed size.
+    /// Handles a truncation of the database. One after the commit point, as in VACUUM, is not a transaction, because
+    /// the header already has the committed size.
     pub fn db_truncate(&mut self, len: u64) -> JournalEvent {
         if self.is_live() && !self.committed {
             self.truncated_to = Some(self.truncated_to.map_or(len, |to| to.min(len)));

@@ -5,9 +5,9 @@
 //! operation that would make the transaction visible, which the daemon withholds until then. It also reports which
 //! pages the transaction has changed.
 //!
-//! [`WalCapture`] does that in WAL mode, and [`JournalCapture`] with a rollback journal. A capture lasts for one *hold*,
-//! the time for which an application has the write lock. It refuses a second transaction in the same hold, because the
-//! Raft log would not know the state on which that one is based.
+//! [`WalCapture`] does that in WAL mode, and [`JournalCapture`] with a rollback journal. A capture lasts for one
+//! *hold*, the time for which an application has the write lock. It refuses a second transaction in the same hold,
+//! because the Raft log would not know the state on which that one is based.
 //!
 //! A capture does no I/O, except that it reads earlier writes through [`ReadAt`]. After an error or a refusal, the
 //! operation fails with EIO, and none of the hold's later operations is carried out.

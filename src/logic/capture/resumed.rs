@@ -1,5 +1,5 @@
-//! Rebuilds a [`WalCapture`] from the WAL after a restart of the daemon, for an application that has kept the write lock
-//! meanwhile.
+//! Rebuilds a [`WalCapture`] from the WAL after a restart of the daemon, for an application that has kept the write
+//! lock meanwhile.
 
 use super::spilled::has_no_salts;
 use super::view::{ReadAt, View};

@@ -10,8 +10,8 @@
 //! So the commit point is the write that completes the commit frame, with or without zeros. The whole transaction is in
 //! the WAL by then, and the headers that are rewritten later do not change its content.
 //!
-//! SQLite 3.55 writes a frame's page before its header, so nothing shows when a frame without a checksum is complete. But
-//! it rewrites all headers, and its commit is found by the chain of checksums like any other.
+//! SQLite 3.55 writes a frame's page before its header, so nothing shows when a frame without a checksum is complete.
+//! But it rewrites all headers, and its commit is found by the chain of checksums like any other.
 
 use super::view::View;
 use super::wal::{CaptureError, CommitFrame, WalCapture, WalTransaction, header_of};

@@ -6,10 +6,10 @@
 //! write that the daemon withholds until the cluster has committed the transaction.
 //!
 //! Each frame's checksum continues that of the frame before, so the valid frames form a *chain*, whose end is a
-//! [`WalTip`]. The commit point is the write after which the chain reaches from the last committed frame to a frame with
-//! a commit size. SQLite's recovery would consider that committed (file format 4.1 and 4.4). It is the write of the last
-//! frame's page, or of its header since SQLite 3.55, which writes the page first (`walWriteOneFrame`, wal.c). After a
-//! cache *spill*, SQLite writes frames whose salts and checksum are zero, which [`super::spilled`] handles.
+//! [`WalTip`]. The commit point is the write after which the chain reaches from the last committed frame to a frame
+//! with a commit size. SQLite's recovery would consider that committed (file format 4.1 and 4.4). It is the write of
+//! the last frame's page, or of its header since SQLite 3.55, which writes the page first (`walWriteOneFrame`, wal.c).
+//! After a cache *spill*, SQLite writes frames whose salts and checksum are zero, which [`super::spilled`] handles.
 //!
 //! Each frame of the chain is checked once, and remembered in 12 bytes without its page. A write into the chain cuts it
 //! off at the first byte that changes. A [`View`] shows the WAL as it would be after the write in question.
@@ -83,8 +83,9 @@ pub struct WalCapture {
 }
 
 impl WalCapture {
-    /// Begins a capture when the write lock is taken. `tip` is the end of the WAL according to the live wal-index, which
-    /// alone shows whether the WAL was restarted. If it is `None` or frame 0, the writer begins with a new header.
+    /// Begins a capture when the write lock is taken. `tip` is the end of the WAL according to the live wal-index,
+    /// which alone shows whether the WAL was restarted. If it is `None` or frame 0, the writer begins with a new
+    /// header.
     pub fn begin(tip: Option<WalTip>) -> Self {
         Self {
             page_size: tip.map(|tip| tip.page_size).filter(|size| *size != 0),
@@ -252,8 +253,8 @@ impl WalCapture {
         self.chain = Vec::new();
     }
 
-    /// Handles a write to the frames before the commit point: cuts the chain off where the write changes it, and extends it
-    /// as far as possible. Returns the transaction if the chain then ends with a commit frame.
+    /// Handles a write to the frames before the commit point: cuts the chain off where the write changes it, and
+    /// extends it as far as possible. Returns the transaction if the chain then ends with a commit frame.
     fn write_frames(
         &mut self,
         view: &View,
@@ -306,7 +307,8 @@ impl WalCapture {
     }
 
     /// Whether the write ends the page of a frame whose header the writer has just written. Only then is a frame known
-    /// to be complete without its checksum. If the page is written first, the file still has the header of an older frame.
+    /// to be complete without its checksum. If the page is written first, the file still has the header of an older
+    /// frame.
     pub(super) fn completes(&self, view: &View, page_size: u32, frame: u32) -> bool {
         let at = frame_offset(page_size, frame);
         let has_header = view.start() < at + FRAME_HEADER_SIZE as u64
@@ -338,8 +340,8 @@ impl WalCapture {
         Ok(Some((header, WalTip { frame: number, checksum: header.checksum, ..*tip })))
     }
 
-    /// Records that the frames after `base` up to `tip` are a transaction, and describes it. `pages` has the page number
-    /// of each of those frames.
+    /// Records that the frames after `base` up to `tip` are a transaction, and describes it. `pages` has the page
+    /// number of each of those frames.
     pub(super) fn commit(
         &mut self,
         base: WalTip,
@@ -367,8 +369,8 @@ impl WalCapture {
         }
     }
 
-    /// Handles a write beyond the commit frame. Only copies of that frame may follow, as padding. Anything else is a second
-    /// transaction, which is refused because the Raft log would not know the state on which it is based.
+    /// Handles a write beyond the commit frame. Only copies of that frame may follow, as padding. Anything else is a
+    /// second transaction, which is refused because the Raft log would not know the state on which it is based.
     fn write_padding(
         &mut self,
         view: &View,

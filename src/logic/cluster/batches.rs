@@ -1,15 +1,16 @@
-//! The changes of files that the log has as records, until the tree has them too.
+//! The changes of ordinary files that the Raft log has accepted, until the tree has them too.
 //!
-//! The sole writer of a directory numbers its records, and sends them in *batches*. Every node shows them on top of its
-//! tree. Each transaction of the tree *folds* them into it, and notes there the last number that it has.
+//! The *tree* is the internal database that stores directories and files. A transaction of it is costly, so the one
+//! node that may write an application's directory describes each change there as a numbered *record*, and proposes the
+//! records in a [`Batch`]. Every node shows the accepted records on top of its tree. The next transaction of the tree
+//! *folds* them into it, and notes in its [`Marks`] the last number that it has.
 //!
-//! Rule 132: a batch has all records that its node does not know to be committed, and a reader skips the numbers that it
-//! has passed. So batches may be lost, repeated or overtaken, and the records still take effect once and in order.
+//! A batch has all records that its node does not know to be committed, and a reader skips the numbers that it has
+//! passed. So batches may be lost, repeated or overtaken, and the records still take effect once and in order.
 
-mod marks;
 mod received;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,31 +18,31 @@ use serde::{Deserialize, Serialize};
 
 use super::applications::Applications;
 use litefs_py_base::NodeId;
-pub use marks::Marks;
 pub use received::{LastRecord, ReceivedBatches};
 
+/// The records of one application's directory that one log entry has.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Batch {
     /// The directory of the application.
     pub directory: String,
-    /// The epoch in which the records were made.
+    /// The number of the grant, the node's right to write the directory, under which the records were made.
     pub epoch: u64,
     /// The number of the last record.
     pub last_number: i64,
-    /// The records, which only the crate `files` reads.
+    /// The encoded records, which only the crate `files` reads.
     pub records: Bytes,
 }
 
 impl Applications {
-    /// Rule 133: whether this node still has the grant under which it made records in this directory. Otherwise they
-    /// could replace newer work.
+    /// Whether this node still has the grant under which it made changes in this directory. Otherwise they could
+    /// replace newer work.
     pub fn has_grant(&self, node: NodeId, directory: &str, epoch: u64) -> bool {
         let grant = self.owner_of(directory.as_bytes()).and_then(|(_, owner)| owner.grant);
         grant.is_some_and(|grant| grant.node == node && grant.epoch == epoch)
     }
 }
 
-/// A batch that the log has accepted.
+/// A batch that the log has accepted, with the index of its entry and the node that made it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct LoggedBatch {
     pub index: u64,
@@ -50,7 +51,7 @@ pub struct LoggedBatch {
 }
 
 /// The accepted batches in the order of the log. They are a part of the state, so every snapshot has them, and a purge
-/// of the log loses none (Rule 135).
+/// of the log loses none.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(super) struct Batches(VecDeque<Arc<LoggedBatch>>);
 
@@ -63,13 +64,63 @@ impl Batches {
         self.0.push_back(Arc::new(LoggedBatch { index, node, batch: batch.clone() }));
     }
 
+    /// Drops the batches of the entries up to `index`, which the tree has.
     pub fn drop_up_to(&mut self, index: u64) {
         self.0.drain(..self.0.partition_point(|logged| logged.index <= index));
     }
 
+    /// Whether the batches are in order, and none is from after the last applied entry. This validates a decoded state.
     pub fn is_consistent(&self, applied_index: u64) -> bool {
         self.0.iter().is_sorted_by(|earlier, later| earlier.index < later.index)
             && self.0.back().is_none_or(|last| last.index <= applied_index)
+    }
+}
+
+/// How far a tree has the records: for each node and directory, the number up to which they have taken effect, or never
+/// will.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+pub struct Marks(BTreeMap<NodeId, BTreeMap<String, i64>>);
+
+impl Marks {
+    /// Returns the mark of this node and directory, which is 0 before the first record.
+    // RENAME of -> get
+    pub fn of(&self, node: NodeId, directory: &str) -> i64 {
+        self.0.get(&node).and_then(|marks| marks.get(directory)).copied().unwrap_or(0)
+    }
+
+    /// Returns each mark with its node and directory.
+    pub fn all(&self) -> impl Iterator<Item = (NodeId, &str, i64)> {
+        self.0.iter().flat_map(|(node, marks)| {
+            marks.iter().map(|(directory, number)| (*node, directory.as_str(), *number))
+        })
+    }
+
+    /// Raises the mark to this record, and returns whether the record takes effect now. One that a batch repeats must
+    /// not do so twice.
+    pub fn raise(&mut self, node: NodeId, directory: &str, number: i64) -> bool {
+        let is_higher = number > self.of(node, directory);
+        if is_higher {
+            self.0.entry(node).or_default().insert(directory.to_owned(), number);
+        }
+        is_higher
+    }
+
+    /// Raises each mark to at least that of `other`.
+    pub fn raise_to(&mut self, other: &Self) {
+        other.all().for_each(|(node, directory, number)| _ = self.raise(node, directory, number));
+    }
+
+    /// Whether the marks cover all records of this batch.
+    pub fn has(&self, logged: &LoggedBatch) -> bool {
+        logged.batch.last_number <= self.of(logged.node, &logged.batch.directory)
+    }
+
+    /// Returns the log index of the first of these batches that the tree lacks.
+    pub fn first_unfolded<'a>(
+        &self,
+        mut batches: impl Iterator<Item = &'a Arc<LoggedBatch>>,
+    ) -> Option<u64> {
+        batches.find(|logged| !self.has(logged)).map(|logged| logged.index)
     }
 }
 

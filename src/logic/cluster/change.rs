@@ -2,8 +2,8 @@
 //!
 //! A node proposes a [`Change`] when an operator or the leader alters the membership, the certificate authority, an
 //! application or a setting. Every node applies it with [`super::State::change`], which passes it to the part of the
-//! state that it concerns. That part accepts it, or answers with [`Refused`], in the same way on every node. No clock is
-//! read then, so a change that depends on the time carries the proposer's.
+//! state that it concerns. That part accepts it, or answers with [`Refused`], in the same way on every node. No clock
+//! is read then, so a change that depends on the time carries the proposer's.
 //!
 //! The order of the variants and fields is part of the format of the log. A cluster has a [`ClusterVersion`], which all
 //! its members understand, and a newer kind of change has to wait for it ([`Change::needed_version`]).
@@ -77,7 +77,8 @@ pub enum Change {
         name: String,
         approval: Approval,
     },
-    /// Records whether the built-in engine or LiteFS replicates the databases. It is refused if the cluster has the other.
+    /// Records whether the built-in engine or LiteFS replicates the databases. It is refused if the cluster has the
+    /// other.
     Engine(EngineKind),
 }
 

@@ -1,4 +1,15 @@
-//! The commands in Raft entries, and the answers of the state machine.
+//! The Raft log entries that change databases and files, and the state machine's verdicts on them.
+//!
+//! The node on which an application commits proposes a [`Command`]. Every node applies it with
+//! [`super::State::apply`], which gives the same [`Verdict`] everywhere: accepted, or refused with a [`Refusal`].
+//!
+//! - A *position* is a database's transaction number (TXID) and checksum. An *incarnation* is one life of a database
+//!   name, from its creation to its deletion.
+//! - The *tree* is the internal database that stores directories and ordinary files. A *record* describes one change of
+//!   such a file before the tree has it, and records travel in a [`Batch`].
+//! - A *grant* lets one node alone run an application and write its directory. Its number is the *epoch*.
+//!
+//! The order of the variants and fields is part of the format of the log.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -6,13 +17,13 @@ use serde::{Deserialize, Serialize};
 use super::Batch;
 use litefs_py_base::{DatabaseName, Incarnation, Position, TransactionId};
 
-/// The LTX file with the changed pages of a transaction.
+/// The changed pages of a transaction, as a file in the LTX format.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Payload {
     /// A small file is stored inside the entry.
     Inline(Bytes),
-    /// A large file is staged on every voter, and named by its SHA-256. It stays as long as the entry does, so that a
-    /// node that catches up finds the pages (Rule 19).
+    /// A large file is copied to every voter before it is proposed, and the entry names it by its SHA-256. It is kept
+    /// as long as the entry is, so that a node that catches up finds the pages.
     Staged { sha256: [u8; 32], len: u64 },
 }
 
@@ -23,69 +34,50 @@ pub struct Commit {
     pub database: DatabaseName,
     /// The incarnation in which it was made, or `None` if it creates the database.
     pub incarnation: Option<Incarnation>,
-    /// The position on which it was made. It is refused if the database is at another position (one-history).
+    /// The position on which the transaction was made. It is refused if the database is at another one.
     pub base: Position,
-    /// The position it leads to.
+    /// The position of the database after the transaction.
     pub new: Position,
-    /// In bytes.
+    /// The page size in bytes.
     pub page_size: u32,
     /// The size of the database afterwards, in pages.
     pub pages: u32,
     pub payload: Payload,
 }
 
-/// The data of a Raft entry.
+/// A log entry that proposes a change of databases or files. Its id stays the same if it is proposed again.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Command {
+    /// Adds a transaction to a database, or creates the database with its first one.
     Commit(Commit),
     /// Ends an incarnation: the database is deleted on every node.
-    Delete {
-        id: TransactionId,
-        database: DatabaseName,
-        incarnation: Incarnation,
-    },
+    Delete { id: TransactionId, database: DatabaseName, incarnation: Incarnation },
     /// Settles a transaction whose proposer has timed out. Unless the transaction is in the log before this entry, it
-    /// is refused from here on, so it cannot be committed after its writer was told that it failed (Rule 6).
-    Abandon {
-        id: TransactionId,
-    },
-    /// Like `Delete`, and refused unless the database is at `base`.
-    DeleteAt {
-        id: TransactionId,
-        database: DatabaseName,
-        incarnation: Incarnation,
-        base: Position,
-    },
-    /// Changes of files. This command and the next two are proposed only when the tree has format 3.
-    Records {
-        id: TransactionId,
-        batch: Batch,
-    },
-    /// Rule 134: a transaction and the changes of files before it, which are accepted or refused together, so that no
-    /// row survives without its file.
-    RecordsAndCommit {
-        batch: Batch,
-        commit: Commit,
-    },
-    /// The tree has all records of the entries up to this one, so the state drops them.
-    Folded {
-        id: TransactionId,
-        index: u64,
-    },
-    /// Rule 201: the pending commits of an application, with one transaction for each of their databases, and its
+    /// is refused from here on, so it cannot be committed after its writer was told that it failed.
+    Abandon { id: TransactionId },
+    /// Like `Delete`, but refused unless the database is at `base`. It is used after the database has been copied.
+    DeleteAt { id: TransactionId, database: DatabaseName, incarnation: Incarnation, base: Position },
+    /// Proposes changes of files. This command and the next two are proposed only when the tree has format 3.
+    Records { id: TransactionId, batch: Batch },
+    /// Proposes a transaction and the changes of files before it. They are accepted or refused together, so that no row
+    /// survives without its file.
+    RecordsAndCommit { batch: Batch, commit: Commit },
+    /// Says that the tree has all records of the entries up to `index`, so the state can drop them.
+    Folded { id: TransactionId, index: u64 },
+    /// Proposes the write-behind commits of an application, as one transaction for each of their databases, and its
     /// changes of files up to the same moment. They are accepted or refused together.
     Bundle {
         id: TransactionId,
-        /// The epoch in which they were made.
+        /// The epoch in which the changes were made.
         epoch: u64,
         batch: Option<Batch>,
-        /// They are sorted by their databases.
+        /// The transactions, sorted by the names of their databases.
         commits: Vec<Commit>,
     },
 }
 
 impl Command {
-    /// The transaction that this command decides.
+    /// Returns the id of the transaction that this command decides.
     #[must_use]
     pub fn id(&self) -> TransactionId {
         match self {
@@ -99,7 +91,7 @@ impl Command {
         }
     }
 
-    /// The pages that it proposes.
+    /// Returns the transactions of databases that the command proposes.
     #[must_use]
     pub fn commits(&self) -> &[Commit] {
         match self {
@@ -111,13 +103,17 @@ impl Command {
         }
     }
 
-    /// The transaction of a command that has a single one. Only that can be staged, or create a database.
+    /// Returns the transaction of a `Commit` or a `RecordsAndCommit`. Unlike those of a bundle, it can have a staged
+    /// payload or create a database.
     #[must_use]
     pub fn commit(&self) -> Option<&Commit> {
-        self.commits().first().filter(|_| !matches!(self, Command::Bundle { .. }))
+        match self {
+            Command::Commit(commit) | Command::RecordsAndCommit { commit, .. } => Some(commit),
+            _ => None,
+        }
     }
 
-    /// The changes of files that it proposes.
+    /// Returns the changes of files that the command proposes.
     #[must_use]
     pub fn batch(&self) -> Option<&Batch> {
         match self {
@@ -127,7 +123,7 @@ impl Command {
         }
     }
 
-    /// The databases that it changes.
+    /// Returns the databases that the command changes or deletes.
     pub fn databases(&self) -> impl Iterator<Item = &DatabaseName> {
         let deleted = match self {
             Command::Delete { database, .. } | Command::DeleteAt { database, .. } => Some(database),
@@ -138,7 +134,7 @@ impl Command {
 }
 
 /// The outcome of a transaction. The state holds the latest verdicts of every node, also in snapshots, so that a
-/// repeated proposal is not applied twice (Rule 5).
+/// repeated proposal is not applied twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Verdict {
     /// The entry at `index` made the transaction part of this incarnation's history.

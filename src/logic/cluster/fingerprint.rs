@@ -70,8 +70,8 @@ impl Digests {
         Fingerprint { entry: self.entry, digest: self.digest }
     }
 
-    /// Whether the other node's data is what this node had at that entry. Returns `None` if that cannot be told, because
-    /// the other node is empty, ahead, or too far behind.
+    /// Whether the other node's data is what this node had at that entry. Returns `None` if that cannot be told,
+    /// because the other node is empty, ahead, or too far behind.
     pub fn agrees_with(&self, theirs: Fingerprint) -> Option<bool> {
         let behind = self.entry.index.checked_sub(theirs.entry.index)?;
         // In one log, the terms never decrease (Raft paper, section 5.3).
@@ -121,8 +121,9 @@ impl Positions {
         if forked.is_empty() { lagging } else { forked }
     }
 
-    /// Whether the log entries between `self` and `later` could have caused the difference in this database: by deleting
-    /// it, by creating it (its incarnation is the index of that entry), or by at most one commit for each entry.
+    /// Whether the log entries between `self` and `later` could have caused the difference in this database: by
+    /// deleting it, by creating it (its incarnation is the index of that entry), or by at most one commit for each
+    /// entry.
     fn could_lead_to(&self, later: &Self, name: &DatabaseName) -> bool {
         match (self.databases.get(name), later.databases.get(name)) {
             (_, None) => later.index > self.index,

@@ -7,7 +7,8 @@
 //!
 //! One session holds the lease at a time (one-primary). The lease goes only to the *chosen* node, or to the node to
 //! which the holder has handed its session. The Raft leader chooses after it has asked a quorum how far their databases
-//! are, so that a node that lacks a commit does not become the primary (caught-up). This module only records the choice.
+//! are, so that a node that lacks a commit does not become the primary (caught-up). This module only records the
+//! choice.
 //!
 //! This module reads no clock. The proposer supplies times, which are only displayed. The leader tracks when a session
 //! expires, and proposes its end.

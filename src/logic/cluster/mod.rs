@@ -9,8 +9,8 @@
 //! - [`ClusterEngine`]: which engine may write.
 //! - [`Lease`]: which node is primary under the LiteFS engine, and which may become primary.
 //! - [`applications`]: which node runs each application, and so may write its directory.
-//! - [`Settings`], [`Cursors`] and [`BackupClaims`]: the settings for all nodes, the progress of webhooks, and the marks
-//!   by which the cluster recognises its backup.
+//! - [`Settings`], [`Cursors`] and [`BackupClaims`]: the settings for all nodes, the progress of webhooks, and the
+//!   marks by which the cluster recognises its backup.
 //! - [`Batch`]: changes of ordinary files that the database of the directory tree may not have yet.
 //! - [`WriteLocks`]: which node may write to which database. Only the leader has this table. Each new leader rebuilds
 //!   it, and none of it is in the log.

@@ -37,7 +37,8 @@ pub type Cursors = BTreeMap<String, u64>;
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 // RENAME Registration -> WitnessRegistration
 pub struct Registration {
-    /// A random number, by which the cluster recognises what the witness stores for it. Clusters may have the same name.
+    /// A random number, by which the cluster recognises what the witness stores for it. Clusters may have the same
+    /// name.
     pub id: u64,
     /// The witness's `host:port`.
     pub address: String,

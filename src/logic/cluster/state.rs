@@ -1,4 +1,27 @@
-//! The replicated state machine.
+//! The Raft state machine: what each entry of the log means, and whether it is accepted.
+//!
+//! [`State`] holds no pages. It knows each database's *position* (transaction number, or TXID, and checksum) and its
+//! *incarnation*, which tells the lives of one name apart. From those it gives each proposed transaction a *verdict*,
+//! accepted or refused, and the caller writes the accepted pages to the files. The state also has everything else that
+//! the nodes must agree on, such as members, settings and applications.
+//!
+//! An application's directory may be written only by the node that has its *grant*, whose number is the *epoch*. The
+//! *tree* is the internal database of directories and ordinary files. Changes of those files arrive as *records* in
+//! *batches*, which the state keeps until they are *folded* into the tree.
+//!
+//! # Rules
+//!
+//! - **A transaction is known by its id.** The id is its node, boot and sequence number, and a database is identified
+//!   by its incarnation. Verdicts are stored. Without this, the same statement on the same base has the same bytes and
+//!   position on two nodes, both report success, and a counter is incremented only once. A restored machine can repeat
+//!   a boot number, so each sequence begins at random, and a node continues above any id of its own that it finds in
+//!   the log ([`State::last_transaction_of`]).
+//! - **A copied database is deleted only as it was copied.** The mount overwrites a database only if nobody has it
+//!   open, and renames it only if no other process has. The state then deletes it only at the position at which it was
+//!   copied ([`Command::DeleteAt`]). Without this, a COMMIT is answered, and the copy lacks it.
+//! - **Approvals follow each other.** An approval, which names the definition of an application that the machines may
+//!   run, is accepted only if its revision follows the present one. Without this, two updates at the same time both
+//!   report success, and one of them is lost.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,20 +47,20 @@ use litefs_py_base::{
 pub struct DatabaseState {
     pub incarnation: Incarnation,
     pub position: Position,
-    /// In bytes.
+    /// The page size in bytes.
     pub page_size: u32,
-    /// Its size, in pages.
+    /// The size in pages.
     pub pages: u32,
-    /// The last entry that changed it.
+    /// The index of the last log entry that changed the database.
     pub index: u64,
 }
 
 /// What an entry did to the state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
-    /// The database changed: a `Commit` is its newest transaction (the first, if the entry's
-    /// index is the incarnation's number), or a `Delete` ended this incarnation. Records have the incarnation of the tree,
-    /// and a bundle has that of its last transaction.
+    /// The command took effect. A `Commit` is the database's newest transaction (its first, if `index` is the
+    /// incarnation's number), and a `Delete` has ended this incarnation. For records, `incarnation` is that of the
+    /// tree, and for a bundle it is that of its last transaction.
     Accepted { incarnation: Incarnation, index: u64 },
     /// No database changed, and this transaction will never change one.
     ///
@@ -50,7 +73,7 @@ pub enum Effect {
 }
 
 impl Effect {
-    /// The answer for the proposer.
+    /// Returns the verdict for the proposer.
     #[must_use]
     pub fn verdict(self) -> Verdict {
         match self {
@@ -61,20 +84,19 @@ impl Effect {
     }
 }
 
-/// The result of applying the log so far: the databases, the latest verdicts, the registry, LiteFS's lease, the
-/// applications with their approvals, the witness, the records that the tree may not have yet, the cluster's version and
-/// settings, the webhooks' cursors, the backup's claims and the engine.
+/// The result of applying the log so far.
 ///
 /// # Life cycle
 ///
-/// A cluster begins with the default state, or with [`Self::founded`] if it was converted. Each committed entry then
-/// goes, in the order of the log, to one of [`Self::apply`], [`Self::change`] and [`Self::pass`]. [`Self::encode`]
+/// A cluster begins with the default state, or with [`Self::with_databases`] if it was converted. Each committed entry
+/// then goes, in the order of the log, to one of [`Self::apply`], [`Self::change`] and [`Self::skip`]. [`Self::encode`]
 /// stores the state in a snapshot or beside the log, and [`Self::decode`] continues from there.
 ///
 /// # Invariants
 ///
 /// - It depends on nothing but the entries, so all nodes have the same state at the same entry.
-/// - A transaction is accepted only on the present incarnation and position of its database, and raises the TXID by one.
+/// - A transaction is accepted only on the present incarnation and position of its database, and raises the TXID by
+///   one.
 /// - A transaction is decided once. Its verdict never changes, until it is forgotten and any repetition is refused.
 /// - While an application has a grant, changes in its directory are accepted only from that node, and only if they
 ///   were made in the present epoch.
@@ -85,26 +107,37 @@ impl Effect {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct State {
     pub(super) databases: BTreeMap<DatabaseName, DatabaseState>,
+    /// The verdicts on each node's latest transactions.
     pub(super) verdicts: BTreeMap<NodeId, NodeVerdicts>,
     pub(super) applied: EntryId,
+    /// The intended members, the join tokens and the certificate authority.
     pub(super) registry: Registry,
+    /// The lease that names the primary, if LiteFS is the engine.
     pub(super) lease: Lease,
     #[serde(with = "with_histories")]
     pub(super) applications: Arc<Applications>,
+    /// The service without data that decides which of two nodes may continue alone, if there is one.
     pub(super) witness: Option<Registration>,
+    /// The records that the tree may not have yet.
     pub(super) batches: Batches,
+    /// The version of the formats that all members understand.
     pub(super) version: ClusterVersion,
     pub(super) settings: Arc<Settings>,
+    /// The last event that each webhook has acknowledged.
     pub(super) cursors: Arc<Cursors>,
+    /// The marks by which the cluster recognises its own backup.
     pub(super) claims: Arc<Claims>,
+    /// The approved definition of each application.
     pub(super) approvals: Arc<Approvals>,
+    /// Whether the built-in engine or LiteFS replicates the databases, once an entry has recorded that.
     pub(super) engine: Option<EngineKind>,
 }
 
 impl State {
-    /// The initial state of a cluster whose databases are older than its log (`litefs-py convert`). The log begins
-    /// after `applied`. Returns `None` if the state would be inconsistent.
+    /// Creates the initial state of a cluster whose databases are older than its log (`litefs-py convert`). The log
+    /// begins after `applied`. Returns `None` if the state would be inconsistent.
     #[must_use]
+    // RENAME founded -> with_databases
     pub fn founded(
         applied: EntryId,
         databases: BTreeMap<DatabaseName, DatabaseState>,
@@ -113,7 +146,8 @@ impl State {
         state.is_consistent().then_some(state)
     }
 
-    /// Replaces these parts. This is for a state that is being founded, or raised from version 4.
+    /// Replaces the settings, cursors, backup claims and approvals. This is for the state of a new cluster, and for one
+    /// that is raised from version 4, which kept them in files.
     pub fn import(&mut self, Imported { settings, cursors, claims, approvals }: Imported) {
         self.settings = settings.into();
         self.cursors = cursors.into();
@@ -126,7 +160,7 @@ impl State {
         self.version
     }
 
-    /// The last entry that was applied.
+    /// Returns the last entry that was applied.
     #[must_use]
     pub fn applied(&self) -> EntryId {
         self.applied
@@ -137,26 +171,24 @@ impl State {
         self.databases.get(name)
     }
 
-    /// The databases, sorted by name.
+    /// Returns the databases, sorted by name.
     pub fn databases(&self) -> impl ExactSizeIterator<Item = (&DatabaseName, &DatabaseState)> {
         self.databases.iter()
     }
 
-    /// The verdict that an entry for this transaction would get now, or `None` if no entry has decided it yet. The
-    /// proposing node learns the outcome only from here, because a later leader may still commit what an earlier one
-    /// gave up (Rule 6).
+    /// Returns the verdict that an entry for this transaction would get now, or `None` if no entry has decided it yet.
+    /// The proposing node learns the outcome only from here, because a later leader may still commit what an earlier
+    /// one gave up.
     #[must_use]
     pub fn verdict(&self, id: TransactionId) -> Option<Verdict> {
         self.verdicts.get(&id.node).and_then(|verdicts| verdicts.get(id))
     }
 
-    /// Members, tokens and the CA.
     #[must_use]
     pub fn registry(&self) -> &Registry {
         &self.registry
     }
 
-    /// LiteFS's lease.
     #[must_use]
     pub fn lease(&self) -> &Lease {
         &self.lease
@@ -192,19 +224,19 @@ impl State {
         &self.approvals
     }
 
-    /// The batches of records that are not known to be folded into the tree, the oldest one first.
+    /// Returns the batches of records that are not known to be folded into the tree, the oldest one first.
     pub fn batches(&self) -> impl DoubleEndedIterator<Item = &Arc<LoggedBatch>> {
         self.batches.all()
     }
 
-    /// The newest transaction of this node that has a verdict.
+    /// Returns the newest transaction of this node that has a verdict.
     #[must_use]
     pub fn last_transaction_of(&self, node: NodeId) -> Option<TransactionId> {
         let (boot, sequence) = self.verdicts.get(&node)?.last()?;
         Some(TransactionId { node, boot, sequence })
     }
 
-    /// Applies an entry that changes no database's content. This is total and deterministic (one-history). A refused
+    /// Applies an entry that changes no database's content. Any input gives the same result on every node. A refused
     /// change only advances the applied entry.
     ///
     /// # Errors
@@ -248,7 +280,7 @@ impl State {
         }
     }
 
-    /// A step of an operation may replace the application's approval.
+    /// Applies a change of an application, and stores its approval if the change has replaced that.
     fn change_application(
         &mut self,
         index: u64,
@@ -263,6 +295,7 @@ impl State {
         Ok(())
     }
 
+    /// Replaces an application's approval, if the new revision is the next one.
     fn approve(&mut self, name: &str, approval: &Approval) -> Result<(), Refused> {
         let revision = self.approvals.get(name).map_or(0, |present| present.revision);
         if revision.checked_add(1) != Some(approval.revision) {
@@ -273,6 +306,7 @@ impl State {
         Ok(())
     }
 
+    /// Sets the page size that a database's next transaction must have.
     fn resize(&mut self, resize: &Resize) -> Result<(), Refused> {
         let present = self.databases.get_mut(&resize.database).filter(|present| {
             present.incarnation == resize.incarnation && present.position == resize.base
@@ -282,14 +316,15 @@ impl State {
     }
 
     /// Advances past an entry without a command, which is a blank entry or a membership change.
+    // RENAME pass -> skip
     pub fn pass(&mut self, entry: EntryId) {
         self.applied = entry;
     }
 
-    /// Applies the next entry of the log. Total and deterministic (one-history).
+    /// Applies an entry with a command. Any input gives the same result on every node.
     ///
-    /// Rule 5: a transaction is identified by its id. A repeated id gets the same verdict, and an id whose verdict is
-    /// forgotten is refused. So nothing is ever applied twice.
+    /// A repeated transaction id gets the same verdict, and an id whose verdict is forgotten is refused. So nothing is
+    /// ever applied twice.
     pub fn apply(&mut self, entry: EntryId, command: &Command) -> Effect {
         self.applied = entry;
         let id = command.id();
@@ -303,14 +338,14 @@ impl State {
             }
             None => {}
         }
-        let is_fenced =
+        let lacks_grant =
             |name: &DatabaseName| !self.applications.admits(id, name.as_str().as_bytes());
-        let is_late =
+        let is_from_ended_epoch =
             |batch: &Batch| !self.applications.has_grant(id.node, &batch.directory, batch.epoch);
-        let judged = match command {
+        let outcome = match command {
             _ if self.refuses(EngineKind::Embedded) => Err(Refusal::Engine),
-            _ if command.databases().any(is_fenced) => Err(Refusal::Grant),
-            _ if command.batch().is_some_and(is_late) => Err(Refusal::Grant),
+            _ if command.databases().any(lacks_grant) => Err(Refusal::Grant),
+            _ if command.batch().is_some_and(is_from_ended_epoch) => Err(Refusal::Grant),
             Command::Commit(commit) | Command::RecordsAndCommit { commit, .. } => {
                 self.commit(entry.index, commit)
             }
@@ -321,7 +356,7 @@ impl State {
             Command::Folded { index, .. } => {
                 self.incarnation_of_tree().inspect(|_| self.batches.drop_up_to(*index))
             }
-            // Rule 36: the copy that would replace the database lacks a transaction.
+            // The copy that would replace the database lacks a transaction.
             Command::DeleteAt { database, base, .. }
                 if self.database(database).is_some_and(|now| now.position != *base) =>
             {
@@ -334,12 +369,12 @@ impl State {
             }
             Command::Abandon { .. } => Err(Refusal::Abandoned),
         };
-        if judged.is_ok()
+        if outcome.is_ok()
             && let Some(batch) = command.batch()
         {
             self.batches.add(entry.index, id.node, batch);
         }
-        let effect = match judged {
+        let effect = match outcome {
             Ok(incarnation) => Effect::Accepted { incarnation, index: entry.index },
             Err(refusal) => Effect::Refused(refusal),
         };
@@ -352,7 +387,9 @@ impl State {
         tree.map(|tree| tree.incarnation).ok_or(Refusal::Incarnation)
     }
 
-    /// Rule 202: accepts the transactions of a bundle if its epoch lasts, and each is the next one of its database.
+    /// Accepts all transactions of a bundle or none. Its epoch must still last, and each must be the next one of its
+    /// database. Otherwise one database could survive without another, or an old instance write after its successor
+    /// began.
     fn commit_bundle(
         &mut self,
         index: u64,
@@ -360,17 +397,19 @@ impl State {
         epoch: u64,
         commits: &[Commit],
     ) -> Result<Incarnation, Refusal> {
-        let is_sound = |commit: &Commit| {
+        let is_well_formed = |commit: &Commit| {
             commit.incarnation.is_some() && matches!(commit.payload, Payload::Inline(_))
         };
-        if !commits.iter().all(is_sound) || !commits.is_sorted_by(|a, b| a.database < b.database) {
+        if !commits.iter().all(is_well_formed)
+            || !commits.is_sorted_by(|a, b| a.database < b.database)
+        {
             return Err(Refusal::Invalid);
         }
         for commit in commits {
             if !self.applications.has_grant(node, commit.database.as_str(), epoch) {
                 return Err(Refusal::Grant);
             }
-            self.judge(index, commit)?;
+            self.check_commit(index, commit)?;
         }
         let (last, earlier) = commits.split_last().ok_or(Refusal::Invalid)?;
         for commit in earlier {
@@ -379,8 +418,9 @@ impl State {
         self.commit(index, last)
     }
 
-    /// Returns the incarnation of a transaction that is the next one of its database.
-    fn judge(&self, index: u64, commit: &Commit) -> Result<Incarnation, Refusal> {
+    /// Checks that a transaction is the next one of its database, and returns the database's incarnation. That of a new
+    /// database is the `index` of this entry.
+    fn check_commit(&self, index: u64, commit: &Commit) -> Result<Incarnation, Refusal> {
         let present = self.databases.get(&commit.database);
         let (incarnation, position) = match (commit.incarnation, present) {
             (None, None) => (Incarnation(index), Position::EMPTY),
@@ -390,21 +430,21 @@ impl State {
             }
             (Some(_), _) => return Err(Refusal::Incarnation),
         };
-        // one-history: the transaction must have been made on the current content.
+        // The transaction must have been made on the current content, so that there is only one history.
         if commit.base != position {
             return Err(Refusal::Base);
         }
         if present.is_some_and(|database| database.page_size != commit.page_size) {
             return Err(Refusal::PageSize);
         }
-        if !could_be_sqlites(commit) {
+        if !is_plausible(commit) {
             return Err(Refusal::Invalid);
         }
         Ok(incarnation)
     }
 
     fn commit(&mut self, index: u64, commit: &Commit) -> Result<Incarnation, Refusal> {
-        let incarnation = self.judge(index, commit)?;
+        let incarnation = self.check_commit(index, commit)?;
         self.databases.insert(
             commit.database.clone(),
             DatabaseState {
@@ -443,10 +483,10 @@ impl State {
     }
 }
 
-/// Whether the TXID follows that of the base (Rule 5: no position repeats), and the size is possible for an SQLite
+/// Whether the TXID follows that of the base, so that no position repeats, and the size is possible for an SQLite
 /// database. The page size must be a power of two from 512 to 65536 (SQLite file format 1.3.2). There must be at least
-/// one page, because a commit size of 0 is a deletion (LTX spec).
-fn could_be_sqlites(commit: &Commit) -> bool {
+/// one page, because the LTX format takes a size of 0 for a deletion.
+fn is_plausible(commit: &Commit) -> bool {
     commit.base.txid.0.checked_add(1).map(Txid) == Some(commit.new.txid)
         && commit.page_size.is_power_of_two()
         && (512..=65536).contains(&commit.page_size)

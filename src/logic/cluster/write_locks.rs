@@ -25,8 +25,8 @@
 //!   restarting get time to report too. Nor is a lock granted while a proposal for its database is in flight. Without
 //!   this, two nodes hold one lock.
 //! - **A lock that was waited for stays for a moment.** The node keeps it for [`RESERVATION`], unless it writes or
-//!   releases the lock earlier. Its application got EAGAIN, and SQLite's busy handler may retry only about 100 ms later.
-//!   If the lock were recalled immediately, two busy nodes would pass it back and forth and neither would write.
+//!   releases the lock earlier. Its application got EAGAIN, and SQLite's busy handler may retry only about 100 ms
+//!   later. If the lock were recalled immediately, two busy nodes would pass it back and forth and neither would write.
 //!
 //! A node that is considered lost but is still running may believe that it holds a lock. That does not endanger the
 //! data: the log accepts a transaction only if it was made on the database's latest state, and the node fails its local
@@ -150,8 +150,8 @@ impl Lock {
         self.queue.retain(|waiter| !(waiter.node == node && which(waiter.ticket)));
     }
 
-    /// Performs the grants and recalls that are due, if the table is `open` for them. Returns whether the lock is still in
-    /// use.
+    /// Performs the grants and recalls that are due, if the table is `open` for them. Returns whether the lock is still
+    /// in use.
     fn settle(
         &mut self,
         now: Duration,
@@ -262,7 +262,8 @@ impl WriteLocks {
         self.locks.get(database)?.holder.map(|hold| (hold.node, hold.ticket))
     }
 
-    /// Records that this leader has applied the first entry of its term, and with it all that earlier leaders committed.
+    /// Records that this leader has applied the first entry of its term, and with it all that earlier leaders
+    /// committed.
     pub fn first_entry_applied(&mut self, now: Duration) -> Vec<Action> {
         self.first_entry_applied = true;
         self.settle_all(now)
@@ -368,8 +369,9 @@ impl WriteLocks {
         self.settle_all(now)
     }
 
-    /// Records that some node was waiting for this lock when the daemon of the previous `leader` ended. If no running node
-    /// holds the lock, an application on that leader's node may. So the lock stays with that node while it restarts.
+    /// Records that some node was waiting for this lock when the daemon of the previous `leader` ended. If no running
+    /// node holds the lock, an application on that leader's node may. So the lock stays with that node while it
+    /// restarts.
     pub fn was_waited_for(&mut self, now: Duration, database: &DatabaseName, leader: NodeId) {
         let until = self.returning.get(&leader).copied().filter(|until| *until > now);
         if let Some(until) = until {
@@ -390,8 +392,8 @@ impl WriteLocks {
             || holders.any(|hold| hold.node == node && hold.free_at.is_some())
     }
 
-    /// Handles the report of a restarted daemon, which lists the locks that the applications on its node still hold. The
-    /// node's other locks are freed.
+    /// Handles the report of a restarted daemon, which lists the locks that the applications on its node still hold.
+    /// The node's other locks are freed.
     pub fn node_returned(
         &mut self,
         now: Duration,
@@ -490,7 +492,8 @@ impl WriteLocks {
         }
     }
 
-    /// Performs the grants and recalls that are due for one database, and drops its lock from the table if it is unused.
+    /// Performs the grants and recalls that are due for one database, and drops its lock from the table if it is
+    /// unused.
     fn settle(&mut self, now: Duration, database: &DatabaseName) -> Vec<Action> {
         let mut actions = Vec::new();
         let open = self.is_open();

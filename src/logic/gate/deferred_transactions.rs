@@ -38,8 +38,8 @@ struct RecentWaits {
     count: u8,
 }
 
-/// The failures of deferred transactions in one database, and the readers that wait because of them. Times are since the
-/// node's start.
+/// The failures of deferred transactions in one database, and the readers that wait because of them. Times are since
+/// the node's start.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(super) struct DeferredTransactions {
     /// The program that was refused the write lock, and when. It is watched until it asks again or gives up.
@@ -100,7 +100,8 @@ impl Gate {
     /// Handles a request for a read lock of the WAL, and delays it if another program's commit is likely to end soon.
     pub(super) fn ask_to_read(&mut self, id: RequestId, request: LockRequest, step: &mut Step<'_>) {
         let now = step.conditions.now;
-        // The threads of a process share one mutex for their locks, so a writer could not unlock while one of them waits.
+        // The threads of a process share one mutex for their locks, so a writer could not unlock while one of them
+        // waits.
         if let Some(hold) = self.hold
             && step.conditions.mode == Mode::Wal
             && hold.application().is_some_and(|writer| writer != request.owner)

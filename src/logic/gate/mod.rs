@@ -28,7 +28,8 @@
 //! 3. [`Event::CommitPoint`] says that the transaction is being proposed, and [`Event::Committed`] that the log has it.
 //! 4. [`Event::Unlock`] ends the write, and [`Effect::EndWrite`] makes the transaction visible.
 //!
-//! With write-behind, [`Event::Pending`] takes the place of step 3, and [`Event::TailCommitted`] follows at any later time.
+//! With write-behind, [`Event::Pending`] takes the place of step 3, and [`Event::TailCommitted`] follows at any later
+//! time.
 
 mod applying;
 pub mod cluster_lock;

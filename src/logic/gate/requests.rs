@@ -47,7 +47,8 @@ impl Gate {
         }
     }
 
-    /// Handles a request that needs nothing but the lock tables. It waits only if the daemon holds the conflicting lock.
+    /// Handles a request that needs nothing but the lock tables. It waits only if the daemon holds the conflicting
+    /// lock.
     pub(super) fn try_or_wait(&mut self, id: RequestId, request: LockRequest, step: &mut Step<'_>) {
         if self.locks.restarts_beneath_a_checkpoint(request) {
             return step.answer(id, Answer::Busy);

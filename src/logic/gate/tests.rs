@@ -543,8 +543,8 @@ fn read_mark(owner: u64) -> Event {
     Event::Lock { id: RequestId(owner), request }
 }
 
-/// A database that the application 1 writes, and in which two others were refused the write lock. They close it unless they
-/// retry.
+/// A database that the application 1 writes, and in which two others were refused the write lock. They close it unless
+/// they retry.
 fn after_two_refusals(retries: bool) -> Gate {
     let mut gate = written(Mode::Wal);
     for owner in [2, 3] {

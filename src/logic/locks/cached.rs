@@ -1,9 +1,9 @@
 //! A read lock that a program keeps between its transactions. `src/native/read_locks.c` implements the program's side.
 //!
-//! Each lock request through FUSE costs a round trip to the daemon, and a cached lock saves those of a read transaction.
-//! The lock stays in the daemon's table the whole time, so the table shows every reader, and no checkpoint overwrites
-//! pages underneath one. One word of shared memory says whether the program is using the lock. The program and the
-//! daemon compete for an idle lock with one atomic operation each.
+//! Each lock request through FUSE costs a round trip to the daemon, and a cached lock saves those of a read
+//! transaction. The lock stays in the daemon's table the whole time, so the table shows every reader, and no checkpoint
+//! overwrites pages underneath one. One word of shared memory says whether the program is using the lock. The program
+//! and the daemon compete for an idle lock with one atomic operation each.
 
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::SeqCst;

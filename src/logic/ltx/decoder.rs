@@ -1,8 +1,8 @@
 //! Reads and verifies an LTX file (version 3), the format in which the nodes exchange SQLite transactions.
 //!
 //! The file has a header, the changed pages as LZ4 blocks, an index of their offsets, and a trailer. The trailer has
-//! the checksum of the database after the transaction, and that of the file itself. A *snapshot* is a file with all pages
-//! of a database, whose checksum can therefore be verified too. [`super`] has the exact layout.
+//! the checksum of the database after the transaction, and that of the file itself. A *snapshot* is a file with all
+//! pages of a database, whose checksum can therefore be verified too. [`super`] has the exact layout.
 //!
 //! The input may be damaged, so no size in it is trusted, and the decoder needs only constant memory.
 

@@ -1,9 +1,9 @@
 //! Writes an LTX file (version 3), the format in which the nodes exchange SQLite transactions.
 //!
 //! The file has a header, the changed pages as LZ4 blocks, an index of their offsets, and a trailer. The trailer has
-//! the checksum of the database after the transaction, and that of the file itself. A *snapshot* is a file with all pages
-//! of a database, and the *lock page* is the page with SQLite's lock bytes, which never has content. [`super`] has the
-//! exact layout. "LTX spec" means the source of the Go module `github.com/superfly/ltx`.
+//! the checksum of the database after the transaction, and that of the file itself. A *snapshot* is a file with all
+//! pages of a database, and the *lock page* is the page with SQLite's lock bytes, which never has content. [`super`]
+//! has the exact layout. "LTX spec" means the source of the Go module `github.com/superfly/ltx`.
 
 use std::io::Write;
 

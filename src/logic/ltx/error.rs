@@ -5,8 +5,8 @@ use std::io;
 use super::header::WalSpan;
 use litefs_py_base::{Checksum, Txid};
 
-/// Why an LTX file cannot be read or written. Offsets are in bytes from the beginning of the file. Do not use any part of
-/// a file that gives an error while it is read.
+/// Why an LTX file cannot be read or written. Offsets are in bytes from the beginning of the file. Do not use any part
+/// of a file that gives an error while it is read.
 #[derive(Debug, thiserror::Error)]
 pub enum LtxError {
     #[error("reading the LTX file failed in {what} at byte {offset}: {source}")]

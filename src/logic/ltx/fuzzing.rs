@@ -63,7 +63,7 @@ fn encode(header: Header, pages: &[Page], post_apply: Checksum) -> Result<Vec<u8
     encoder.finish(post_apply).map(|(bytes, _)| bytes)
 }
 
-/// Returns the seeds for [`file`]: a snapshot, a change and a deletion.
+/// Returns the seeds for [`file()`]: a snapshot, a change and a deletion.
 pub fn files() -> Vec<Vec<u8>> {
     let header = Header {
         page_size: 512,

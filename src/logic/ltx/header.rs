@@ -259,9 +259,9 @@ impl WalSpan {
     }
 }
 
-/// The fields of the header and the trailer that LTX versions 1 (which LiteFS writes), 2 and 3 have at the same offsets.
-/// They tell where a file belongs without reading its pages. Only the magic number is checked, so the caller has to
-/// compare them with the database.
+/// The fields of the header and the trailer that LTX versions 1 (which LiteFS writes), 2 and 3 have at the same
+/// offsets. They tell where a file belongs without reading its pages. Only the magic number is checked, so the caller
+/// has to compare them with the database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 // RENAME Ends -> FileSummary
 pub struct Ends {

@@ -5,8 +5,8 @@
 //! variant of version 3 differs from that of [`super::Encoder`] in two ways, so that every Litestream 0.5 reads it:
 //!
 //! - It has no checksums of the database, because Litestream restores only from such files. The caller stores the
-//!   checksum after the file in the header's node id instead, which Litestream neither sets nor reads (`Header` in the Go
-//!   module `github.com/superfly/ltx`).
+//!   checksum after the file in the header's node id instead, which Litestream neither sets nor reads (`Header` in the
+//!   Go module `github.com/superfly/ltx`).
 //! - Each page is an LZ4 frame. Litestream reads bare LZ4 blocks only since 0.5.16.
 
 use std::io::{self, Read, Write};

@@ -30,7 +30,7 @@ fn a_bundle_has_the_newest_frame_of_each_page_of_each_database() {
 }
 
 #[test]
-fn rule_204_pending_commits_are_bounded_in_age_and_size() {
+fn pending_commits_are_bounded_in_age_and_size() {
     let mut pending = Pending::default();
     assert!(!pending.admits(BYTES_MAX + 1, BYTES_MAX, START));
     pending.add_commit(&name("a"), frames(2, 1), START);

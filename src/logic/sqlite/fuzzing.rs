@@ -1,8 +1,8 @@
 //! Fuzz targets for the parsers of SQLite's WAL, rollback journal, database header and wal-index.
 //!
-//! Applications write those files, so the daemon must survive any content. `tests/fuzz` calls each target with arbitrary
-//! bytes. A target panics if a parser does, or if what was parsed does not encode to the same again. Beside each target
-//! is a function that returns its seeds, the inputs from which the fuzzer starts.
+//! Applications write those files, so the daemon must survive any content. `tests/fuzz` calls each target with
+//! arbitrary bytes. A target panics if a parser does, or if what was parsed does not encode to the same again. Beside
+//! each target is a function that returns its seeds, the inputs from which the fuzzer starts.
 
 #![allow(clippy::missing_panics_doc)] // a panic is what is looked for
 
@@ -16,8 +16,8 @@ use super::{
     WalHeader, WalTip, header as database_header,
 };
 
-/// Parses the bytes as a WAL. A fuzzer hardly finds valid checksums, so the bytes are then also used as the content of a
-/// WAL that is built here.
+/// Parses the bytes as a WAL. A fuzzer hardly finds valid checksums, so the bytes are then also used as the content of
+/// a WAL that is built here.
 pub fn wal(bytes: &[u8]) {
     if let Ok(header) = WalHeader::parse(bytes) {
         assert_eq!(Some(&header.encode()[..]), bytes.get(..HEADER_SIZE));

@@ -84,8 +84,8 @@ impl DatabaseHeader {
         self.read_version == 2
     }
 
-    /// Returns the size in pages of a database whose file has `file_len` bytes. Like SQLite, this trusts the header if it
-    /// has a size, and otherwise goes by the file's length.
+    /// Returns the size in pages of a database whose file has `file_len` bytes. Like SQLite, this trusts the header if
+    /// it has a size, and otherwise goes by the file's length.
     pub fn size_in_pages(&self, file_len: u64) -> u32 {
         self.pages.unwrap_or_else(|| {
             u32::try_from(file_len.div_ceil(u64::from(self.page_size))).unwrap_or(u32::MAX)

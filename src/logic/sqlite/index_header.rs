@@ -208,8 +208,8 @@ pub fn write_header(mem: &impl IndexMemory, header: &IndexHeader) -> Result<(), 
 }
 
 /// Makes the two copies equal after their writer died between them, so that readers can start again. The second copy is
-/// written first, so it wins if it is complete. Returns the copy that was used, or `None` if they were equal. The caller
-/// holds byte 120.
+/// written first, so it wins if it is complete. Returns the copy that was used, or `None` if they were equal. The
+/// caller holds byte 120.
 ///
 /// # Errors
 /// Neither copy is complete, so the wal-index has to be rebuilt.

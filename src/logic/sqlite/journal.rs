@@ -9,8 +9,8 @@ use super::{be32, is_page_size};
 /// The bytes that begin a journal header, and end a super-journal record.
 pub const MAGIC: [u8; 8] = [0xd9, 0xd5, 0x05, 0xf9, 0x20, 0xa1, 0x63, 0xd7];
 
-/// The size of a journal header without its padding to a sector. PERSIST mode ends a journal by writing zeros over these
-/// bytes at offset 0.
+/// The size of a journal header without its padding to a sector. PERSIST mode ends a journal by writing zeros over
+/// these bytes at offset 0.
 pub const HEADER_SIZE: usize = 28;
 
 /// The longest accepted name of a super-journal, in bytes. SQLite's own limit is the longest path of its VFS, which is
@@ -36,8 +36,8 @@ pub struct JournalHeader {
 }
 
 impl JournalHeader {
-    /// Parses a header. Returns `None` if there is none (zeroed, torn or never synced), so that SQLite would not play this
-    /// journal back.
+    /// Parses a header. Returns `None` if there is none (zeroed, torn or never synced), so that SQLite would not play
+    /// this journal back.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let bytes = bytes.first_chunk::<HEADER_SIZE>()?;
         let sector_size = be32(bytes, 20);

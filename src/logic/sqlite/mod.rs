@@ -4,8 +4,9 @@
 //! The daemon reads and writes these files beside running applications. It initialises and repairs their wal-indexes,
 //! and reads from the live wal-index where it has to append the transactions of other nodes.
 //!
-//! The code here only parses and encodes, and reaches a live wal-index through [`IndexMemory`]. The sources are SQLite's
-//! documents "Database File Format" (cited as "file format") and "WAL-mode File Format", and its `wal.c` and `pager.c`.
+//! The code here only parses and encodes, and reaches a live wal-index through [`IndexMemory`]. The sources are
+//! SQLite's documents "Database File Format" (cited as "file format") and "WAL-mode File Format", and its `wal.c` and
+//! `pager.c`.
 
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;

@@ -1,8 +1,8 @@
-//! Reads and extends SQLite's wal-index (the `-shm` file), which says which frame of the WAL holds which page ("WAL-mode
-//! File Format", section 2).
+//! Reads and extends SQLite's wal-index (the `-shm` file), which says which frame of the WAL holds which page
+//! ("WAL-mode File Format", section 2).
 //!
-//! When the daemon appends another node's transaction to a WAL, it has to enter the frames here exactly as SQLite would,
-//! while applications are reading the same memory. Names in parentheses are those in SQLite's wal.c.
+//! When the daemon appends another node's transaction to a WAL, it has to enter the frames here exactly as SQLite
+//! would, while applications are reading the same memory. Names in parentheses are those in SQLite's wal.c.
 //!
 //! The file consists of regions of 32 KiB. Each holds an array with the page number of each frame, and a hash table
 //! from page numbers to entries of that array. In the first region, the header takes the place of the first 34 page
@@ -232,8 +232,8 @@ pub fn append(mem: &impl IndexMemory, first_frame: u32, pages: &[u32]) -> Result
     Ok(())
 }
 
-/// Returns the last frame from `min_frame` to `max_frame` that holds the page, or `None` if the page has to be read from
-/// the database file (`walFindFrame`). `max_frame` is the header's, or that of an open reader's snapshot.
+/// Returns the last frame from `min_frame` to `max_frame` that holds the page, or `None` if the page has to be read
+/// from the database file (`walFindFrame`). `max_frame` is the header's, or that of an open reader's snapshot.
 pub fn lookup(
     mem: &impl IndexMemory,
     max_frame: u32,

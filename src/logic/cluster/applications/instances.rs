@@ -181,7 +181,8 @@ impl Applications {
         self.unproven_release(name).is_some_and(|release| release.kind != ReleaseKind::Rollback)
     }
 
-    /// Returns the status of each machine's instance, for display, or `None` unless the application runs on every machine.
+    /// Returns the status of each machine's instance, for display, or `None` unless the application runs on every
+    /// machine.
     pub fn instance_statuses(&self, name: &str) -> Option<BTreeMap<NodeId, InstanceStatus>> {
         let application = self.get(name)?;
         let instances = application.instances.as_ref()?;

@@ -1,4 +1,5 @@
-//! The replicated state of an *operation*: an addition, update, rollback or restore of an application that is under way.
+//! The replicated state of an *operation*: an addition, update, rollback or restore of an application that is under
+//! way.
 //!
 //! An operation makes a *release*, which is a new definition (what the machines run), other data, or both. A [`Worker`]
 //! process typically stops the application, saves its data and switches the definition. The new release is then on
@@ -7,10 +8,11 @@
 //!
 //! # Rules
 //!
-//! - **Data go back only if no client has seen the new release.** A failed operation takes the data back only if the log
-//!   says that no client could reach the new release, not even through the release's own connections ([`Exposure`]).
-//!   It then takes them back only to the log entry and the checksums that it recorded when it stopped the application.
-//!   Without this, the way back discards what a client has written, or what was written just before the stop.
+//! - **Data go back only if no client has seen the new release.** A failed operation takes the data back only if the
+//!   log says that no client could reach the new release, not even through the release's own connections
+//!   ([`Exposure`]). It then takes them back only to the log entry and the checksums that it recorded when it stopped
+//!   the application. Without this, the way back discards what a client has written, or what was written just before
+//!   the stop.
 //!
 //! The order of all fields and variants in this file is part of the formats of the log and of the state.
 

@@ -1,9 +1,10 @@
 //! The leader's decisions about where applications run: who may start one, when that right expires, and when it moves.
 //!
 //! Each machine has a *guard* for each application, a process that supervises the *instance* (the application's
-//! processes) there. A guard may run its instance only while the Raft log gives its node a *grant*, which is numbered by
-//! its *epoch*. The guard with the grant is the *holder*, and the others are *standbys*. Before a node gets a grant, it
-//! *fences* the files that are open in the application's directory, so that no earlier instance can write through them.
+//! processes) there. A guard may run its instance only while the Raft log gives its node a *grant*, which is numbered
+//! by its *epoch*. The guard with the grant is the *holder*, and the others are *standbys*. Before a node gets a grant,
+//! it *fences* the files that are open in the application's directory, so that no earlier instance can write through
+//! them.
 //!
 //! Guards report twice a second, and a holder's report renews the lease of its grant. [`Scheduler::handle_report`]
 //! decides what follows from one report, and [`Scheduler::tick`] what follows from the passing of time. Neither changes
@@ -255,8 +256,8 @@ impl Scheduler {
         self.timers_start = now;
     }
 
-    /// Renews the lease of the process that carries out an operation. Returns whether it keeps that lease, provided that
-    /// a quorum confirms this leader afterwards.
+    /// Renews the lease of the process that carries out an operation. Returns whether it keeps that lease, provided
+    /// that a quorum confirms this leader afterwards.
     // RENAME hear_worker -> renew_worker_lease
     pub fn hear_worker(&mut self, now: Duration, name: &str, worker: Worker) -> bool {
         self.trials.renew(now, name, worker)
@@ -348,7 +349,8 @@ impl Scheduler {
         })
     }
 
-    /// Handles the report of a guard that has a grant: renews the grant, or first records that its readiness has changed.
+    /// Handles the report of a guard that has a grant: renews the grant, or first records that its readiness has
+    /// changed.
     fn handle_holder_report(
         &mut self,
         now: Duration,
@@ -500,8 +502,8 @@ impl Scheduler {
             && now.saturating_sub(since) < HOME_DELAY
     }
 
-    /// Returns what has to be logged before a release on trial gets a grant: its failure, or whether clients will be able
-    /// to reach it. Returns `None` if it may get the grant now.
+    /// Returns what has to be logged before a release on trial gets a grant: its failure, or whether clients will be
+    /// able to reach it. Returns `None` if it may get the grant now.
     fn before_trial(
         apps: &Applications,
         application: &Application,
@@ -710,8 +712,8 @@ impl Scheduler {
         !standbys.is_empty() && !standbys.iter().any(|node| self.is_available(now, name, *node))
     }
 
-    /// Returns the best node for the next grant, other than the holder. The node `asking` wins among equals, which saves
-    /// waiting for another guard's report.
+    /// Returns the best node for the next grant, other than the holder. The node `asking` wins among equals, which
+    /// saves waiting for another guard's report.
     fn best_node(
         &self,
         now: Duration,

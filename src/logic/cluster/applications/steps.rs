@@ -1,13 +1,13 @@
 //! The state machine of an [`Operation`]: an addition, update, rollback or restore of an application.
 //!
-//! An operation makes a *release*, which is a new definition (what the machines run), other data, or both. Its *worker*,
-//! usually the user's command, requests most steps. The leader adds those that judge the *trial*, in which the new
-//! release starts while clients wait, and ends the role of a silent worker. Every node applies each [`OperationStep`]
-//! here, from the Raft log.
+//! An operation makes a *release*, which is a new definition (what the machines run), other data, or both. Its
+//! *worker*, usually the user's command, requests most steps. The leader adds those that judge the *trial*, in which
+//! the new release starts while clients wait, and ends the role of a silent worker. Every node applies each
+//! [`OperationStep`] here, from the Raft log.
 //!
-//! One log entry changes the operation, the application and its [`Approval`] together. The approval names the definition
-//! that the *guards*, which supervise the application on each machine, may run. So whoever finds an operation without
-//! its worker knows how to end it, and an interrupted one never just leaves the application stopped.
+//! One log entry changes the operation, the application and its [`Approval`] together. The approval names the
+//! definition that the *guards*, which supervise the application on each machine, may run. So whoever finds an
+//! operation without its worker knows how to end it, and an interrupted one never just leaves the application stopped.
 //!
 //! These are the phases ([`OperationPhase`]). The lower path replaces the instances of an application that runs on
 //! every machine one by one, without a stop.
@@ -184,8 +184,8 @@ impl Transition<'_> {
         }
     }
 
-    /// Begins an operation. `revision` is that of the approval on which the worker has based its plan. Only a restore may
-    /// displace another operation, and only one that is stuck with half-changed data.
+    /// Begins an operation. `revision` is that of the approval on which the worker has based its plan. Only a restore
+    /// may displace another operation, and only one that is stuck with half-changed data.
     fn begin(&mut self, worker: Worker, mut release: Release, revision: Option<u64>) -> Outcome {
         let kind = release.kind;
         let approved = self.approval.as_ref().map_or(0, |approval| approval.revision);
@@ -231,8 +231,8 @@ impl Transition<'_> {
         Ok(())
     }
 
-    /// Applies the request of a process. A request may arrive twice, so each action is also accepted in the phase that it
-    /// leads to.
+    /// Applies the request of a process. A request may arrive twice, so each action is also accepted in the phase that
+    /// it leads to.
     fn apply_action(
         &mut self,
         mut operation: Operation,
@@ -404,8 +404,8 @@ impl Transition<'_> {
         }
     }
 
-    /// Handles the failure of an operation, and undoes as much of it as is safe. One that was only being prepared leaves
-    /// no trace.
+    /// Handles the failure of an operation, and undoes as much of it as is safe. One that was only being prepared
+    /// leaves no trace.
     fn fail(&mut self, mut operation: Operation, why: &str) {
         if operation.phase == OperationPhase::Preparing {
             return;
@@ -447,8 +447,8 @@ impl Transition<'_> {
         self.history.operation = Some(operation);
     }
 
-    /// Approves a definition under the next revision. Guards run it as root, so it must be one that root has offered, or
-    /// the one that was approved before.
+    /// Approves a definition under the next revision. Guards run it as root, so it must be one that root has offered,
+    /// or the one that was approved before.
     fn approve(&mut self, definition: Option<String>) {
         let revision = self.approval.as_ref().map_or(1, |last| last.revision.saturating_add(1));
         *self.approval = Some(Approval { revision, definition });

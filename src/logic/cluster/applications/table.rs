@@ -71,8 +71,8 @@ pub struct Grant {
     pub epoch: u64,
     /// Whether the instance passes its health check, and may get clients.
     pub is_ready: bool,
-    /// Whether the application stays here instead of returning to its preferred node, because an operator chose this one
-    /// or because it has failed elsewhere.
+    /// Whether the application stays here instead of returning to its preferred node, because an operator chose this
+    /// one or because it has failed elsewhere.
     pub is_pinned: bool,
 }
 
@@ -154,8 +154,8 @@ pub enum Step {
 /// A log entry about applications.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum ApplicationChange {
-    /// Changes an application. It is refused unless the application was last changed by the entry `base`, which is 0 for
-    /// a new one.
+    /// Changes an application. It is refused unless the application was last changed by the entry `base`, which is 0
+    /// for a new one.
     Step { name: String, base: u64, step: Step },
     /// Drains a node or ends that. A drained node gets a grant only as the last resort.
     Drain { node: NodeId, is_drained: bool },
@@ -311,8 +311,8 @@ impl Application {
         self.all_grants().find(|grant| grant.node == node)
     }
 
-    /// Returns the grant of the active machine: the only one, or the one with the floating IP address if the application
-    /// runs on every machine.
+    /// Returns the grant of the active machine: the only one, or the one with the floating IP address if the
+    /// application runs on every machine.
     pub fn active_grant(&self) -> Option<Grant> {
         self.grant.or_else(|| self.grant_on(self.instances.as_ref()?.active?))
     }
@@ -355,7 +355,8 @@ impl Application {
         self.failures.get(&node).copied().unwrap_or(0)
     }
 
-    /// Checks that this node has a guard, and that its version of the application is not older than the last one that ran.
+    /// Checks that this node has a guard, and that its version of the application is not older than the last one that
+    /// ran.
     pub(super) fn check_version(&self, node: NodeId) -> Result<(), Conflict> {
         let guard = self.guards.get(&node).ok_or(Conflict::NoGuard)?;
         match (&guard.version, &self.version) {
@@ -367,7 +368,8 @@ impl Application {
         }
     }
 
-    /// Checks that this node may become the active one. If the application runs on every machine, it has to be ready there.
+    /// Checks that this node may become the active one. If the application runs on every machine, it has to be ready
+    /// there.
     fn check_candidate(&self, node: NodeId) -> Result<(), Conflict> {
         match &self.instances {
             Some(instances) if instances.ready().any(|ready| ready == node) => Ok(()),
@@ -382,7 +384,8 @@ impl Application {
         others.filter(|node| self.check_candidate(*node).is_ok())
     }
 
-    /// Ends the planned move, because this node becomes the active one. Returns whether the application is pinned there.
+    /// Ends the planned move, because this node becomes the active one. Returns whether the application is pinned
+    /// there.
     pub(super) fn end_move_on(&mut self, node: NodeId) -> bool {
         let is_requested =
             self.planned_move.take().is_some_and(|moved| moved.is_requested && moved.to == node);
@@ -524,8 +527,9 @@ impl Applications {
         self.history(name).is_some_and(|history| revision.unwrap_or(0) < history.revision)
     }
 
-    /// Whether the guard on this node has to keep clients from its instance, because its definition has been replaced or
-    /// its release has not passed its first check. A failure could otherwise discard what those clients have written.
+    /// Whether the guard on this node has to keep clients from its instance, because its definition has been replaced
+    /// or its release has not passed its first check. A failure could otherwise discard what those clients have
+    /// written.
     pub fn withholds_clients(&self, name: &str, node: NodeId, revision: Option<u64>) -> bool {
         use OperationPhase::{Paused, Preparing, Rolling};
         let is_replaced = match self.get(name).and_then(|it| it.instance_on(node)) {
@@ -542,8 +546,9 @@ impl Applications {
         ApplicationChange::Operation { name: name.to_owned(), base, time_ms: 0, step }
     }
 
-    /// Drops the history of an application that is forgotten or created anew, unless an operation is under way. A history
-    /// with nothing but additions that were taken back stays, because their machine may still have to start the original.
+    /// Drops the history of an application that is forgotten or created anew, unless an operation is under way. A
+    /// history with nothing but additions that were taken back stays, because their machine may still have to start the
+    /// original.
     fn forget_history(&mut self, name: &str) {
         let Some(history) = self.histories.get_mut(name).filter(|it| it.operation.is_none()) else {
             return;

@@ -1,4 +1,12 @@
-//! The batches that a node has received from the log, until its tree has them.
+//! One node's copy of the accepted batches, from which it shows the newest state of the files.
+//!
+//! Ordinary files are stored in the *tree*, an internal database whose versions are numbered by their TXID. Recent
+//! changes are not in it yet: they are *records*, which the Raft log has in *batches*, and which a node lays over its
+//! tree. A later transaction of the tree *folds* them in, and [`Command::Folded`] then drops them from the cluster's
+//! [`State`].
+//!
+//! A node's own tree can lag behind its log, however. So [`ReceivedBatches`] keeps each batch until the tree that this
+//! node shows has it, and knows which batches go on top of which version of the tree.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -7,12 +15,13 @@ use super::LoggedBatch;
 use crate::cluster::{Command, State};
 use litefs_py_base::{DatabaseName, NodeId};
 
+/// A batch with the versions of the tree on which it has to be shown.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct ReceivedBatch {
     logged: Arc<LoggedBatch>,
     /// The TXID of the tree at this entry of the log. The batch is shown only on top of that tree or a later one.
     tree_txid: u64,
-    /// The log has said that the tree with this TXID has the records.
+    /// The TXID of a tree that has the records, once the log has said that they are folded.
     folded_txid: Option<u64>,
 }
 
@@ -22,27 +31,28 @@ impl ReceivedBatch {
     }
 }
 
-/// The newest record of a node in a directory, and the TXID that the tree needs for showing it.
+/// The number of a node's newest record in a directory, and the TXID that the tree needs for showing it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct LastRecord {
     pub number: i64,
     pub tree_txid: u64,
 }
 
-/// It follows the batches of the cluster's state. But the files of the tree may lag behind the log, so it keeps each batch
-/// until this node *shows* a tree that has it.
+/// The batches that this node has received from the log, and that the tree which it shows may lack.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct ReceivedBatches {
+    /// The batches in the order of the log.
     list: VecDeque<ReceivedBatch>,
+    /// The newest record of each node in each directory. It outlasts its batch.
     last_records: BTreeMap<NodeId, BTreeMap<String, LastRecord>>,
-    /// The TXID of the tree in the log.
+    /// The TXID of the tree according to the log.
     tree_txid: u64,
-    /// An older tree than this one needs batches that are gone.
+    /// The oldest TXID on which the remaining batches can be shown. An older tree needs batches that were dropped.
     needed_txid: u64,
 }
 
 impl ReceivedBatches {
-    /// Takes a command that the log has accepted.
+    /// Follows a command that the log has accepted as the entry `index`.
     pub fn apply(&mut self, index: u64, command: &Command) {
         if let Some(commit) = command.commit().filter(|commit| commit.database.is_tree()) {
             self.tree_txid = commit.new.txid.0;
@@ -59,8 +69,8 @@ impl ReceivedBatches {
         }
     }
 
-    /// Takes a state in place of the entries before it. Its batches wait for its tree, because this node may have missed
-    /// earlier ones.
+    /// Continues from a state, as after a Raft snapshot, in place of the entries before it. Its batches are shown only
+    /// on its own tree or a later one, because this node may have missed earlier batches.
     pub fn take_state(&mut self, state: &State) {
         let tree = state.database(&DatabaseName::of_tree());
         let tree_txid = tree.map_or(0, |tree| tree.position.txid.0);
@@ -69,6 +79,7 @@ impl ReceivedBatches {
             *self = Self::default();
         }
         self.tree_txid = tree_txid;
+        // The batches that the state has dropped are folded.
         let first_index = state.batches().next().map_or(u64::MAX, |first| first.index);
         self.note_folded(first_index.saturating_sub(1));
         let known_index = self.list.back().map_or(0, |last| last.logged.index);
@@ -80,36 +91,37 @@ impl ReceivedBatches {
     fn add(&mut self, logged: Arc<LoggedBatch>) {
         let tree_txid = self.tree_txid;
         let last = LastRecord { number: logged.batch.last_number, tree_txid };
-        let of_node = self.last_records.entry(logged.node).or_default();
-        let known = of_node.entry(logged.batch.directory.clone()).or_insert(last);
+        let by_directory = self.last_records.entry(logged.node).or_default();
+        let known = by_directory.entry(logged.batch.directory.clone()).or_insert(last);
         if known.number < last.number {
             *known = last;
         }
         self.list.push_back(ReceivedBatch { logged, tree_txid, folded_txid: None });
     }
 
+    /// Records that the log's present tree has the batches up to the entry `index`.
     fn note_folded(&mut self, index: u64) {
         for batch in self.list.iter_mut().take_while(|batch| batch.logged.index <= index) {
             batch.folded_txid.get_or_insert(self.tree_txid);
         }
     }
 
-    /// The batches after the entry `index` that are shown on top of the tree with this TXID. `None`: that tree is too old
-    /// now, so the caller has to begin with the newest one.
+    /// Returns the batches after the entry `index` that go on top of the tree with this TXID. `None` means that this
+    /// tree is too old by now, so the caller has to begin again with the newest one.
     pub fn shown_on(&self, txid: u64, index: u64) -> Option<Vec<Arc<LoggedBatch>>> {
         let first = self.list.partition_point(|batch| batch.logged.index <= index);
         let shown = self.list.range(first..).take_while(|batch| batch.tree_txid <= txid);
         (txid >= self.needed_txid).then(|| shown.map(|batch| Arc::clone(&batch.logged)).collect())
     }
 
-    /// Drops the batches that the tree with this TXID has, which this node shows.
+    /// Drops the batches that the tree with this TXID has. Call this once the node shows that tree.
     pub fn drop_folded(&mut self, txid: u64) {
         while let Some(dropped) = self.list.pop_front_if(|batch| batch.is_in_tree(txid)) {
             self.needed_txid = self.needed_txid.max(dropped.folded_txid.unwrap_or(0));
         }
     }
 
-    /// The batches that the cluster's state still has.
+    /// Returns the batches that the cluster's state still has.
     pub fn in_state(&self) -> Vec<Arc<LoggedBatch>> {
         let kept = self.list.iter().filter(|batch| batch.folded_txid.is_none());
         kept.map(|batch| Arc::clone(&batch.logged)).collect()
@@ -121,6 +133,8 @@ impl ReceivedBatches {
         earlier.all(|batch| batch.is_in_tree(txid))
     }
 
+    /// Returns the newest record that the log has from this node in this directory.
+    // RENAME last_of -> last_record
     pub fn last_of(&self, node: NodeId, directory: &str) -> Option<LastRecord> {
         self.last_records.get(&node)?.get(directory).copied()
     }

@@ -81,7 +81,7 @@ fn batch(epoch: u64, last_number: i64) -> Batch {
 }
 
 #[test]
-fn rule_133_a_batch_is_accepted_only_from_its_node_and_in_its_epoch() {
+fn a_batch_is_accepted_only_from_its_node_and_in_its_epoch() {
     let mut log = Log::new();
     let first = log.epoch;
     assert_eq!([log.send(1, first, 1), log.send(2, first, 2)], [None, Some(Refusal::Grant)]);
@@ -93,7 +93,7 @@ fn rule_133_a_batch_is_accepted_only_from_its_node_and_in_its_epoch() {
 }
 
 #[test]
-fn rule_134_a_commit_and_its_batch_have_one_verdict() {
+fn a_commit_and_its_batch_have_one_verdict() {
     let mut log = Log::new();
     let mut send = |epochs_ago, number| {
         let batch = batch(log.epoch - epochs_ago, number);
@@ -107,7 +107,7 @@ fn rule_134_a_commit_and_its_batch_have_one_verdict() {
 }
 
 #[test]
-fn rule_135_a_snapshot_has_the_batches_until_they_are_folded() {
+fn a_snapshot_has_the_batches_until_they_are_folded() {
     let mut log = Log::new();
     log.send(1, log.epoch, 1);
     let index = log.state.applied().index;

@@ -89,7 +89,7 @@ fn a_database_is_created_grows_and_is_deleted() {
     assert_eq!(state.applied(), entry(11));
 }
 
-/// Rule 36: the copy that replaces a database must not lack an answered COMMIT.
+/// The copy that replaces a database must not lack an answered COMMIT.
 #[test]
 fn a_conditional_delete_is_refused_if_the_database_has_changed() {
     cov_mark::check!(outdated_delete_is_refused);
@@ -161,7 +161,7 @@ fn the_last_possible_txid_has_no_next() {
     assert_eq!(refused(state, commit), Refusal::Invalid);
 }
 
-/// Rule 5: a different id is a different transaction, even with the same bytes and positions. The same id is the same
+/// A different id is a different transaction, even with the same bytes and positions. The same id is the same
 /// transaction, whatever its content.
 #[test]
 fn a_transaction_is_identified_only_by_its_id() {
@@ -183,7 +183,7 @@ fn a_transaction_is_identified_only_by_its_id() {
     );
 }
 
-/// Rule 6: an abandoned transaction cannot be accepted later, and an accepted one cannot be abandoned.
+/// An abandoned transaction cannot be accepted later, and an accepted one cannot be abandoned.
 #[test]
 fn abandoning_settles_a_transaction() {
     let mut state = with_a_database();
@@ -310,7 +310,7 @@ proptest! {
 }
 
 #[test]
-fn rule_202_a_bundle_is_accepted_whole_and_only_in_its_epoch() {
+fn a_bundle_is_accepted_whole_and_only_in_its_epoch() {
     use crate::cluster::applications::Step;
     let of = |database: &str, sequence, incarnation, base| Commit {
         database: DatabaseName::of_path(format!("web/{database}")).unwrap(),
@@ -347,7 +347,7 @@ fn raised(imported: crate::cluster::Imported) -> Change {
 }
 
 #[test]
-fn rule_154_of_two_approvals_on_the_same_revision_only_the_first_counts() {
+fn of_two_approvals_on_the_same_revision_only_the_first_counts() {
     cov_mark::check!(stale_approval_is_refused);
     let mut state = State::default();
     let at = EntryId::default();
@@ -363,7 +363,7 @@ fn rule_154_of_two_approvals_on_the_same_revision_only_the_first_counts() {
 }
 
 #[test]
-fn rule_151_the_files_are_imported_once_before_any_change_of_them_and_all_of_it_is_stored() {
+fn the_files_are_imported_once_before_any_change_of_them_and_all_of_it_is_stored() {
     let mut state = State::default();
     let imported = crate::cluster::Imported {
         cursors: [("a".to_owned(), 3), ("b".to_owned(), 4)].into(),

@@ -6,9 +6,9 @@
 //! return the changes that the leader proposes to the log.
 //!
 //! A *definition* describes what the machines run, and a *release* is one change of it. An instance whose definition is
-//! not the present one is replaced when it is that machine's *turn*, and there is one turn at a time. This one mechanism
-//! both rolls a new release out and takes a failed one back. The *operation* that makes the release only adds the
-//! result: it passes when all instances are ready with the new definition, and fails with the first one that fails.
+//! not the present one is replaced when it is that machine's *turn*, and there is one turn at a time. This one
+//! mechanism both rolls a new release out and takes a failed one back. The *operation* that makes the release only adds
+//! the result: it passes when all instances are ready with the new definition, and fails with the first one that fails.
 //! The first instance of a release starts alone, because it runs the *release command*, such as a migration.
 
 use std::time::Duration;
@@ -155,8 +155,9 @@ impl Scheduler {
             && !awaits_first
     }
 
-    /// Returns the change that time has made due for the instances of an application that runs on every machine. In order
-    /// of priority: expire a grant, choose the active instance, stop an unwanted one, end a turn, begin the next turn.
+    /// Returns the change that time has made due for the instances of an application that runs on every machine. In
+    /// order of priority: expire a grant, choose the active instance, stop an unwanted one, end a turn, begin the next
+    /// turn.
     pub(super) fn due_for_instances(
         &mut self,
         now: Duration,
@@ -213,7 +214,8 @@ impl Scheduler {
         {
             return None;
         }
-        // Instances that are not ready go first. The active one goes last, so that the floating address moves at most once.
+        // Instances that are not ready go first. The active one goes last, so that the floating address moves at most
+        // once.
         let outdated = instances.by_node.values().filter(|instance| !is_present(instance));
         let next = outdated.min_by_key(|instance| {
             (instance.grant.is_ready, instances.active == Some(instance.grant.node))

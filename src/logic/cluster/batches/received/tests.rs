@@ -44,7 +44,7 @@ fn a_batch_is_shown_only_on_the_tree_that_precedes_it_in_the_log() {
     );
 }
 
-/// Rule 135: a node must not lose records that its tree does not show yet.
+/// A node must not lose records that its tree does not show yet.
 #[test]
 fn a_node_whose_tree_lags_keeps_the_batches_that_the_state_has_dropped() {
     let mut batches =
