@@ -1,4 +1,5 @@
-//! The user that an instance runs as. All calls block.
+//! Looks up the Unix user that an application runs as, and starts commands as that user. All functions here block the
+//! calling thread.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -12,12 +13,13 @@ use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
 use super::tool;
 use litefs_py_base::accounts::Accounts;
 
-/// The user that an instance runs as.
+/// A user account of this machine.
 #[derive(Debug, Clone)]
 pub struct User {
     pub name: String,
     pub uid: u32,
     pub gid: u32,
+    /// The numbers of all its groups.
     pub(crate) groups: Vec<u32>,
     pub home: Option<PathBuf>,
 }
@@ -27,7 +29,8 @@ fn home_of(uid: u32) -> Option<PathBuf> {
 }
 
 impl User {
-    /// It takes a name or a number. `id` also knows the users of a directory service, which a static program cannot ask.
+    /// Looks up a user by name or number. It runs `id`, which also knows the users of a directory service such as LDAP,
+    /// whereas a statically linked program cannot ask that.
     pub fn named(name: &str) -> io::Result<Self> {
         let id = |option: &str| tool::output(tool::command("id").args([option, "--", name]));
         let number = |text: &str| text.parse::<u32>().map_err(io::Error::other);
@@ -43,16 +46,17 @@ impl User {
         Self { name: uid.to_string(), uid, gid: getegid().as_raw(), groups: Vec::new(), home }
     }
 
+    /// Whether this process runs as this user.
     pub fn is_current(&self) -> bool {
         self.uid == geteuid().as_raw()
     }
 
-    /// The directory of its caches (XDG Base Directory Specification).
+    /// The user's cache directory (XDG Base Directory Specification). Returns `None` without a home.
     pub fn cache(&self) -> Option<PathBuf> {
         self.home.as_ref().filter(|home| home.is_absolute()).map(|home| home.join(".cache"))
     }
 
-    /// Whether the mode of a directory lets it reach what is in there.
+    /// Whether the mode bits of a directory let this user reach what is in there.
     pub fn can_search(&self, directory: &Path) -> bool {
         directory.metadata().is_ok_and(|found| {
             let shift = if found.uid() == self.uid {

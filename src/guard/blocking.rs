@@ -6,14 +6,14 @@ use tokio::task::spawn_blocking;
 
 use super::error::GuardError;
 
-/// The failure of the thread itself is one more error of the work.
+/// Runs `work` on the blocking thread pool. A panic there is returned as an I/O error.
 pub async fn run<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     spawn_blocking(work).await?
 }
 
-/// `what` names the work in the error of a thread that has failed.
+/// Like [`run`], for work that returns a [`GuardError`]. `what` names the work in the error for a panic.
 pub async fn check<T: Send + 'static>(
     what: &'static str,
     work: impl FnOnce() -> Result<T, GuardError> + Send + 'static,

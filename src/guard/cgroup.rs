@@ -1,6 +1,16 @@
 //! The control group of a Compose project, by which its containers are killed without the help of Docker or systemd.
 //!
-//! The kernel's `Documentation/admin-guide/cgroup-v2.rst` describes the files. All calls block.
+//! A machine may run the project only while it has the cluster's *grant*, an expiring permission. When that ends, the
+//! containers have to die at once, even if Docker is stuck. So all of them get one `cgroup_parent`, which [`Cgroup`]
+//! opens for a start and closes with a kill. The kernel's `Documentation/admin-guide/cgroup-v2.rst` describes the
+//! files. All functions here block the calling thread.
+//!
+//! # Rules
+//!
+//! - **No container starts after the kill.** A project's containers start only with the *permit*, a file that each of
+//!   them mounts and that exists only during a grant. Their kill first forbids new control groups, and then removes the
+//!   existing ones. Without this, a container whose start was under way survives the kill, and runs beside its
+//!   successor.
 
 use std::fs;
 use std::io;
@@ -11,16 +21,19 @@ use serde::{Deserialize, Serialize};
 
 use super::tool;
 
+/// Where the hierarchy of control groups is mounted.
 pub const ROOT: &str = "/sys/fs/cgroup";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+/// The control group below which all containers of one application are.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Cgroup {
     /// The value of `cgroup_parent`: a slice with Docker's systemd driver, and otherwise a path.
     pub parent: String,
 }
 
+/// The groups directly below a group.
 fn children(directory: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     entries
@@ -29,6 +42,7 @@ fn children(directory: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
+/// Removes a group and those below it, as far as they have no processes.
 fn remove(directory: &Path) {
     for child in children(directory) {
         remove(&child);
@@ -45,8 +59,9 @@ pub fn processes(directory: &Path) -> Vec<u32> {
 }
 
 impl Cgroup {
+    /// Names the group of an application, and creates nothing. `has_systemd_driver` is about Docker's cgroup driver.
     pub fn new(application: &str, has_systemd_driver: bool) -> Self {
-        // A dash in the name of a slice means nesting (`systemd.slice(5)`).
+        // A dash in the name of a slice means nesting (`systemd.slice(5)`), so it is escaped.
         let name = application.replace('_', "__").replace('-', "_d").replace('.', "_p");
         let parent = if has_systemd_driver {
             format!("litefs_py_{name}.slice")
@@ -60,6 +75,7 @@ impl Cgroup {
         Path::new(ROOT).join(self.parent.trim_start_matches('/'))
     }
 
+    /// Creates the group unless it exists. Fails if the kernel could not kill it.
     pub fn create(&self) -> io::Result<()> {
         if !self.parent.starts_with('/') {
             tool::output(tool::command("systemctl").args(["start", "--", &self.parent]))?;
@@ -71,19 +87,20 @@ impl Cgroup {
         Err(io::Error::other("this kernel has no cgroup.kill; it needs Linux 5.14 or later"))
     }
 
-    /// Lets containers start.
+    /// Creates the group, and allows groups below it, so that containers can start.
     pub fn open(&self) -> io::Result<()> {
         self.create()?;
         fs::write(self.path().join("cgroup.max.descendants"), "max")
     }
 
+    /// Kills all containers, and keeps new ones from starting until [`Self::open`].
     pub fn kill(&self) {
         kill(&self.path());
     }
 }
 
-/// Rule 81: returns when no process is left, and none can start. `cgroup.kill` alone misses a container that is just
-/// being started, so that start has to lose its group too.
+/// Returns when no process is left below a group, and none can start. `cgroup.kill` alone misses a container that is
+/// just being started, so that start has to lose its group too.
 fn kill(group: &Path) {
     // These fail if the group does not exist.
     let _ = fs::write(group.join("cgroup.max.descendants"), "0");
@@ -104,7 +121,7 @@ mod tests {
 
     const SYSTEMD_DRIVER: bool = true;
 
-    /// Rule 81: a container that is just being started must not survive the kill. This test uses plain directories, and
+    /// A container that is just being started must not survive the kill. This test uses plain directories, and
     /// `vm-tests/applications/compose_trials.py` has the race with a real engine.
     #[test]
     fn a_kill_leaves_no_group_for_a_start_that_is_under_way() {

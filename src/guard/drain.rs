@@ -1,5 +1,7 @@
-//! Finds out whether the instance still owes an answer to a client that did not come through the guards, but by the
-//! floating address or the machine's own. The relays know that of the forwarded clients.
+//! Finds the open requests of *direct* clients, so that a planned stop can wait for their answers.
+//!
+//! Direct clients connect to the application itself, by the floating address or the machine's own, and not through a
+//! guard's forwarder. So only the kernel's TCP statistics show whether they are waiting for an answer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -12,8 +14,9 @@ use super::observation::{listening_ports, sockets_of};
 use super::payload::Payload;
 use super::settings::Settings;
 
-/// The instance's ports, and the network namespaces that have them. All calls block.
+/// The application's ports, and the network namespaces that have them. All functions here block the calling thread.
 pub struct DirectClients {
+    /// The application's processes.
     pids: Vec<u32>,
     /// One process of each namespace but the machine's.
     containers: Vec<u32>,
@@ -23,6 +26,7 @@ pub struct DirectClients {
 }
 
 impl DirectClients {
+    /// Looks up the ports on which the running application listens.
     pub fn find(settings: &Settings, payload: &Payload) -> Self {
         let pids = payload.processes();
         let namespace_of = |pid: u32| fs::read_link(format!("/proc/{pid}/ns/net")).ok();
@@ -55,7 +59,9 @@ impl DirectClients {
             processes.flat_map(|process| sockets_of(&process).collect::<Vec<_>>()).collect();
         let mut all = connections::of_machine().unwrap_or_default();
         all.extend(
-            self.containers.iter().flat_map(|pid| connections::beside(*pid).unwrap_or_default()),
+            self.containers
+                .iter()
+                .flat_map(|pid| connections::in_namespace_of(*pid).unwrap_or_default()),
         );
         let inodes: BTreeMap<_, _> = all.iter().map(|it| ((it.local, it.peer), it.inode)).collect();
         all.retain(|connection| {

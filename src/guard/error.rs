@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use litefs_py_base::text::printable;
 
+/// Why a guard cannot start or go on. Each message is for the user, and most say what to do.
 #[derive(Debug, thiserror::Error)]
 pub enum GuardError {
     #[error(
@@ -39,7 +40,8 @@ pub enum GuardError {
     /// The user has to change the command line or the application's files.
     #[error("{0}")]
     Input(String),
-    /// Each path is absolute, or the name of a volume.
+    /// The application can write to paths that are neither replicated nor local. Each is absolute, or the name of a
+    /// volume.
     #[error("{}", describe_undecided(writer, paths))]
     Undecided { writer: String, paths: BTreeSet<PathBuf> },
     /// The application cannot start on this machine now, but that may change.
@@ -66,12 +68,13 @@ fn describe_undecided(writer: &str, paths: &BTreeSet<PathBuf>) -> String {
 }
 
 impl GuardError {
+    /// Returns a function for `map_err` that gives the message "cannot `what`".
     pub fn system(what: &'static str) -> impl Fn(io::Error) -> Self {
         move |source| Self::System { what, source }
     }
 }
 
-/// The error of an operation on a file.
+/// Returns a function for `map_err` that gives the message "cannot `what` `path`".
 pub fn failed(what: &'static str, path: &Path) -> impl Fn(io::Error) -> GuardError {
     let path = path.to_owned();
     move |source| GuardError::File { what, path: path.clone(), source }

@@ -1,4 +1,5 @@
-//! Finds the gaps in an application's protection: data that a failover would leave behind. All calls block.
+//! Finds the SQLite databases that an application writes outside the replicated mount. Each is a *gap* in its
+//! protection: data that a failover would leave behind. All functions here block the calling thread.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -8,6 +9,7 @@ use std::path::{Path, PathBuf};
 use super::observation::{FileId, written_files};
 use litefs_py_base::SQLITE_MAGIC;
 
+/// Whether the path is a regular file that begins with SQLite's header.
 pub fn is_database(path: &Path) -> bool {
     let mut head = [0; SQLITE_MAGIC.len()];
     path.is_file()
@@ -48,13 +50,13 @@ mod tests {
         drop(create("read.db", SQLITE_MAGIC));
         let _read = File::open(directory.path().join("read.db")).unwrap();
         fs::remove_file(directory.path().join("gone.db")).unwrap();
-        let me = [std::process::id()];
+        let own_pids = [std::process::id()];
         let accepted = [directory.path().join("cache.db")];
-        let mut found = databases_outside(&me, "/proc".as_ref(), &accepted);
+        let mut found = databases_outside(&own_pids, "/proc".as_ref(), &accepted);
         found.retain(|path| path.starts_with(&directory));
         assert_eq!(found, BTreeSet::from([directory.path().join("app.db")]));
         assert!(
-            !databases_outside(&me, directory.path(), &[])
+            !databases_outside(&own_pids, directory.path(), &[])
                 .iter()
                 .any(|it| it.starts_with(&directory))
         );

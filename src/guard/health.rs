@@ -1,4 +1,10 @@
-//! Checks whether the instance is ready for clients.
+//! Health checks: whether the application on this machine, its *instance*, is ready for clients.
+//!
+//! There are two sources, and the guard's monitor combines them. A [`Condition`] is what systemd, Docker and the kernel
+//! say about the instance. A [`Check`] runs the user's [`Probe`]: a TCP connection, an HTTP request or a shell command.
+//!
+//! How strictly a condition is judged depends on the [`Stage`] of the instance, and on what `litefs-py app add` has
+//! *observed* of the application when it was added, such as its ports.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -26,10 +32,13 @@ use litefs_py_mesh::{http, unverified_tls};
 
 const PORT_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The settings of the health check, from the `--health` options.
 #[derive(Debug, Clone)]
 pub struct Health {
     pub probe: Probe,
+    /// The pause between two checks.
     pub interval: Duration,
+    /// How long one check may take.
     pub timeout: Duration,
     /// After this many failed checks in a row, the instance is stopped.
     pub failures_max: u32,
@@ -38,29 +47,32 @@ pub struct Health {
 /// An instance is steady when it has been fully working for this long without an interruption.
 pub const STEADY_TIME: Duration = Duration::from_secs(5);
 
-/// What systemd, Docker and the kernel say about an instance, from the best to the worst. Each text says why it is not up.
+/// What systemd, Docker and the kernel say about an instance, from the best to the worst. Each text says why it is not
+/// up.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Condition {
+    /// It is fully working.
     Up,
-    /// They do not tell, but the instance may well be working.
+    /// Its state cannot be determined, but it may well be working.
     Unknown(String),
     /// It serves clients, but not all of it works as it was observed to.
     Degraded(String),
     /// Somebody is restarting it, so it gets the time of a start. A stop looks the same until it has ended.
     Restarting(String),
-    /// A container of a release on trial has exited, and no other part is still on its way up. Docker has restarted it so
-    /// often, or will not do that.
+    /// A container of a new release has exited, and no other part is still on its way up. The number says how often
+    /// Docker has restarted it, and `None` means that it stays exited.
     Crashed(Option<u32>, String),
+    /// It does not serve clients.
     Down(String),
     /// Somebody has stopped it or a part of it, as a backup does. Other parts may fail because of that.
     Stopped(String),
 }
 
-/// Why the condition of an instance is asked for.
+/// The circumstances in which the [`Condition`] of an instance is determined.
 #[derive(Debug, Clone, Copy)]
-pub struct Inquiry {
+pub struct ConditionQuery {
     pub stage: Stage,
-    /// The user's own check decides whether it is down.
+    /// The user has given a URL or a command as the check, and that decides whether the instance is down.
     pub is_probed: bool,
     /// The Unix time at which the instance was started.
     pub started_ms: u64,
@@ -68,48 +80,54 @@ pub struct Inquiry {
     pub is_active: bool,
 }
 
+/// Where an instance is in its life.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
+    /// It has been started, and has not been ready yet.
     Starting,
-    /// It is the start of a new release, which is ready only when all of it works.
+    /// It is the first start of a new release, which is ready only when all of it works.
     Trial,
     /// It is ready, but not steady yet.
     Proving,
+    /// It is ready, and gets the periodic checks.
     Running,
     /// It was ready, and somebody has stopped or restarted it.
     Returning,
 }
 
 impl Stage {
+    /// Whether the instance is not ready yet, or not ready again.
     pub fn awaits_readiness(self) -> bool {
         matches!(self, Self::Starting | Self::Trial | Self::Returning)
     }
 
     /// Whether a container's own health check has to have passed, and not only not to have failed.
-    pub fn awaits_verdicts(self) -> bool {
+    pub fn awaits_container_checks(self) -> bool {
         matches!(self, Self::Trial | Self::Proving)
     }
 }
 
 impl Condition {
+    /// Returns the worse of the two conditions.
     #[must_use]
     pub fn or_worse(self, other: Self) -> Self {
         self.max(other)
     }
 
-    /// A server that lacks only some of its ports may have been given other settings on purpose.
+    /// Judges the service `name` by whether it is `listening` on its `expected` ports. It is down only if it has no
+    /// port at all, because one that lacks only some may have been given other settings on purpose.
     pub fn of_ports(
         name: &str,
         expected: &BTreeSet<Port>,
         listening: &BTreeSet<Port>,
-        inquiry: Inquiry,
+        query: ConditionQuery,
     ) -> Self {
         let missing: Vec<_> =
             expected.iter().filter(|port| !listening.iter().any(|it| it.replaces(port))).collect();
         let why = format!("{name} does not listen on {}", list(&missing));
         if missing.is_empty() {
             Self::Up
-        } else if listening.is_empty() && !inquiry.is_probed {
+        } else if listening.is_empty() && !query.is_probed {
             Self::Down(why)
         } else {
             Self::Degraded(why)
@@ -117,11 +135,12 @@ impl Condition {
     }
 }
 
-/// A URL or a command may hold a secret anywhere, so no message shows any part of them.
+/// How the health is checked. A URL or a command may hold a secret anywhere, so no message shows any part of them.
 #[derive(Clone)]
 pub enum Probe {
     /// The first port accepts a connection. An instance without ports is always healthy.
     Port,
+    /// A GET request is answered with 2xx, 3xx or 429.
     Url(HealthUrl),
     /// A command of the shell exits with 0.
     Command(OsString),
@@ -133,6 +152,7 @@ impl fmt::Debug for Probe {
     }
 }
 
+/// The parsed URL of `--health`.
 #[derive(Clone)]
 pub struct HealthUrl {
     has_tls: bool,
@@ -140,9 +160,11 @@ pub struct HealthUrl {
     /// `host:port`.
     address: String,
     path: String,
+    /// The value of the `Authorization` header, if the URL has a user.
     authorization: Option<String>,
 }
 
+/// The error for a `--health` value that is no HTTP or HTTPS URL.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "--health takes a URL such as http://127.0.0.1:3001/healthz, with special characters percent-encoded"
@@ -193,7 +215,7 @@ pub async fn first_in_use(addresses: &[SocketAddr]) -> Option<SocketAddr> {
     None
 }
 
-/// The processes of a command. They end when this is dropped.
+/// The process group of a health command. It is killed when this is dropped.
 struct ProcessGroup(Pid);
 
 impl Drop for ProcessGroup {
@@ -208,27 +230,31 @@ impl Drop for ProcessGroup {
     }
 }
 
-/// The addresses from which the checks of a release on trial have connected.
-pub type Checks = tokio::sync::watch::Sender<Vec<SocketAddr>>;
+/// The source addresses of the health checks of a new release. The guard uses them to tell its checks from clients,
+/// which must not reach that release yet.
+pub type ProbeSources = tokio::sync::watch::Sender<Vec<SocketAddr>>;
 
-/// The check of one instance.
+/// One run of the user's probe against an instance.
 pub struct Check<'a> {
-    pub checks: Option<&'a Checks>,
+    /// Collects the source address of the check's connection, if the caller needs that.
+    pub checks: Option<&'a ProbeSources>,
     pub health: &'a Health,
+    /// The addresses on which the application listens (`--to`).
     pub to: &'a [SocketAddr],
-    /// Connections to `to` begin with a header.
+    /// Connections to `to` begin with a header of the PROXY protocol.
     pub proxy_protocol: bool,
     /// The variables that a command gets.
     pub environment: &'a [(&'static str, OsString)],
 }
 
 impl Check<'_> {
+    /// Runs the probe. Fails if the instance is unhealthy, or does not answer within the timeout.
     pub async fn run(&self) -> io::Result<()> {
         let late = |_| io::Error::other(format!("no answer within {:?}", self.health.timeout));
-        tokio::time::timeout(self.health.timeout, self.ask()).await.map_err(late)?
+        tokio::time::timeout(self.health.timeout, self.probe()).await.map_err(late)?
     }
 
-    async fn ask(&self) -> io::Result<()> {
+    async fn probe(&self) -> io::Result<()> {
         match (&self.health.probe, self.to.first()) {
             (Probe::Port, None) => Ok(()),
             (Probe::Port, Some(to)) => self.connect(&to.to_string()).await.map(drop),
@@ -278,6 +304,7 @@ impl Check<'_> {
 }
 
 impl HealthUrl {
+    /// Sends the request over `stream`, and fails unless the status means healthy.
     async fn get(&self, stream: Box<dyn Stream>) -> io::Result<()> {
         let mut request = Request::get(&self.path)
             .header(HOST, &self.address)

@@ -1,4 +1,11 @@
-//! Reports to the node twice a second and after each change, and so gets and renews the grant.
+//! Keeps a guard in contact with the cluster.
+//!
+//! A *guard* supervises an application on one machine. Twice a second, and after each change, it sends a
+//! [`GuardReport`] to its *node* (the local daemon), which asks the Raft leader. The answer says whether this machine
+//! has the *grant*, the permission to run the application, and so renews it for one lease time. A grant's *epoch* is
+//! its serial number.
+//!
+//! [`Heartbeat`] is also how the parts of a guard talk to each other: they change its report, and wait for its renewals.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,7 +27,7 @@ use litefs_py_base::applications::{
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The last answer of the leader.
+/// An answer of the leader to a report. If it names an epoch, it renews that grant.
 #[derive(Debug, Clone)]
 pub struct Renewal {
     pub answer: GuardAnswer,
@@ -30,23 +37,26 @@ pub struct Renewal {
     pub report: GuardReport,
 }
 
+/// The guard's present report and the leader's last answer, with the loops that keep both up to date.
 pub struct Heartbeat {
     pub node: Arc<dyn Node>,
+    /// How long a renewal holds (`--lease`).
     lease: Duration,
-    /// Somebody else fetches the images that this machine lacks.
+    /// Another service fetches the container images that this machine lacks, so a missing one needs no action.
     fetches_images: bool,
-    /// Each change is sent at once.
+    /// What the guard tells the leader. Each change is sent at once.
     pub report: watch::Sender<GuardReport>,
+    /// The leader's last answer. It is `None` until the first one.
     pub renewal: watch::Sender<Option<Renewal>>,
     /// A port of the application that still answered after its instance was killed.
-    pub survivor: watch::Sender<Option<SocketAddr>>,
-    /// What somebody has done to the instance, and what the guard has undone.
-    pub refusal: watch::Sender<Option<String>>,
-    /// The application has changed in the log.
+    pub surviving_port: watch::Sender<Option<SocketAddr>>,
+    /// A change of the instance's containers that the supervisor has undone, until the inspector takes it for its report.
+    pub undone_change: watch::Sender<Option<String>>,
+    /// Wakes the report loop when the application's status has changed in the Raft log.
     changed: Notify,
 }
 
-/// Makes a text fit into a report.
+/// Makes a text fit into a report: it replaces control characters by spaces, and cuts off what is too long.
 pub fn one_line(text: &str) -> String {
     let mut line = text.replace(char::is_control, " ");
     line.truncate(line.floor_char_boundary(TEXT_BYTES_MAX));
@@ -63,17 +73,19 @@ impl Heartbeat {
             fetches_images: settings.mode.policy().fetches_images,
             report,
             renewal,
-            survivor: watch::Sender::new(None),
-            refusal: watch::Sender::new(None),
+            surviving_port: watch::Sender::new(None),
+            undone_change: watch::Sender::new(None),
             changed: Notify::new(),
         }
     }
 
+    /// Reports the state of the instance, the application's processes on this machine.
     pub fn set_instance(&self, instance: InstanceReport) {
         self.report.send_modify(|report| report.instance = instance);
     }
 
-    /// While there is an obstacle, the guard stays out of the application's list of guards.
+    /// Reports why the application could not start on this machine, or with `None` that it could. While there is such
+    /// an obstacle, the report has `is_leaving`, so the leader does not count this machine as a standby.
     pub fn set_obstacle(&self, error: Option<&GuardError>) {
         let obstacle = error.map(|why| match why {
             GuardError::MissingImage(image) if self.fetches_images => one_line(&format!(
@@ -81,7 +93,7 @@ impl Heartbeat {
             )),
             other => one_line(&other.to_string()),
         });
-        self.note(|findings| {
+        self.update_findings(|findings| {
             findings.is_fetching =
                 self.fetches_images && matches!(error, Some(GuardError::MissingImage(_)));
         });
@@ -100,8 +112,8 @@ impl Heartbeat {
         });
     }
 
-    /// Changes what the guard reports as its findings.
-    pub fn note(&self, change: impl FnOnce(&mut GuardFindings)) {
+    /// Changes the findings in the report. The report is sent early only if they differ afterwards.
+    pub fn update_findings(&self, change: impl FnOnce(&mut GuardFindings)) {
         self.report.send_if_modified(|report| {
             let findings = report.findings.get_or_insert_default();
             let before = findings.clone();
@@ -110,8 +122,8 @@ impl Heartbeat {
         });
     }
 
-    /// The time of [`since_boot`] until which this machine is the active one. Returns `None` unless the guard is using a
-    /// grant that makes it so.
+    /// The time of [`since_boot`] until which this is the *active* machine, which has the floating address and the
+    /// services that run only once. Returns `None` unless the guard is using a grant that makes it so.
     pub fn active_until(&self) -> Option<Duration> {
         let (report, renewal) = (self.report.borrow(), self.renewal.borrow());
         let Renewal { answer, until, .. } = renewal.as_ref()?;
@@ -119,12 +131,12 @@ impl Heartbeat {
         (is_in_use && (answer.is_active || !report.every_machine)).then_some(*until)
     }
 
-    /// Whether the leader's last answer says this.
-    pub fn was_told(&self, is_so: impl FnOnce(&GuardAnswer) -> bool) -> bool {
+    /// Whether `is_so` holds for the leader's last answer. It is false before the first answer.
+    pub fn last_answer_says(&self, is_so: impl FnOnce(&GuardAnswer) -> bool) -> bool {
         self.renewal.borrow().as_ref().is_some_and(|renewal| is_so(&renewal.answer))
     }
 
-    /// Waits for a renewal for which `is_wanted` returns true.
+    /// Waits for a renewal for which `is_wanted` returns true. That may be the present one.
     pub async fn until(&self, is_wanted: impl Fn(&Renewal) -> bool) -> Renewal {
         let mut renewals = self.renewal.subscribe();
         loop {
@@ -137,13 +149,13 @@ impl Heartbeat {
         }
     }
 
-    /// Returns only if the node refuses this guard.
-    pub async fn beat(&self) -> GuardError {
+    /// Sends the reports, and publishes each answer as a renewal. Returns only if the node refuses this guard.
+    pub async fn send_reports(&self) -> GuardError {
         let mut reports = self.report.subscribe();
         let mut is_failing = false;
         loop {
             let report = reports.borrow_and_update().clone();
-            // Rule 57: the lease counts from the moment of sending, because the answer may be delayed for any time.
+            // The lease counts from the moment of sending, because the answer may be delayed for any time.
             let sent = since_boot();
             let pause = match self.node.report(&report).await {
                 Ok(answer) => {
@@ -170,8 +182,8 @@ impl Heartbeat {
         }
     }
 
-    /// Follows the application in the node's log, for the forwarder and for a prompt report. `own_node` is that node's
-    /// name.
+    /// Follows the application's status in the Raft log, and never returns. After each change, it tells the forwarder
+    /// which other machines have an instance, and triggers a report. `own_node` is the name of this machine's node.
     pub async fn follow(&self, own_node: &str, forwarder: &Forwarder) -> GuardError {
         self.until(|_| true).await;
         let mut index = 0;

@@ -1,5 +1,14 @@
-//! Keeps looking for what the cluster should know about this machine: an obstacle to a start, and gaps in the
-//! application's protection.
+//! Checks every few seconds whether this machine could run the application, and whether a failover would lose anything.
+//!
+//! The *guard*, which supervises the application on this machine, runs one [`Inspector`] for its whole life, with or
+//! without an *instance* (the running application). The inspector puts two kinds of findings into the guard's reports:
+//!
+//! - An *obstacle* is a reason why the application could not start here, such as a missing device or an older image. A
+//!   machine with one is no *standby*, so the leader does not move the application to it.
+//! - A *gap* is something that a failover would lose or that the guard does not control, such as a database outside the
+//!   replicated mount. It is only reported.
+//!
+//! The supervisor also calls [`check_start`] right before each start.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -9,9 +18,9 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::address::{FloatingAddress, Vacancy};
+use super::address::{AddressConflict, FloatingAddress};
 use super::blocking;
-use super::compose::Retire;
+use super::compose::RetireScope;
 use super::compose::frozen;
 use super::compose::images;
 use super::error::GuardError;
@@ -26,9 +35,10 @@ use super::{app_version, needs, owners, programs};
 use litefs_py_base::applications::{GAPS_MAX, InstanceReport};
 use litefs_py_mesh::client_source::DroppedClients;
 
+/// The pause between two inspections.
 const INTERVAL: Duration = Duration::from_secs(10);
 
-/// A machine that is no standby looks again this soon.
+/// The pause between two inspections while there is an obstacle.
 const INTERVAL_WITH_OBSTACLE: Duration = Duration::from_secs(3);
 
 /// A check that takes longer may be waiting for a share that is gone.
@@ -40,19 +50,21 @@ const PORT_LINGER_TIME: Duration = Duration::from_secs(10);
 /// After a change of the instance, the next inspection comes this soon.
 const DELAY_AFTER_CHANGE: Duration = Duration::from_secs(1);
 
-/// An application may take this long to write its first file.
+/// The application's directory is reported as empty if it has no file this long after the instance became ready.
 const EMPTY_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// What the guard had to undo is reported for this long, so that an alert fires.
 const REFUSAL_REPORT_TIME: Duration = Duration::from_mins(20);
 
+/// What the application needs of a machine, by its Compose files and by what `app add` has seen of it.
 fn all_needs(settings: &Settings, payload: &Payload) -> Vec<needs::Need> {
     let mut all = payload.needs_of_files(settings);
     needs::merge(&mut all, payload.mode.observation().map_or(&[], |observed| &observed.needs));
     all
 }
 
-/// Fails if the application could not start here now, and repairs what it can. Returns the images of a project.
+/// Fails if the application could not start here now, because something is missing or older than what has run on the
+/// data. It repairs what it can. Returns the images of a Compose project, and none for other applications.
 pub async fn check_start(
     settings: &Settings,
     payload: &Payload,
@@ -72,15 +84,16 @@ pub async fn check_start(
         app_version::check(&own).and_then(|()| programs::check(&own))
     })
     .await?;
-    let Some(data) = settings.data_with_images().filter(|_| !found.is_empty() && !settings.rolls())
-    else {
-        return Ok(found);
+    let data = match settings.data_with_images() {
+        Some(data) if !found.is_empty() && !settings.rolls() => data,
+        _ => return Ok(found),
     };
     blocking::check("check the images", move || images::check_age(&found, &data).map(|()| found))
         .await
 }
 
-/// Describes a file of the user's project that has changed since the containers got their copy of it. Blocks.
+/// An added Compose project runs from a copy of its directory. This describes the first file that the user has changed
+/// in the original since the copy was made, if there is one. This call blocks.
 fn changed_copy(payload: &Payload) -> Option<String> {
     let directories: Vec<_> = payload.project()?.directories().collect();
     let [copy, own] = directories[..] else { return None };
@@ -91,22 +104,45 @@ fn changed_copy(payload: &Payload) -> Option<String> {
     ))
 }
 
+/// An instance that is ready for clients.
+#[derive(Clone, Copy)]
+struct ReadyInstance {
+    /// The number of the grant under which it runs.
+    epoch: u64,
+    since: Instant,
+}
+
+/// Something that somebody did to the application's containers, and that the guard has undone.
+struct UndoneChange {
+    description: String,
+    at: Instant,
+}
+
+/// The periodic inspection of this machine, with what it remembers from one round to the next.
 pub struct Inspector<'a> {
     settings: &'a Arc<Settings>,
+    /// The command, the units or the Compose project.
     payload: &'a Arc<Payload>,
+    /// Has the guard's report, which the inspector reads and changes.
     heartbeat: &'a Heartbeat,
     address: Option<&'a FloatingAddress>,
+    /// The networks whose clients a firewall keeps from reaching the instance from their own addresses. They become a
+    /// note.
     dropped_clients: &'a DroppedClients,
-    vacancy: Vacancy,
-    /// The epoch of the instance that is ready, and since when.
-    ready: Option<(u64, Instant)>,
+    /// Whether a machine outside the application uses its floating address.
+    address_conflict: AddressConflict,
+    /// The instance on this machine, while it is ready.
+    ready: Option<ReadyInstance>,
+    /// The data that the instance has outside the mount.
     left_behind: LeftBehind,
+    /// The application's directory has been found to have files, so it is not checked again.
     has_seen_files: bool,
-    /// What the guard has last had to undo, and when.
-    refusal: Option<(String, Instant)>,
+    /// What the guard has last had to undo, for as long as that is reported.
+    undone: Option<UndoneChange>,
     /// When this machine last had an instance.
     last_instance: Option<Instant>,
-    /// It has set its own files aside, and has made a container of each image.
+    /// The steps that are needed only once are done: the machine's own copies of the data are set aside, and each image
+    /// has been tried with a container.
     is_prepared: bool,
 }
 
@@ -124,16 +160,18 @@ impl<'a> Inspector<'a> {
             heartbeat,
             address,
             dropped_clients,
-            vacancy: Vacancy::default(),
+            address_conflict: AddressConflict::default(),
             ready: None,
             left_behind: LeftBehind::new(),
             has_seen_files: false,
-            refusal: None,
+            undone: None,
             last_instance: None,
             is_prepared: false,
         }
     }
 
+    /// Inspects the machine again and again, and reports the findings. A change of the instance brings the next round
+    /// forward.
     pub async fn run(mut self) -> Infallible {
         let mut reports = self.heartbeat.report.subscribe();
         loop {
@@ -150,6 +188,7 @@ impl<'a> Inspector<'a> {
         }
     }
 
+    /// Runs one inspection, and returns its obstacle. If it hangs, that itself is reported as an obstacle until it ends.
     async fn find_obstacle(&mut self, instance: &InstanceReport) -> Option<GuardError> {
         let heartbeat = self.heartbeat;
         let mut inspection = pin!(self.inspect(instance));
@@ -162,13 +201,15 @@ impl<'a> Inspector<'a> {
         inspection.await.err()
     }
 
-    /// Rule 124: fails if the machine lacks something, so that this does not turn out only at a failover.
+    /// Fails if the machine lacks something, so that this does not turn out only at a failover. It also stops
+    /// containers that were started without the guard, and records the software with which the instance runs.
     async fn inspect(&mut self, instance: &InstanceReport) -> Result<(), GuardError> {
         let payload = self.payload;
         let is_active = matches!(instance, InstanceReport::Running { .. });
         if let Some(project) = payload.project() {
-            let stopped =
-                project.retire_unguarded(Retire::Running, payload.installation.is_some()).await?;
+            let stopped = project
+                .retire_unguarded(RetireScope::Running, payload.installation.is_some())
+                .await?;
             if !stopped.is_empty() {
                 let text = format!(
                     "Compose has started {} without the guard, which has stopped that",
@@ -179,13 +220,13 @@ impl<'a> Inspector<'a> {
                 } else {
                     "; see what it wrote to the local disk"
                 };
-                self.refusal = Some((text + advice, Instant::now()));
+                self.undone = Some(UndoneChange { description: text + advice, at: Instant::now() });
             }
         }
         if !self.is_prepared {
             payload.take_usual_paths().await?;
-            if let Some(project) =
-                payload.project().filter(|_| payload.mode.policy().replaces_original)
+            if let Some(project) = payload.project()
+                && payload.mode.policy().replaces_original
             {
                 project.check_usable().await?;
             }
@@ -193,12 +234,14 @@ impl<'a> Inspector<'a> {
         }
         check_start(self.settings, payload).await?;
         if let Some(address) = self.address {
-            self.vacancy.check(address, self.settings, &*self.heartbeat.node).await?;
+            self.address_conflict.check(address, self.settings, &*self.heartbeat.node).await?;
         }
         let data = self.settings.data();
         let payload = Arc::clone(payload);
         let settings = Arc::clone(self.settings);
         let is_ready = matches!(instance, InstanceReport::Running { is_ready: true, .. });
+        // A machine with an instance records its software in the application's directory. A standby compares its own
+        // with that record, and may return a note for the user.
         let compare = move || {
             // An instance among several records its software only at its start, or they would overwrite each other's.
             if settings.every_machine && is_active {
@@ -223,7 +266,8 @@ impl<'a> Inspector<'a> {
         let note = blocking::check("compare the settings", compare).await?;
         let notes = note.into_iter().chain(self.dropped_clients.note());
         let notes: Vec<_> = notes.map(|it| one_line(&it)).collect();
-        self.heartbeat.note(|findings| findings.notes.clone_from(&notes));
+        self.heartbeat.update_findings(|findings| findings.notes.clone_from(&notes));
+        // The application's ports have to be free, unless this machine's own instance has them or has just had them.
         let is_unused = self.last_instance.is_none_or(|at| at.elapsed() > PORT_LINGER_TIME);
         let mut ports = all_needs(self.settings, self.payload);
         ports.retain(|need| need.is_used_by_instance() && is_unused && !is_active);
@@ -236,35 +280,40 @@ impl<'a> Inspector<'a> {
         checked
     }
 
+    /// Returns a sentence for the user about each gap.
     async fn find_gaps(&mut self, instance: &InstanceReport) -> Vec<String> {
         let mut gaps = Vec::from_iter(self.payload.confinement.gap());
-        if let Some(why) = self.heartbeat.refusal.send_replace(None) {
-            self.refusal = Some((format!("{why}, which the guard has undone"), Instant::now()));
+        if let Some(why) = self.heartbeat.undone_change.send_replace(None) {
+            let description = format!("{why}, which the guard has undone");
+            self.undone = Some(UndoneChange { description, at: Instant::now() });
         }
-        self.refusal.take_if(|(_, at)| at.elapsed() > REFUSAL_REPORT_TIME);
-        gaps.extend(self.refusal.iter().map(|(why, _)| why.clone()));
+        self.undone.take_if(|change| change.at.elapsed() > REFUSAL_REPORT_TIME);
+        gaps.extend(self.undone.iter().map(|change| change.description.clone()));
         let payload = Arc::clone(self.payload);
         gaps.extend(spawn_blocking(move || changed_copy(&payload)).await.unwrap_or_default());
-        let survivor = *self.heartbeat.survivor.borrow();
+        let survivor = *self.heartbeat.surviving_port.borrow();
         if let Some(port) = first_in_use(survivor.as_slice()).await {
             gaps.push(format!(
                 "{port} still answers after the application was killed; stop what listens there"
             ));
         } else {
-            self.heartbeat.survivor.send_modify(|now| _ = now.take_if(|it| Some(*it) == survivor));
+            self.heartbeat
+                .surviving_port
+                .send_modify(|now| _ = now.take_if(|it| Some(*it) == survivor));
         }
         let epoch = match instance {
             InstanceReport::Running { epoch, is_ready: true } => Some(*epoch),
             _ => None,
         };
-        if self.ready.map(|(known, _)| known) != epoch {
-            self.ready = epoch.map(|epoch| (epoch, Instant::now()));
+        if self.ready.map(|known| known.epoch) != epoch {
+            self.ready = epoch.map(|epoch| ReadyInstance { epoch, since: Instant::now() });
             self.left_behind = LeftBehind::new();
-            self.heartbeat.note(|findings| findings.left_behind.clear());
+            self.heartbeat.update_findings(|findings| findings.left_behind.clear());
         }
-        let Some((_, ready_since)) = self.ready else { return gaps };
-        if let Some(address) = self.address.filter(|_| self.heartbeat.active_until().is_some())
-            && let Ok(Some(rival)) = address.lasting_rival().await
+        let Some(ReadyInstance { since: ready_since, .. }) = self.ready else { return gaps };
+        if let Some(address) = self.address
+            && self.heartbeat.active_until().is_some()
+            && let Ok(Some(rival)) = address.find_lasting_conflict().await
         {
             gaps.push(format!(
                 "the machine {rival} has its address {} too, and gets some of its clients; take it away there",
@@ -275,6 +324,7 @@ impl<'a> Inspector<'a> {
         let payload = Arc::clone(self.payload);
         let is_due = !self.has_seen_files && ready_since.elapsed() >= EMPTY_TIME_MAX;
         let look = move || {
+            // The guard's own files in the application's directory do not count as data.
             let records = [
                 images::RECORD_FILE,
                 owners::RECORD_FILE,
@@ -292,7 +342,7 @@ impl<'a> Inspector<'a> {
         self.has_seen_files |= is_due && !is_empty;
         let left = self.left_behind.look(self.settings, self.payload).await;
         let paths = left.iter().map(|(path, _)| one_line(&path.to_string_lossy())).collect();
-        self.heartbeat.note(|findings| findings.left_behind = paths);
+        self.heartbeat.update_findings(|findings| findings.left_behind = paths);
         gaps.extend(left.into_iter().map(|(_, report)| report));
         gaps.extend(is_empty.then(|| {
             format!(
@@ -303,6 +353,7 @@ impl<'a> Inspector<'a> {
         gaps
     }
 
+    /// Puts the gaps into the guard's report, and logs those that are new.
     fn report(&self, gaps: Vec<String>) {
         let gaps: Vec<_> = gaps.into_iter().take(GAPS_MAX).map(|gap| one_line(&gap)).collect();
         self.heartbeat.report.send_if_modified(|report| {

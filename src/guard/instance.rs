@@ -1,4 +1,9 @@
-//! One run of the application on this machine, as the guard controls it through its [watchdog](super::watchdog).
+//! The guard's handle on an *instance*, which is one run of the application on this machine.
+//!
+//! The *guard* (the supervising process) does not start the application itself. It spawns a [watchdog](super::watchdog)
+//! process, which starts it, and kills it when the machine's *grant* (its lease for running the application) expires.
+//! [`Instance`] is the guard's end of the socket to that watchdog: it sends deadlines and other orders, and collects
+//! the watchdog's events. The free functions prepare the machine before a start.
 
 use std::ffi::OsString;
 use std::io;
@@ -25,22 +30,26 @@ use super::processes::{MARKER_VARIABLE, kill_marked};
 use super::programs;
 use super::settings::Settings;
 use super::tool::{NOT_INHERITED, OWN_PROGRAM};
-use super::watchdog::{ACTIVATE, News, ORDER_MAX, TERMINATE, Task};
+use super::watchdog::{ACTIVATE, ORDER_MAX, TERMINATE, Task, WatchdogEvent};
 use litefs_py_base::applications::EXEC_SOCKET;
 
+/// A running watchdog with the application below it. Dropping this makes the watchdog kill the application.
 pub struct Instance {
-    /// Writing to it needs no runtime, and never blocks.
+    /// The socket to the watchdog. Writing to it needs no runtime, and never blocks.
     orders: std::os::unix::net::UnixStream,
+    /// How the instance has ended. It is `None` until the watchdog says so.
     end: watch::Receiver<Option<String>>,
     progress: Arc<Progress>,
-    /// The watchdog has been told that this machine is the active one.
-    is_told_active: AtomicBool,
+    /// The watchdog already knows that this machine is the active one.
+    has_sent_activate: AtomicBool,
+    /// The last write that the instance's sandbox has refused.
     pub refusal: LastRefusal,
 }
 
-/// What the watchdog has told so far.
+/// What the watchdog has reported so far.
 #[derive(Default)]
 struct Progress {
+    /// It is notified when the watchdog is about to start the application.
     starting: Notify,
     /// The services that run only on the active machine have been started.
     is_active: AtomicBool,
@@ -48,11 +57,12 @@ struct Progress {
     has_succeeded: AtomicBool,
 }
 
+/// The value of [`MARKER_VARIABLE`], which identifies the processes of this application on this node.
 fn marker(settings: &Settings) -> String {
     format!("{}/{}/{}:{}", settings.cluster, settings.node, settings.name, settings.mount.display())
 }
 
-/// The variables of the instance and of its health command.
+/// The environment variables of the instance and of its health command. `epoch` is the number of the grant.
 pub fn environment(settings: &Settings, epoch: u64) -> [(&'static str, OsString); 5] {
     [
         (MARKER_VARIABLE, marker(settings).into()),
@@ -63,7 +73,8 @@ pub fn environment(settings: &Settings, epoch: u64) -> [(&'static str, OsString)
     ]
 }
 
-/// Ends what the last guard of an application has left outside its own processes. Blocks.
+/// Kills the units or containers that the last guard of an application has left, and unmounts their data. This call
+/// blocks.
 pub fn clean_up(application: &str) -> io::Result<()> {
     if let Some(payload) = Payload::installed(application)? {
         payload.kill();
@@ -71,8 +82,8 @@ pub fn clean_up(application: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Rule 56: ends whatever an earlier guard on this machine has left running, which would otherwise write under the next
-/// grant. Blocks.
+/// Kills whatever an earlier guard on this machine has left running, which would otherwise write under the next grant.
+/// This call blocks.
 pub fn kill_leftovers(settings: &Settings) {
     kill_marked(&marker(settings));
     // On a shared machine, what is installed under this name belongs to another cluster.
@@ -82,7 +93,8 @@ pub fn kill_leftovers(settings: &Settings) {
     }
 }
 
-/// Blocks.
+/// Prepares the application's directory on the mount for a start, and records there which version runs on it. This call
+/// blocks.
 pub fn make_directory(settings: &Settings, payload: &Payload) -> io::Result<()> {
     // Otherwise the instance would begin with an empty directory on the local disk.
     if !is_mounted(&settings.mount) {
@@ -99,7 +111,8 @@ pub fn make_directory(settings: &Settings, payload: &Payload) -> io::Result<()> 
 }
 
 impl Instance {
-    /// `open_files`: the limit that the guard had before it raised its own.
+    /// Spawns a watchdog that runs `task` under the grant `epoch`, until the time since boot `deadline`. `open_files`
+    /// is the limit of open files that the guard had before it raised its own.
     pub fn start(
         settings: &Settings,
         payload: &Payload,
@@ -117,7 +130,7 @@ impl Instance {
             orders: ours.try_clone()?,
             end,
             progress: Arc::clone(&progress),
-            is_told_active: is_active.into(),
+            has_sent_activate: is_active.into(),
             refusal: LastRefusal::default(),
         };
         tokio::spawn(listen(
@@ -138,7 +151,7 @@ impl Instance {
         for path in payload.confinement.writable().into_iter().flat_map(Writable::all) {
             command.arg("--writable").arg(path);
         }
-        if let Some(isolation) = Isolation::of(settings) {
+        if let Some(isolation) = Isolation::from_settings(settings) {
             command.arg("--isolation").arg(serde_json::to_string(&isolation)?);
         }
         match &payload.kind {
@@ -149,22 +162,25 @@ impl Instance {
             command.env_remove(variable);
         }
         command.envs(environment(settings, epoch)).stdin(OwnedFd::from(theirs)).process_group(0);
-        // `kill` reaps it.
+        // The supervisor reaps the watchdog when it kills the guard's descendants.
         command.spawn().map(|_| instance)
     }
 
-    /// The watchdog kills the instance at this time of [`since_boot`](super::clock::since_boot).
+    /// Tells the watchdog to kill the instance at this time of [`since_boot`](super::clock::since_boot), in place of
+    /// the earlier deadline.
     pub fn run_until(&self, deadline: Duration) {
         self.order(u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX).max(ORDER_MAX + 1));
     }
 
+    /// Asks the instance to stop gracefully.
     pub fn terminate(&self) {
         self.order(TERMINATE);
     }
 
-    /// Has the services started that run only on the active machine. A further call does nothing.
+    /// Tells the watchdog to start the services that run only on the active machine (`--once`). A further call does
+    /// nothing.
     pub fn activate(&self) {
-        if !self.is_told_active.swap(true, Ordering::Relaxed) {
+        if !self.has_sent_activate.swap(true, Ordering::Relaxed) {
             self.order(ACTIVATE);
         }
     }
@@ -184,6 +200,7 @@ impl Instance {
         self.order(signal.as_raw().unsigned_abs().into());
     }
 
+    /// Sends one order of the watchdog's protocol.
     fn order(&self, order: u64) {
         // It fails if the watchdog has ended or is frozen. In both cases, the guard kills the instance by itself.
         let _ = io::Write::write(&mut &self.orders, &order.to_be_bytes());
@@ -210,7 +227,7 @@ impl Drop for Instance {
     }
 }
 
-/// Returns when the watchdog has told the end of the instance, or is gone.
+/// Records the events of the watchdog. Returns when that has reported the end of the instance, or is gone.
 async fn listen(
     watchdog: UnixStream,
     progress: Arc<Progress>,
@@ -220,12 +237,12 @@ async fn listen(
     let mut lines = BufReader::new(watchdog).lines();
     while let Ok(Some(line)) = lines.next_line().await {
         match serde_json::from_str(&line) {
-            Ok(News::Starting) => progress.starting.notify_one(),
-            Ok(News::Activated) => progress.is_active.store(true, Ordering::Relaxed),
-            Ok(News::Succeeded) => progress.has_succeeded.store(true, Ordering::Relaxed),
-            Ok(News::Refused(what)) => refusal.set(what),
-            Ok(News::Unwatched(note)) => tracing::warn!("{note}"),
-            Ok(News::Ended(how)) => {
+            Ok(WatchdogEvent::Starting) => progress.starting.notify_one(),
+            Ok(WatchdogEvent::Activated) => progress.is_active.store(true, Ordering::Relaxed),
+            Ok(WatchdogEvent::Succeeded) => progress.has_succeeded.store(true, Ordering::Relaxed),
+            Ok(WatchdogEvent::Refused(what)) => refusal.set(what),
+            Ok(WatchdogEvent::Unwatched(note)) => tracing::warn!("{note}"),
+            Ok(WatchdogEvent::Ended(how)) => {
                 end.send_replace(Some(how));
                 return;
             }

@@ -1,4 +1,10 @@
-//! Rule 167: keeps looking for data that an instance has outside the mount, so that no planned move loses it.
+//! Keeps looking for data that a running application has outside the replicated mount, which a failover would leave
+//! behind.
+//!
+//! The guard's inspector calls [`LeftBehind::look`] every few seconds while the application is ready, and reports the
+//! paths to the leader, which refuses a planned move while there are any. It looks for open databases, for files in the
+//! containers' writable layers, and for files in the few local directories that a service or a command can still write.
+//! Paths that the user has accepted with `--local` do not count.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -22,20 +28,24 @@ use litefs_py_base::applications::GAPS_MAX;
 /// The pause between two looks at the disk is at least this many times as long as a look, so many files cost little.
 const PAUSE_FACTOR: u32 = 20;
 
-/// What is reported about each path.
+/// The sentence for the user about each path.
 type Reports = BTreeMap<PathBuf, String>;
 
-/// The findings about one instance.
+/// The data outside the mount that has been found for one run of the application.
 pub struct LeftBehind {
-    /// When the instance was first seen to be ready.
+    /// When the application was first seen to be ready.
     ready: SystemTime,
-    /// They stay until the instance ends, because many programs open their database only for a request.
+    /// The databases that it has had open. They stay in the findings, because many programs open theirs only for a
+    /// request.
     databases: Reports,
+    /// The directories with other data, as of the last search.
     directories: Reports,
+    /// The directories are not searched again before this time.
     next_look: Instant,
 }
 
-/// Blocks.
+/// Finds the directories with data in the writable layers of a project's containers. Returns `None` if a layer cannot
+/// be read. This call blocks.
 fn in_containers(started: &Started, payload: &Payload, ready: SystemTime) -> Option<Reports> {
     let mut reports = Reports::new();
     for container in started.running() {
@@ -50,9 +60,9 @@ fn in_containers(started: &Started, payload: &Payload, ready: SystemTime) -> Opt
     Some(reports)
 }
 
-/// Blocks.
+/// Finds the local directories in which a service or a command keeps data. This call blocks.
 fn on_machine(settings: &Settings, payload: &Payload) -> Reports {
-    // A clone has directories of its own, and the user of a guard without root has many other programs.
+    // A test clone has directories of its own, and the user of a guard without root has many other programs.
     if settings.mode.origin().is_some() || settings.shares_machine || !geteuid().is_root() {
         return Reports::new();
     }
@@ -71,6 +81,7 @@ fn on_machine(settings: &Settings, payload: &Payload) -> Reports {
 }
 
 impl LeftBehind {
+    /// Begins with no findings. Call it when the application has become ready.
     pub fn new() -> Self {
         Self {
             ready: SystemTime::now(),
@@ -80,7 +91,8 @@ impl LeftBehind {
         }
     }
 
-    /// Returns each path with its report. While Docker does not answer, the last findings stay.
+    /// Updates the findings, and returns each path with its sentence. While Docker does not answer, the last findings
+    /// stay.
     pub async fn look(
         &mut self,
         settings: &Arc<Settings>,

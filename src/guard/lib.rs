@@ -1,32 +1,43 @@
-//! The guard, `litefs-py run`: it runs an application on this machine for as long as the cluster grants that.
+//! The *guard* (`litefs-py run`) is the process that supervises one application on one machine. Every machine has a
+//! guard, but the application must normally run on only one of them. The cluster's leader chooses that machine by
+//! giving it a *grant*: a numbered permission that expires unless it is renewed. The number is the grant's *epoch*, and
+//! the application's processes on one machine are an *instance*. A machine that could take over is a *standby*.
 //!
-//! After the checks of [`preflight`], the main loop in [`run`](mod@run) serves one grant after the other.
-//! [`heartbeat`] reports to the node, and so gets and renews the grant. [`supervisor`] starts and stops the instance,
-//! and holds the floating [`address`], while a [`monitor`] checks its [`health`]. The instance runs below a [`watchdog`], a
-//! second process that kills it if the guard dies or freezes. [`forwarder`] forwards the connections of clients to wherever
-//! the instance runs. The ports belong to the [`station`], which outlasts a definition, and [`holding`] keeps all
-//! other clients from an instance that is on trial. A stop waits for open requests, with the help of [`drain`]. The watchdog also lets root [`exec`] a command in what is [`running`].
+//! # Running the application
 //!
-//! The [`payload`] is a command, some [`systemd`] units or a [`compose`] project, with the [`places`] where it keeps its
-//! data. Those appear at their [`usual_paths`], and belong to the same [`owners`] on each machine. Its
-//! [`confinement`] keeps it from writing elsewhere. The [`inspector`] reports
-//! which [`needs`] the machine does not meet, and what a failover would lose. The crate `applications` defines an
-//! application for all machines, with its [`options`] and an [`observation`] of how it ran. The [`mode`] says whether a guard
-//! has such a definition.
+//! - [`run`](mod@run) is the main loop. It checks the [`settings`], and then serves one grant after the other.
+//! - [`heartbeat`] reports to the [`Node`], the litefs-py daemon on this machine, and so gets and renews the grant.
+//! - [`supervisor`] starts and stops the [`instance`] during one grant, while a [`monitor`] checks its [`health`].
+//! - [`watchdog`] is a second process above the instance, which kills it when the grant expires, even if the guard is
+//!   dead or frozen. It also lets root [`exec`] a command inside the [`running`] instance.
+//! - [`inspector`] keeps checking that the machine has what the application [`needs`], including a version
+//!   ([`app_version`], [`programs`]) that is not older than the data, and reports what a failover would leave behind
+//!   ([`left_behind`], [`survey`]).
 //!
-//! A [`survey`] finds where else it keeps something, and the guard reports what would be [`left_behind`]. A standby has the
-//! same [`parents`] above the usual paths, and the same [`programs`].
+//! # Clients
 //!
-//! An application may also run on every machine at once. Each guard then has a grant, which it keeps while its definition is
-//! [replaced](replacement), and the first instance of a release follows its [`release_command`]. Each start checks
+//! - [`address`] manages the floating IP address, which follows the application from machine to machine.
+//! - [`forwarder`] accepts TCP connections on every machine and relays them to the instance. Its ports belong to the
+//!   [`GuardProcess`], so they stay open during an update.
+//! - [`holding`] keeps all clients from a new release until it has passed its first health check. Before a planned
+//!   stop, [`drain`] finds the requests that are still open.
+//!
+//! # The application and its data
+//!
+//! - The [`payload`] is what the guard runs: a command, some [`systemd`] units or a Docker [`compose`] project.
+//! - Its [`places`] are the directories that are kept on the replicated mount. They are bind-mounted at their
+//!   [`usual_paths`], and have the same [`owners`] and [`parents`] on each machine. [`confinement`] keeps the
+//!   application from writing anywhere else.
+//! - `litefs-py app add` (the crate `applications`) stores a *definition* of the application for all machines, with its
+//!   [`options`] and an [`observation`] of how it ran. The [`mode`] says whether a guard has such a definition.
+//! - A *clone* is a copy for tests. It runs beside its original, in [`isolation`].
+//!
+//! With `--every-machine`, all machines have a grant and an instance at once. A guard then keeps its grant while its
+//! definition is replaced, the first instance of a release waits for the [`release_command`], and each start checks
 //! that [`sharing`] the directory does no harm.
 //!
-//! A clone runs beside its original, in [`isolation`].
-//!
-//! The guard decides nothing about data. The log refuses the writes of an instance that has lost its grant, whatever
-//! the guard does (one-instance).
-//!
-//! It reaches its node through the trait [`Node`], which `cli` implements.
+//! The safety of the data does not depend on the guard. The Raft log refuses the writes of an instance that has lost
+//! its grant, whatever the guard does (the promise `one-instance`: only one instance at a time can write).
 
 pub mod accounts;
 pub mod address;
@@ -41,6 +52,7 @@ pub mod error;
 pub mod exec;
 mod forwarder;
 pub mod gaps;
+mod guard_process;
 pub mod health;
 mod heartbeat;
 pub mod holding;
@@ -55,25 +67,20 @@ pub mod needs;
 mod node;
 pub mod observation;
 pub mod options;
-mod output_gate;
 pub mod owners;
 pub mod parents;
 pub mod paths;
 pub mod payload;
 pub mod places;
-mod preflight;
 mod processes;
 pub mod programs;
-mod proof;
 mod release_command;
-mod replacement;
 mod restarts;
 mod run;
 mod running;
 pub mod settings;
 pub mod sharing;
 mod signals;
-mod station;
 mod supervisor;
 pub mod survey;
 pub mod systemd;
@@ -84,8 +91,9 @@ mod watchdog;
 
 pub use accounts::User;
 pub use address::address_bits;
-pub use confinement::launch::Launch;
+pub use confinement::Launch;
 pub use error::GuardError;
+pub use guard_process::Station;
 pub use health::STEADY_TIME;
 pub use heartbeat::one_line;
 pub use instance::clean_up;
@@ -98,12 +106,10 @@ pub use options::{Arity, OptionTexts, Options, OptionsError};
 pub use paths::is_mounted;
 pub use payload::{Kind, Payload};
 pub use places::{Choices, Place, belongs_to_the_machine, normalize};
-pub use preflight::check_address;
 pub use release_command::ReleaseCommand;
-pub use run::{Departure, run};
+pub use run::{Departure, check_address, run};
 pub use running::Running;
 pub use settings::{Installed, Settings, Workload, WriteBehind};
-pub use station::Station;
 pub use systemd::{Unit, Units, is_permitted, systemctl};
 pub use tree::{Extent, remove_all, remove_directory};
 pub use usual_paths::ASIDE_SUFFIX;

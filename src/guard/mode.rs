@@ -1,9 +1,13 @@
 //! How an application has come to its guard, and all that the guard does differently for that.
+//!
+//! A *definition* is the description of an application that the cluster stores for all machines. It may have an
+//! *observation*, which is what `litefs-py app add` has seen of the running application.
 
 use super::isolation::Origin;
 use super::observation::Observed;
 use super::systemd::DropIn;
 
+/// The origin of a guard's settings.
 #[derive(Debug, Clone, Default)]
 pub enum Mode {
     /// Somebody has started the guard with `litefs-py run`.
@@ -17,7 +21,7 @@ pub enum Mode {
     Cloned(Box<Observed>, Box<Origin>),
 }
 
-/// What follows from a [`Mode`].
+/// The guard's behaviour in one [`Mode`].
 #[derive(Debug, Clone, Copy)]
 #[expect(
     clippy::struct_excessive_bools,
@@ -35,8 +39,9 @@ pub struct Policy {
     /// The application stands in for the user's own: it has the usual paths, the project's directory and the names of
     /// its images, and the user's commands for systemd and Docker keep working.
     pub replaces_original: bool,
-    /// A plan has told the user if nothing is replicated, so that is no mistake.
+    /// `app add` has told the user if nothing is replicated, so that is no mistake.
     pub may_lack_data: bool,
+    /// Whether the systemd drop-in that guards a unit survives a reboot.
     pub drop_in: DropIn,
 }
 
@@ -71,6 +76,7 @@ impl Mode {
         }
     }
 
+    /// What was seen of the application, or of a clone's original.
     pub fn observation(&self) -> Option<&Observed> {
         match self {
             Self::Adopted(observed) | Self::Cloned(observed, _) => Some(observed),
@@ -83,6 +89,7 @@ impl Mode {
         if let Self::Adopted(observed) = self { Some(observed) } else { None }
     }
 
+    /// The original application, if this is a clone.
     pub fn origin(&self) -> Option<&Origin> {
         if let Self::Cloned(_, origin) = self { Some(origin) } else { None }
     }

@@ -1,25 +1,38 @@
-//! Watches one instance: when it is ready, when it has proven to be steady, and when it has to be given up.
+//! Watches the health of one *instance*, which is one run of the application on this machine.
+//!
+//! The supervisor creates a [`Monitor`] for each instance that it starts. The monitor asks systemd or Docker, runs the
+//! user's health check, and follows the instance through these states:
+//!
+//! 1. It is *ready* when it first passes, and can then get clients.
+//! 2. It is *steady* when it has been fully working for [`STEADY_TIME`]. That *proves* that the application can run on
+//!    this machine, which is reported to the leader and stored in a file.
+//! 3. If somebody stops or restarts it, as a backup does, it is not ready for a while, and returns to step 1.
+//! 4. It is given up if it does not become ready in time, or if too many checks in a row fail.
+//!
+//! A new release of the application is *on trial* until its first passed check, and is judged more strictly. A
+//! *rolling* release replaces the instances of an application that runs on every machine, one after the other.
 
+use std::fs;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
-use super::health::{Check, Checks, Condition, Inquiry, Probe, STEADY_TIME, Stage};
+use super::health::{Check, Condition, ConditionQuery, Probe, ProbeSources, STEADY_TIME, Stage};
 use super::heartbeat::{Heartbeat, one_line};
-use super::instance::Instance;
+use super::instance::{self, Instance};
 use super::payload::Payload;
 use super::settings::Settings;
-use super::{instance, proof};
 
-/// During the start, the health is checked at an interval that grows between these two.
+/// During the start, the health is checked at an interval that grows from the first of these values to the second.
 const START_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 const START_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// An instance of which nothing can be checked is ready when it has not exited for this long.
 const UNCHECKED_START_TIME: Duration = Duration::from_secs(1);
 
-/// A degraded instance gets this long to become whole, and then serves as it is, unless it is on trial.
+/// An instance that works only in part gets this long to work fully, and then serves as it is, unless it is on trial.
 const DEGRADED_START_TIME: Duration = Duration::from_secs(30);
 
 /// An instance of a rolling release has failed if it is not steady this long after its first passed check.
@@ -28,7 +41,7 @@ const ROLLING_PROOF_TIMEOUT: Duration = Duration::from_secs(30);
 /// An instance that somebody has stopped is left alone for this long, which is enough for most backups.
 const STOP_TIME_MAX: Duration = Duration::from_mins(15);
 
-/// An instance is looked at this often until it is steady, but only for the time of a start.
+/// The interval of the checks until an instance is steady. After the start timeout, the usual health interval applies.
 const PROOF_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Whether an instance can serve clients.
@@ -38,25 +51,31 @@ pub enum Readiness {
     NotReady,
 }
 
+/// The health monitor of one instance.
 pub struct Monitor<'a> {
     pub settings: &'a Arc<Settings>,
+    /// The command, the units or the Compose project that the instance runs.
     pub payload: &'a Payload,
+    /// Carries the monitor's findings to the leader.
     pub heartbeat: &'a Heartbeat,
-    pub checks: &'a Checks,
+    /// Collects the source addresses of the health checks during a trial, so that they are not taken for clients.
+    pub checks: &'a ProbeSources,
+    /// The number of the grant, the leader's permission under which the instance runs.
     pub epoch: u64,
     /// The Unix time at which the instance was started.
     pub started_ms: u64,
     pub instance: &'a Instance,
-    /// How its predecessor has ended, if that is a sign of trouble until this one is steady.
+    /// How the previous instance has ended, if that should be reported as a problem until this one is steady.
     pub last_failure: Option<&'a str>,
 }
 
 impl Monitor<'_> {
-    /// Returns why the instance has to be given up. It tells `set_readiness` whenever that changes.
+    /// Watches the instance until it has to be given up, and returns the reason. It calls `set_readiness` whenever the
+    /// readiness changes, and reports each write that the instance's sandbox refuses.
     pub async fn run(&self, stage: Stage, set_readiness: impl FnMut(Readiness)) -> String {
         tokio::select! {
             why = self.watch(stage, set_readiness) => why,
-            never = self.instance.refusal.follow(|| self.set_trouble(None)) => match never {},
+            never = self.instance.refusal.follow(|| self.report_problem(None)) => match never {},
         }
     }
 
@@ -73,14 +92,17 @@ impl Monitor<'_> {
             && !has_observed_ports
     }
 
+    /// Follows the instance through the states in the module's comment, and returns why it has to be given up.
     async fn watch(&self, mut stage: Stage, mut set_readiness: impl FnMut(Readiness)) -> String {
         loop {
             if let Err(why) = self.until_ready(stage).await {
                 return why;
             }
-            self.set_trouble(None);
-            // The other machines serve the clients, so these need not meet a release that crashes soon after its start.
-            let is_rolling = stage == Stage::Trial && self.heartbeat.was_told(|it| it.is_rolling);
+            self.report_problem(None);
+            // In a rolling release, the other machines serve the clients. So this instance counts as ready only once it
+            // is steady, and no client meets a release that crashes soon after its start.
+            let is_rolling =
+                stage == Stage::Trial && self.heartbeat.last_answer_says(|it| it.is_rolling);
             if is_rolling && timeout(ROLLING_PROOF_TIMEOUT, self.prove()).await.is_err() {
                 let trouble =
                     self.heartbeat.report.borrow().findings.clone().and_then(|it| it.trouble);
@@ -99,7 +121,7 @@ impl Monitor<'_> {
                 interrupted = self.until_interrupted(&mut set_readiness) => interrupted,
                 interrupted = prove => interrupted,
             };
-            self.heartbeat.note(|findings| findings.steady_epoch = None);
+            self.heartbeat.update_findings(|findings| findings.steady_epoch = None);
             if let Err(why) = interrupted {
                 return why;
             }
@@ -108,8 +130,8 @@ impl Monitor<'_> {
         }
     }
 
-    fn inquiry(&self, stage: Stage) -> Inquiry {
-        Inquiry {
+    fn query(&self, stage: Stage) -> ConditionQuery {
+        ConditionQuery {
             stage,
             is_probed: !matches!(self.settings.health.probe, Probe::Port),
             started_ms: self.started_ms,
@@ -117,14 +139,14 @@ impl Monitor<'_> {
         }
     }
 
-    /// A container may close its ports long before it ends, which is no failure if somebody is stopping it.
+    /// Determines the condition of the instance. A container may close its ports long before it ends, so if somebody is
+    /// stopping one, that counts as a restart and not as a failure.
     async fn check(&self, stage: Stage) -> Condition {
         let condition = self.observe(stage).await;
-        let project =
-            self.payload.project().filter(|_| self.payload.mode.policy().replaces_original);
-        match (condition, project) {
+        match (condition, self.payload.project()) {
             (Condition::Down(why), Some(project))
-                if !matches!(stage, Stage::Starting | Stage::Trial)
+                if self.payload.mode.policy().replaces_original
+                    && !matches!(stage, Stage::Starting | Stage::Trial)
                     && project.is_stopping(self.started_ms).await =>
             {
                 Condition::Restarting(why)
@@ -136,7 +158,7 @@ impl Monitor<'_> {
     /// Asks systemd or Docker about the instance, and then runs the health check.
     async fn observe(&self, stage: Stage) -> Condition {
         let Settings { health, to, options, .. } = &**self.settings;
-        let condition = match self.payload.condition(self.inquiry(stage)).await {
+        let condition = match self.payload.condition(self.query(stage)).await {
             Condition::Unknown(_) if !stage.awaits_readiness() => Condition::Up,
             serving @ (Condition::Up | Condition::Degraded(_)) => serving,
             other => return other,
@@ -158,12 +180,14 @@ impl Monitor<'_> {
         if stage == Stage::Returning { activation.max(STOP_TIME_MAX) } else { activation }
     }
 
+    /// Checks the instance repeatedly until it is ready. Fails with the reason if it crashes or runs out of time.
     async fn until_ready(&self, stage: Stage) -> Result<(), String> {
         let began = Instant::now();
         let mut limit = self.settings.start_timeout;
         // The limit counts from the end of the transition.
         let mut activated = began;
         let mut degraded_since = None;
+        // Docker's count of restarts when a crash was first seen.
         let mut first_restarts = None;
         let mut has_waited = !self.is_unchecked();
         loop {
@@ -197,7 +221,7 @@ impl Monitor<'_> {
                     why
                 }
                 Condition::Stopped(why) if stage == Stage::Returning => {
-                    self.set_trouble(Some(&why));
+                    self.report_problem(Some(&why));
                     limit = limit.max(STOP_TIME_MAX);
                     why
                 }
@@ -216,9 +240,9 @@ impl Monitor<'_> {
         }
     }
 
-    /// Waits until the next health check is due. An instance that gets no clients meanwhile is checked more often, and the
-    /// wait ends when it works again.
-    async fn pause(&self, is_shunned: bool) {
+    /// Waits until the next health check is due. An instance that is out of rotation, and so gets no clients, is
+    /// checked more often, and the wait ends when it works again.
+    async fn pause(&self, is_out_of_rotation: bool) {
         let recovers = async {
             loop {
                 sleep(START_CHECK_INTERVAL_MAX).await;
@@ -232,33 +256,38 @@ impl Monitor<'_> {
         };
         tokio::select! {
             () = sleep(self.settings.health.interval) => {}
-            () = recovers, if is_shunned => {}
+            () = recovers, if is_out_of_rotation => {}
         }
     }
 
-    /// Returns when somebody restarts or stops the instance. Fails when it is unhealthy. If other machines can take its
-    /// clients, it is not ready from the first failed check on.
+    /// Runs the periodic health checks of a ready instance. Returns when somebody restarts or stops it, and fails after
+    /// too many failed checks in a row. If other machines can take its clients, it is not ready from the first failed
+    /// check on.
     async fn until_interrupted(
         &self,
         set_readiness: &mut impl FnMut(Readiness),
     ) -> Result<(), String> {
         let health = &self.settings.health;
         let mut failures = 0;
-        let mut is_shunned = false;
+        let mut is_out_of_rotation = false;
         loop {
-            if is_shunned != (self.settings.every_machine && failures > 0) {
-                is_shunned = !is_shunned;
-                set_readiness(if is_shunned { Readiness::NotReady } else { Readiness::Ready });
+            if is_out_of_rotation != (self.settings.every_machine && failures > 0) {
+                is_out_of_rotation = !is_out_of_rotation;
+                set_readiness(if is_out_of_rotation {
+                    Readiness::NotReady
+                } else {
+                    Readiness::Ready
+                });
             }
-            self.pause(is_shunned).await;
+            self.pause(is_out_of_rotation).await;
             match self.check(Stage::Running).await {
                 Condition::Up | Condition::Unknown(_) => {
                     failures = 0;
-                    self.set_trouble(None);
+                    self.report_problem(None);
                 }
                 Condition::Degraded(why) => {
                     failures = 0;
-                    self.set_trouble(Some(&why));
+                    self.report_problem(Some(&why));
                 }
                 Condition::Restarting(_) | Condition::Stopped(_) => return Ok(()),
                 Condition::Down(error) | Condition::Crashed(_, error)
@@ -268,14 +297,14 @@ impl Monitor<'_> {
                 }
                 Condition::Down(error) | Condition::Crashed(_, error) => {
                     failures += 1;
-                    self.set_trouble(Some(&error));
+                    self.report_problem(Some(&error));
                     tracing::warn!(%error, failures, "a health check has failed");
                 }
             }
         }
     }
 
-    /// Reports when the instance has been fully working for [`STEADY_TIME`].
+    /// Waits until the instance has been fully working for [`STEADY_TIME`], and then reports and stores that proof.
     async fn prove(&self) {
         let began = Instant::now();
         let mut up_since = began;
@@ -286,7 +315,7 @@ impl Monitor<'_> {
                 self.settings.health.interval
             })
             .await;
-            match self.payload.condition(self.inquiry(Stage::Proving)).await {
+            match self.payload.condition(self.query(Stage::Proving)).await {
                 _ if self.instance.refusal.recent().is_some() => up_since = Instant::now(),
                 // The user's own check runs once, because it may be expensive.
                 Condition::Up if up_since.elapsed() >= STEADY_TIME => {
@@ -302,26 +331,53 @@ impl Monitor<'_> {
                 | Condition::Down(why)
                 | Condition::Stopped(why) => {
                     up_since = Instant::now();
-                    self.set_trouble(Some(&why));
+                    self.report_problem(Some(&why));
                 }
             }
         }
-        self.heartbeat.note(|findings| {
+        self.heartbeat.update_findings(|findings| {
             findings.steady_epoch = Some(self.epoch);
             findings.is_proven = true;
             findings.trouble = None;
         });
         let settings = Arc::clone(self.settings);
-        tokio::task::spawn_blocking(move || proof::store(&settings));
+        tokio::task::spawn_blocking(move || store_proof(&settings));
     }
 
-    fn set_trouble(&self, why: Option<&str>) {
+    /// Reports why the instance is not fully working, together with a write that its sandbox has refused recently. With
+    /// `None`, it reports only such a write, or else the previous instance's failure until this one is steady.
+    fn report_problem(&self, why: Option<&str>) {
         let why = why
             .map(|why| self.instance.refusal.explain(why.to_owned()))
             .or_else(|| self.instance.refusal.recent());
-        self.heartbeat.note(|findings| {
-            let unsteady = self.last_failure.filter(|_| findings.steady_epoch.is_none());
+        self.heartbeat.update_findings(|findings| {
+            let unsteady = if findings.steady_epoch.is_none() { self.last_failure } else { None };
             findings.trouble = why.as_deref().or(unsteady).map(one_line);
         });
+    }
+}
+
+/// This file has the revision of the application's definition that has had a steady instance on this machine. It is in
+/// the local directory of the installed definition, so a machine that is set up anew has to prove itself again.
+const PROOF_FILE: &str = "proven";
+
+/// The path of [`PROOF_FILE`], and the revision that it should have. Returns `None` without an installed definition.
+fn proof_location(settings: &Settings) -> Option<(PathBuf, &String)> {
+    Some((settings.installation.as_ref()?.directory.join(PROOF_FILE), settings.version.as_ref()?))
+}
+
+/// Whether the present definition has had a steady instance on this machine.
+pub fn has_proof(settings: &Settings) -> bool {
+    proof_location(settings)
+        .is_some_and(|(path, revision)| fs::read_to_string(path).is_ok_and(|it| it == *revision))
+}
+
+/// Stores that the present definition has had a steady instance on this machine. This call blocks.
+fn store_proof(settings: &Settings) {
+    if let Some((path, revision)) = proof_location(settings)
+        && !has_proof(settings)
+        && let Err(error) = fs::write(&path, revision)
+    {
+        tracing::warn!("cannot write {}: {error}", path.display());
     }
 }

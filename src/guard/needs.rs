@@ -1,5 +1,14 @@
-//! Rule 124: a machine is a standby only while it has all that the application needs, so that a failover does not find
-//! something missing. The checks are cheap, because the guard repeats them.
+//! What an application needs of a machine, such as a device, a user or a free port, and how to check that.
+//!
+//! The needs come from a project's Compose files, and from what `litefs-py app add` has observed of the running
+//! application. The *guard* that supervises the application on each machine calls [`check`] every few seconds, so the
+//! checks are cheap. A *standby* is a machine that the leader may move the application to.
+//!
+//! # Rules
+//!
+//! - **A standby lacks nothing.** A machine is a standby only while it has all that the application needs. Without
+//!   this, the active machine fails, and only then does it turn out that no standby has the USB stick, the secret or
+//!   the external network.
 
 use std::fs;
 use std::net::{IpAddr, UdpSocket};
@@ -20,30 +29,31 @@ use litefs_py_mesh::http::percent_encode_path;
 const GPU_HOOK: &str = "nvidia-container-runtime-hook";
 const CDI_DIRECTORIES: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
 
+/// One thing that a machine has to have before the application can start on it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Need {
+    /// A file, a directory or a device that exists.
     Path(PathBuf),
     /// A directory that is not empty, as the mount point of a missing share would be.
     Content(PathBuf),
+    /// A user account with this name.
     User(String),
-    /// An address of the machine's own.
+    /// An IP address that the machine has itself.
     Address(IpAddr),
+    /// A network interface with this name.
     Interface(String),
+    /// A GPU that Docker can give to containers.
     Gpu,
-    /// Nothing else listens there.
+    /// A port on which nothing else listens.
     FreePort(Port),
-    /// No container of another project has this name.
-    FreeName {
-        container: String,
-        project: String,
-    },
+    /// A container name that no container of another Compose project has.
+    FreeName { container: String, project: String },
+    /// A container runtime that Docker knows.
     Runtime(String),
+    /// An external Docker volume.
     Volume(String),
-    /// With `creation`, the body of the request that creates it, a machine that lacks it repairs that.
-    Network {
-        name: String,
-        creation: Option<Value>,
-    },
+    /// An external Docker network. `creation` is the body of the request with which a machine that lacks it creates it.
+    Network { name: String, creation: Option<Value> },
 }
 
 impl std::fmt::Display for Need {
@@ -69,7 +79,8 @@ fn has_entries(directory: &Path) -> bool {
 }
 
 impl Need {
-    /// Whether an instance on this machine is itself in the way.
+    /// Whether the application itself takes this while it runs, so that it can be checked only while that does not run
+    /// here.
     pub fn is_used_by_instance(&self) -> bool {
         matches!(self, Self::FreePort(_))
     }
@@ -82,7 +93,7 @@ impl Need {
         )
     }
 
-    /// Returns `None` if only Docker knows. Blocks.
+    /// Whether this machine meets the need. Returns `None` if only Docker knows. This call blocks.
     fn is_met_by_machine(&self) -> Option<bool> {
         Some(match self {
             Self::Path(path) => path.exists(),
@@ -101,6 +112,7 @@ impl Need {
         })
     }
 
+    /// Whether the Docker engine meets the need. It creates a missing network if it knows how.
     async fn is_met_by_engine(&self, docker: &Docker) -> Result<bool, GuardError> {
         let find = async |kind: &str, name: &str, suffix: &str| {
             docker.get::<Value>(&format!("/{kind}/{}{suffix}", percent_encode_path(name))).await
@@ -133,6 +145,7 @@ impl Need {
         })
     }
 
+    /// The error that tells the user that this need is not met.
     fn obstacle(&self) -> GuardError {
         GuardError::Obstacle(match self {
             Self::Path(_) => format!("it lacks {self}; create or mount it"),
@@ -148,7 +161,8 @@ impl Need {
     }
 }
 
-/// Adds what was observed. That knows more about a network or a directory than the files, which only name it.
+/// Adds the `observed` needs. Each replaces a need for the same thing, because the observation knows more about a
+/// network or a directory than the Compose files, which only name it.
 pub fn merge(needs: &mut Vec<Need>, observed: &[Need]) {
     let is_replaced = |need: &Need, by: &Need| match (need, by) {
         (Need::Network { name, .. }, Need::Network { name: its, .. }) => name == its,

@@ -1,8 +1,13 @@
-//! Gives an application's files to the users of the same names on this machine. Distributions number their system users in
-//! the order of installation, so the numbers differ between machines. All calls block.
+//! Gives an application's replicated files to the users and groups of the same names on this machine.
 //!
-//! A record in the application's directory has the numbers that stand for each name. During a change, a name has two, so
-//! any machine can finish a change that was interrupted.
+//! Files store numeric owners. Distributions number their system users in the order of installation, so the user
+//! `gitea` may be 104 on one machine and 112 on the next. Before each start, the guard therefore calls [`adopt`], which
+//! changes the owners of the files to this machine's numbers. The names are those that `litefs-py app add` has
+//! [`Observed`]. For an application without such names, [`give`] hands a directory to one user.
+//!
+//! [`RECORD_FILE`] in the application's directory has the numbers that stand for each name. During a change, a name has
+//! both its old and its new number, so any machine can finish a change that was interrupted. All functions here block
+//! the calling thread.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -20,24 +25,27 @@ use litefs_py_base::accounts::Accounts;
 use litefs_py_base::durable;
 use litefs_py_base::parallel::in_parallel;
 
+/// This file in the application's directory says which numbers the files of each user and group have.
 pub const RECORD_FILE: &str = "owners.json";
 
 /// Two users whose numbers are exchanged need a third number meanwhile. Neither Debian nor systemd hands these out
 /// (`UIDS-GIDS.md` in systemd's documentation).
 const SPARE_NUMBERS: RangeInclusive<u32> = 60_800..=61_100;
 
-/// The numbers that the files of each user, or of each group, may have.
+/// The numbers that the files of each user, or of each group, may have, by name.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 struct Numbers(BTreeMap<String, BTreeSet<u32>>);
 
+/// The content of [`RECORD_FILE`].
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-struct Record {
+struct OwnerRecord {
     users: Numbers,
     groups: Numbers,
 }
 
-impl Record {
-    fn of(data: &Path) -> io::Result<Self> {
+impl OwnerRecord {
+    /// Reads the record in an application's directory. A missing one is empty.
+    fn read(data: &Path) -> io::Result<Self> {
         match fs::read(data.join(RECORD_FILE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
             bytes => Ok(serde_json::from_slice(&bytes?)?),
@@ -49,7 +57,11 @@ impl Record {
 pub type Renumbering = BTreeMap<u32, u32>;
 
 impl Numbers {
-    /// The names whose files can get another number next, without being mixed up with those of another name.
+    /// Chooses the names whose files are renumbered next, each with its new number. `wanted` has this machine's numbers.
+    ///
+    /// A name can get its wanted number only when no other name's files have that, or they would be mixed up. If all
+    /// pending names block each other, one that is in the way first moves to a spare number. The result is empty when
+    /// there is nothing more to do.
     fn next_step(&self, wanted: &BTreeMap<String, u32>) -> BTreeMap<String, u32> {
         let holder_of = |name: &String, number: &u32| {
             let mut others = self
@@ -77,6 +89,7 @@ impl Numbers {
             .collect()
     }
 
+    /// Adds the new numbers of a step beside the old ones, and returns the changes to make to the files.
     fn begin(&mut self, step: &BTreeMap<String, u32>) -> Renumbering {
         let mut renumbering = Renumbering::new();
         for (name, new) in step {
@@ -87,11 +100,12 @@ impl Numbers {
         renumbering
     }
 
+    /// Drops the old numbers of a step, once no file has them any more.
     fn finish(&mut self, step: BTreeMap<String, u32>) {
         self.0.extend(step.into_iter().map(|(name, number)| (name, [number].into())));
     }
 
-    /// The files of a name that the record lacks were made on this machine.
+    /// Adds the names that the record lacks, with this machine's numbers, because their files were made here.
     fn complete(&mut self, wanted: &BTreeMap<String, u32>) {
         for (name, number) in wanted {
             self.0.entry(name.clone()).or_insert_with(|| [*number].into());
@@ -99,7 +113,8 @@ impl Numbers {
     }
 }
 
-/// Changes the owners at and below a path. The path itself comes last, so its owner tells whether all is done.
+/// Changes the owners at and below `top`, except below the relative paths `skipped`. `top` itself comes last, so its
+/// owner tells whether all is done.
 fn renumber(
     top: &Path,
     skipped: &[&Path],
@@ -122,7 +137,8 @@ fn renumber(
     change(first)
 }
 
-/// Gives a path to a user, with all below it that belongs to the path's present owner.
+/// Gives a path to a user, with all below it that belongs to the path's present owner. The group changes too, unless it
+/// is root's.
 pub fn give(top: &Path, uid: u32, gid: u32) -> io::Result<()> {
     let found = top.metadata()?;
     if found.uid() == uid {
@@ -147,7 +163,7 @@ pub fn check_given(top: &Path, user: &User) -> io::Result<()> {
 
 /// Fails if [`adopt`] would change an owner.
 pub fn check_adopted(data: &Path, observed: &Observed) -> io::Result<()> {
-    let Record { users, groups } = Record::of(data)?;
+    let OwnerRecord { users, groups } = OwnerRecord::read(data)?;
     let mut changed = users.next_step(&Accounts::users().numbers_of(&observed.users));
     changed.extend(groups.next_step(&Accounts::groups().numbers_of(&observed.groups)));
     changed.keys().next().map_or(Ok(()), |name| Err(other_number(name)))
@@ -159,8 +175,8 @@ pub fn adopt(data: &Path, observed: &Observed, skipped: &[&Path]) -> io::Result<
     let users = &Accounts::users().numbers_of(&observed.users);
     let groups = &Accounts::groups().numbers_of(&observed.groups);
     let path = data.join(RECORD_FILE);
-    let stored = Record::of(data)?;
-    let store = |record: &Record| durable::write(&path, &serde_json::to_vec_pretty(record)?);
+    let stored = OwnerRecord::read(data)?;
+    let store = |record: &OwnerRecord| durable::write(&path, &serde_json::to_vec_pretty(record)?);
     let mut record = stored.clone();
     let mut is_changed = false;
     loop {

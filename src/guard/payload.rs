@@ -1,4 +1,17 @@
-//! What a guard runs, with all that it has found out about it on this machine.
+//! The *payload* is what a guard runs: a command, some systemd units or a Docker Compose project.
+//!
+//! A *guard* supervises one application on one machine, and may run it only while it has the cluster's *grant*.
+//! [`Payload`] hides the differences between the three kinds from the rest of the guard, which uses it in this order:
+//!
+//! 1. [`Payload::resolve`] examines the application on this machine, and finds its *places*: the directories that it
+//!    expects at some path, but that are kept in its directory on the replicated mount.
+//! 2. [`Payload::install`] keeps it from starting without a grant, and stores the payload in a file for the watchdog,
+//!    the process that starts it.
+//! 3. Before each start, [`Payload::prepare`] bind-mounts the places at their *usual paths*, where the application
+//!    expects them.
+//! 4. After each run, [`Payload::kill`] ends all its processes and removes those mounts.
+//!
+//! An application that `litefs-py app add` has taken over also has an *observation* of how it ran then.
 
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder};
@@ -12,11 +25,11 @@ use serde::{Deserialize, Serialize};
 
 use super::accounts::User;
 use super::blocking;
-use super::compose::habits::update_unit;
+use super::compose::replacements::update_unit;
 use super::compose::{Docker, Layout, Model, Project, needs_of};
 use super::confinement::Confinement;
 use super::error::GuardError;
-use super::health::{Condition, Inquiry};
+use super::health::{Condition, ConditionQuery};
 use super::isolation::SealedTree;
 use super::mode::Mode;
 use super::needs::Need;
@@ -36,43 +49,53 @@ use litefs_py_base::durable;
 /// The watchdog and `litefs-py cleanup` read the payload from this file in the guard's directory.
 const PAYLOAD_FILE: &str = "payload.json";
 
+/// The three kinds of application that a guard can run.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+// RENAME Kind -> PayloadKind
 pub enum Kind {
+    /// A program with its arguments.
     Command(Vec<OsString>),
     Units(Units),
     Compose(Box<Project>),
 }
 
+/// An application, with all that the guard has found out about it on this machine. The fields with `serde(skip)` are
+/// empty in a payload that was read from its file.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Payload {
     pub kind: Kind,
+    /// The directories and files that are kept on the mount.
     pub places: Vec<Place>,
-    /// The paths, as the application sees them, that the user has left on each machine.
+    /// The paths, as the application sees them, that the user has left unreplicated with `--local`.
     pub accepted: Vec<PathBuf>,
+    /// Whether the application was started by hand, added or cloned, with its observation if it has one.
     #[serde(skip)]
     pub mode: Mode,
-    /// Whom it runs as, if that is known.
+    /// The user that it runs as, if that is known.
     #[serde(skip)]
     pub user: Option<User>,
+    /// The paths to which its writes are limited.
     #[serde(skip)]
     pub confinement: Confinement,
-    /// The installation that has the usual paths of an observed application.
+    /// The local directory of the installed definition, which lists the usual paths that the application has taken
+    /// over. It is `None` unless the application stands in for the user's original one.
     #[serde(default)]
     pub installation: Option<PathBuf>,
-    /// It is a clone, so the places appear only in its own view. The machine's paths are the original's.
+    /// It is a test clone, so the places appear only in its own mount namespace. The machine's paths are the original's.
     #[serde(default)]
     is_isolated: bool,
-    /// It is mounted while the instance of a clone runs.
+    /// The read-only copy of the machine's files that is mounted while a cloned service or project runs.
     #[serde(default)]
     sealed_tree: Option<SealedTree>,
-    /// The application's directory.
+    /// The application's directory on the mount.
     #[serde(default)]
     data: PathBuf,
-    /// How a Compose project was read.
+    /// The configuration of a Compose project, and what becomes of each of its volumes. It is `None` for other kinds.
     #[serde(skip)]
     pub plan: Option<Box<(Model, Layout)>>,
 }
 
+/// Fails if the program is missing, or if it starts containers, which the guard could not kill.
 fn check_command(command: &[OsString]) -> Result<(), GuardError> {
     let program = command.first().cloned().unwrap_or_default();
     let is_docker = ["docker", "docker-compose"].iter().any(|it| Path::new(&program).ends_with(it));
@@ -86,7 +109,8 @@ fn check_command(command: &[OsString]) -> Result<(), GuardError> {
     Ok(())
 }
 
-/// Fails if the command could not run as the user of `--user`, or could not reach its directory then.
+/// The user that a command runs as. Fails if it could not run as the user of `--user`, or could not reach its directory
+/// then.
 fn user_of_command(settings: &Settings) -> Result<User, GuardError> {
     let Some(name) = &settings.user else { return Ok(User::current()) };
     let lacking =
@@ -113,13 +137,14 @@ fn user_of_command(settings: &Settings) -> Result<User, GuardError> {
     }
 }
 
-/// The service that this process is the main process of (`systemd.special(7)`, `cgroups(7)`).
+/// The name of the systemd service whose main process this is, if there is one (`systemd.special(7)`, `cgroups(7)`).
 pub fn own_service() -> Option<String> {
     getppid().filter(|parent| parent.is_init())?;
     litefs_py_base::procfs::own_service()
 }
 
 impl Payload {
+    /// A payload that is only this command, without places or confinement.
     pub fn of_command(command: Vec<OsString>) -> Self {
         Self {
             kind: Kind::Command(command),
@@ -137,10 +162,9 @@ impl Payload {
     }
 
     fn new(kind: Kind, places: Vec<Place>, user: Option<User>, settings: &Settings) -> Self {
-        let installed = settings
-            .installation
-            .as_ref()
-            .filter(|_| settings.mode.policy().replaces_original && !settings.shares_machine);
+        let takes_usual_paths =
+            settings.mode.policy().replaces_original && !settings.shares_machine;
+        let installed = if takes_usual_paths { settings.installation.as_ref() } else { None };
         let confinement = match &kind {
             Kind::Command(_) => Confinement::of_command(settings, &places, user.as_ref()),
             Kind::Units(_) => Confinement::of_units(settings, &places, user.as_ref()),
@@ -155,13 +179,13 @@ impl Payload {
             mode: settings.mode.clone(),
             installation: installed.map(|it| it.directory.clone()),
             is_isolated: settings.mode.origin().is_some(),
-            sealed_tree: SealedTree::of(settings),
+            sealed_tree: SealedTree::from_settings(settings),
             data: settings.data(),
             plan: None,
         }
     }
 
-    /// Fails if the instance could not start on this machine. It changes nothing.
+    /// Examines the application on this machine, and changes nothing. Fails if it could not start here.
     pub async fn resolve(settings: &Settings) -> Result<Self, GuardError> {
         let choices = &settings.choices;
         let has_binds = !choices.replicate.is_empty() || choices.whole.is_some();
@@ -197,6 +221,7 @@ impl Payload {
             }
         };
         let mut places = outermost(places);
+        // `--data-at` shows the application's whole directory at one path, which replaces the places below that.
         if let Some(whole) = &choices.whole {
             places.retain(|one| one.original.as_ref().is_some_and(|it| !it.starts_with(whole)));
             places.push(Place { directory: PathBuf::new(), ..Place::of_host(whole) });
@@ -206,7 +231,8 @@ impl Payload {
         Ok(Self::new(kind, places, user, settings))
     }
 
-    /// Whether it is only processes below the guard, so that there is nothing to install or to clean up.
+    /// Whether it is a command without places. That is only processes below the guard, with nothing to install or clean
+    /// up.
     pub fn is_plain(&self) -> bool {
         matches!(self.kind, Kind::Command(_)) && self.places.is_empty()
     }
@@ -215,7 +241,8 @@ impl Payload {
         if let Kind::Compose(project) = &self.kind { Some(project) } else { None }
     }
 
-    /// The project, with how it was read. A payload that comes from its file lacks the second.
+    /// The Compose project with its [`Self::plan`]. Returns `None` for other kinds, and for a payload that was read
+    /// from its file.
     pub fn planned_project(&self) -> Option<(&Project, &(Model, Layout))> {
         self.project().zip(self.plan.as_deref())
     }
@@ -228,7 +255,8 @@ impl Payload {
         self.project().map(|project| &project.docker)
     }
 
-    /// What a project's own files need of each machine.
+    /// What each machine needs to have according to a project's Compose files, such as devices. It is empty for other
+    /// kinds.
     pub fn needs_of_files(&self, settings: &Settings) -> Vec<Need> {
         let Some((project, (model, layout))) = self.planned_project() else {
             return Vec::new();
@@ -241,30 +269,33 @@ impl Payload {
         )
     }
 
-    /// The observation, if the owners of the application's files follow their names.
+    /// The observation, if it names users to whom the replicated files have to be given on each machine.
     pub fn with_owners(&self) -> Option<&Observed> {
         self.mode.observation().filter(|it| !it.users.is_empty() && !self.places.is_empty())
     }
 
-    /// The packages and the settings of a service on this machine, and those that ran last. Blocks.
+    /// The packages and the configuration files of a service: first those of this machine, and then those that ran last
+    /// on the data. Returns `None` unless it is an observed service with places. This call blocks.
     pub fn software(&self) -> Option<(Software, Software)> {
-        let observed = self
-            .mode
-            .observation()
-            .filter(|_| self.units().is_some() && !self.places.is_empty())?;
+        let observed = self.mode.observation()?;
+        if self.units().is_none() || self.places.is_empty() {
+            return None;
+        }
         let replicated = self.places.iter().filter_map(|place| place.original.clone());
         let ignored: Vec<_> = replicated.chain(self.accepted.iter().cloned()).collect();
         Some((Software::of_machine(observed, &ignored), Software::recorded(&self.data)))
     }
 
-    /// Rule 125: call this before each start of a service. It fails if its package is too old for the data. Blocks.
+    /// Records the packages and configuration files of a service in its directory. Call this before each start. It
+    /// fails if a package is older than one that has run on the data, and may have migrated it. This call blocks.
     pub fn record_software(&self) -> Result<(), GuardError> {
         let Some((own, last)) = self.software() else { return Ok(()) };
         own.check_versions(&last, &self.data)?;
         own.record(&self.data).map_err(GuardError::system("record the versions of the packages"))
     }
 
-    /// The payload that a guard has installed on this machine since the last boot. Blocks.
+    /// Reads the payload that a guard has installed on this machine since the last boot, if there is one. This call
+    /// blocks.
     pub fn installed(application: &str) -> io::Result<Option<Self>> {
         match fs::read(guard_directory(application).join(PAYLOAD_FILE)) {
             Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
@@ -273,11 +304,11 @@ impl Payload {
         }
     }
 
-    /// Keeps the application from starting without the grant, and tells the node where its log is. Blocks.
+    /// Keeps the application from starting without the grant, and tells the node where its log is. This call blocks.
     pub fn install(&self, settings: &Settings) -> io::Result<()> {
         let units = self.units().into_iter().flat_map(Units::all).map(|unit| unit.0.clone());
-        let updates =
-            self.project().and(self.installation.as_ref()).map(|_| update_unit(&settings.name));
+        let is_added_project = self.project().is_some() && self.installation.is_some();
+        let updates = is_added_project.then(|| update_unit(&settings.name));
         let log_units: Vec<_> = own_service().into_iter().chain(units).chain(updates).collect();
         if !geteuid().is_root() || (self.is_plain() && log_units.is_empty()) {
             return Ok(());
@@ -297,8 +328,8 @@ impl Payload {
         }
     }
 
-    /// Rule 123: sets this machine's own files aside, so that nobody takes them for the live data. Nothing may be running
-    /// on them.
+    /// Moves this machine's own files away from the usual paths, and makes access to those fail while the application
+    /// runs elsewhere. So nobody takes old files for the live data. Nothing may be running on them.
     pub async fn take_usual_paths(&self) -> Result<(), GuardError> {
         let Some(installation) = self.installation.clone() else { return Ok(()) };
         let mut places: Vec<_> =
@@ -324,19 +355,20 @@ impl Payload {
         blocking::run(take).await.map_err(GuardError::system("set this machine's own files aside"))
     }
 
-    /// The usual paths whose parents are the user's own, and not Docker's.
+    /// The usual paths whose parent directories are the user's own, and not Docker's.
     pub fn own_paths(&self) -> impl Iterator<Item = &Path> {
         let places = self.places.iter().filter(|it| it.has_usual_path() && it.volume.is_none());
         places.filter_map(|place| place.original.as_deref())
     }
 
-    /// Fails if this machine would open private data to all its users. Blocks.
+    /// Fails if the directories above the usual paths would open private data to all users of this machine. This call
+    /// blocks.
     pub fn check_parents(&self) -> Result<(), GuardError> {
         let Some(observed) = self.mode.adopted() else { return Ok(()) };
         self.own_paths().try_for_each(|path| observed.parents.check_private(path))
     }
 
-    /// Creates the application's directory if it is missing. Blocks.
+    /// Creates the application's directory if it is missing. This call blocks.
     pub fn create_directory(&self, data: &Path) -> io::Result<()> {
         // A place often has an open mode, and relies on the directories above it, as Docker's volumes do.
         let mode = if self.places.is_empty() { 0o777 } else { 0o700 };
@@ -344,14 +376,16 @@ impl Payload {
         DirBuilder::new().recursive(true).mode(mode).create(data)
     }
 
-    /// Creates the places on the mount, and shows them where the application expects them. Blocks.
+    /// Creates the places in `data`, the application's directory on the mount, gives them to the right owners, and
+    /// bind-mounts them where the application expects them. This call blocks.
     pub fn prepare(&self, data: &Path) -> io::Result<()> {
         self.create_directory(data)?;
         let inner = self.plan.iter().flat_map(|plan| &plan.1.moved).map(|one| &one.place);
         self.places.iter().chain(inner).try_for_each(|place| place.create(data))?;
-        // The files of a definition without an observation have no record, even at its first start after an update.
+        // The files of a definition without an observation have no record of their owners, even at its first start
+        // after an update. The units' own user gets them then.
         let has_record = self.with_owners().is_some() && data.join(owners::RECORD_FILE).exists();
-        if let Some(units) = self.units().filter(|_| !has_record) {
+        if !has_record && let Some(units) = self.units() {
             for (place, path) in
                 self.places.iter().filter_map(|place| Some((place, place.original.as_ref()?)))
             {
@@ -389,7 +423,7 @@ impl Payload {
             .filter(|user| matches!(self.kind, Kind::Command(_)) && !user.is_current())
     }
 
-    /// Gives a command's data to the user of `--user`. Blocks.
+    /// Gives a command's data to the user of `--user`. This call blocks.
     fn give_to_user(&self, data: &Path) -> io::Result<()> {
         let Some(user) = self.other_user() else { return Ok(()) };
         let places = self.places.iter().map(|place| data.join(&place.directory));
@@ -403,14 +437,14 @@ impl Payload {
         if self.project().is_some() || self.is_isolated { &[] } else { &self.places }
     }
 
-    /// Returns when no process of the instance is left, whether it ran below this process or not. Blocks.
+    /// Returns when no process of the instance is left, whether it ran below this process or not. This call blocks.
     pub fn kill_with_descendants(&self) {
         kill_descendants();
         self.kill();
     }
 
-    /// Kills all that does not run below the guard, and keeps it from starting again. Then it takes the data away from
-    /// the usual paths. Blocks.
+    /// Kills the units or containers, which do not run below the guard, and keeps them from starting again. Then it
+    /// unmounts the data from the usual paths. This call blocks.
     pub fn kill(&self) {
         match &self.kind {
             Kind::Command(_) => {}
@@ -421,7 +455,7 @@ impl Payload {
         self.sealed_tree.iter().for_each(SealedTree::unmount);
     }
 
-    /// No process of the instance may be left. Blocks.
+    /// Unmounts the places from their usual paths. No process of the instance may be left. This call blocks.
     fn unbind(&self) {
         match &self.installation {
             Some(installation) => {
@@ -433,7 +467,7 @@ impl Payload {
         }
     }
 
-    /// Blocks.
+    /// The ids of the application's processes. For a command, these are the caller's descendants. This call blocks.
     pub fn processes(&self) -> Vec<u32> {
         match &self.kind {
             Kind::Command(_) => sample_descendants(),
@@ -442,31 +476,34 @@ impl Payload {
         }
     }
 
-    /// The TCP port at which clients reach the application from other machines.
+    /// The TCP port at which clients reach the application from other machines, if one is known.
     pub fn port(&self, settings: &Settings) -> Option<u16> {
         let published = self.plan.as_deref().and_then(|(model, _)| model.port());
         // With a floating address, an application that has no --listen has to listen on all addresses.
-        let direct = settings.to.first().filter(|_| settings.address.is_some());
+        let direct = if settings.address.is_some() { settings.to.first() } else { None };
         settings.listen.first().or(direct).map(std::net::SocketAddr::port).or(published)
     }
 
-    /// A service that is stopped during its start may hang, so it gets its unit's time only if it `was_ready`.
+    /// How long the application may take to stop. A service that is stopped during its start may hang, so it gets its
+    /// unit's own timeout only if it `was_ready`.
     pub fn stop_timeout(&self, settings: &Settings, was_ready: bool) -> Duration {
-        let of_units =
-            self.mode.observation().filter(|_| was_ready).map_or(0, |it| it.deactivation_seconds);
+        let of_units = match self.mode.observation() {
+            Some(observed) if was_ready => observed.deactivation_seconds,
+            _ => 0,
+        };
         let own = self.project().map_or(Duration::from_secs(of_units), |it| it.stop_timeout);
         settings.stop_timeout.max(own)
     }
 
-    /// What systemd, Docker and the kernel say about the instance.
-    pub async fn condition(&self, inquiry: Inquiry) -> Condition {
+    /// What systemd, Docker and the kernel say about the running application. A command always counts as up.
+    pub async fn condition(&self, query: ConditionQuery) -> Condition {
         match &self.kind {
             Kind::Command(_) => Condition::Up,
-            Kind::Compose(project) => project.condition(self.mode.observation(), inquiry).await,
+            Kind::Compose(project) => project.condition(self.mode.observation(), query).await,
             Kind::Units(units) => {
                 let units = units.clone();
                 let mode = self.mode.clone();
-                match blocking::run(move || units.condition(mode.observation(), inquiry)).await {
+                match blocking::run(move || units.condition(mode.observation(), query)).await {
                     Ok(condition) => condition,
                     Err(error) => Condition::Unknown(error.to_string()),
                 }

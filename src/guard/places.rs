@@ -1,4 +1,11 @@
-//! The directories of an application that move to the mount, and the user's choices about them.
+//! The directories of an application that move to the replicated mount, and the user's choices about them.
+//!
+//! An unchanged application expects its data at fixed paths, such as `/var/lib/gitea`. Each such directory, file or
+//! Docker volume is a [`Place`]. Its content is kept in the application's directory on the mount, and is bind-mounted
+//! at that *usual path* on the machine that runs the application.
+//!
+//! The user decides with `--replicate` and `--local` which paths become places, and which stay on each machine. Those
+//! are the [`Choices`]. The functions in between classify paths that need no choice, or that cannot be replicated.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::error::GuardError;
 use super::gaps::is_database;
 
-/// The places of the machine's own paths are below this directory.
+/// In the application's directory, the place of an absolute path is below this directory, as in `host/var/lib/gitea`.
 pub const HOST_DIRECTORY: &str = "host";
 
 /// What is below these belongs to one machine, so it needs no choice: devices, temporary files, logs and caches.
@@ -19,36 +26,37 @@ pub const DIRECTORIES_OF_THE_MACHINE: [&str; 9] =
     ["/dev", "/proc", "/sys", "/run", "/var/run", "/tmp", "/var/tmp", "/var/log", "/var/cache"];
 const FILES_OF_THE_MACHINE: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
 
-/// A file with one of these extensions is no data by itself.
-const OF_A_RUN: [&str; 5] = ["log", "pid", "lock", "sock", "out"];
+/// The extensions of runtime files, which are no data by themselves.
+const RUNTIME_EXTENSIONS: [&str; 5] = ["log", "pid", "lock", "sock", "out"];
 
 /// Neither these nor what is above them can be replaced by a directory on the mount.
-const OF_THE_SYSTEM: [&str; 9] =
+const SYSTEM_DIRECTORIES: [&str; 9] =
     ["/dev", "/proc", "/sys", "/run", "/etc", "/usr/bin", "/usr/lib", "/var/lib", "/home"];
 
 /// A directory that the application expects somewhere else, and that is kept on the mount.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Place {
-    /// What the user calls it.
+    /// Its name in messages to the user.
     pub label: String,
-    /// Where it is, relative to the application's directory.
+    /// Where it is on the mount, relative to the application's directory.
     pub directory: PathBuf,
-    /// Where this machine has it without litefs-py, if anywhere.
+    /// Its usual path, where this machine has it without litefs-py. A Docker volume that does not exist here has none.
     pub original: Option<PathBuf>,
-    /// It is a single file instead.
+    /// It is a single file, and not a directory.
     #[serde(default)]
     pub is_file: bool,
-    /// The name of the Docker volume whose own directory `original` is.
+    /// If `original` is the directory of a Docker volume, the name of that volume.
     #[serde(default)]
     pub volume: Option<String>,
 }
 
 impl Place {
+    /// A directory place without a usual path.
     pub fn new(label: String, directory: PathBuf) -> Self {
         Self { label, directory, original: None, is_file: false, volume: None }
     }
 
-    /// Whether users know where it is. Nobody knows that of an anonymous volume.
+    /// Whether users know it by a path or a name. That holds for all but the anonymous volumes of containers.
     pub fn has_usual_path(&self) -> bool {
         !self.directory.starts_with("anonymous")
     }
@@ -59,7 +67,8 @@ impl Place {
         Self { original: Some(path.to_owned()), ..Self::new(path.display().to_string(), directory) }
     }
 
-    /// Fails if the application would start without the files that it has on this machine.
+    /// Fails if this machine has files at the usual path, but the place is missing in `data`, the application's
+    /// directory. The application would then start without its files.
     pub fn check_copied(&self, data: &Path) -> Result<(), GuardError> {
         let is_behind = self.original.as_deref().is_some_and(|path| has_files(path, &[]));
         let is_whole = self.directory == Path::new("");
@@ -75,7 +84,8 @@ impl Place {
         Ok(())
     }
 
-    /// Creates the directory on the mount if it is missing, with the owner and the mode of the original.
+    /// Creates the place in the application's directory `data` if it is missing, with the owner and the mode of the
+    /// original. Fails if a symbolic link leads to it.
     pub fn create(&self, data: &Path) -> io::Result<()> {
         let path = data.join(&self.directory);
         if !path.exists() {
@@ -105,7 +115,8 @@ pub fn outermost(mut places: Vec<Place>) -> Vec<Place> {
     places
 }
 
-/// Whether there is a regular file below this directory, apart from the `ignored` paths. Unknown counts as yes.
+/// Whether there is a regular file below this directory, apart from the `ignored` paths. What cannot be read counts as
+/// one.
 pub fn has_files(directory: &Path, ignored: &[PathBuf]) -> bool {
     let is_file = |entry: fs::DirEntry| match entry.file_type() {
         Ok(kind) if kind.is_dir() => has_files(&entry.path(), ignored),
@@ -118,17 +129,20 @@ pub fn has_files(directory: &Path, ignored: &[PathBuf]) -> bool {
     }
 }
 
-/// Whether it is a directory of the system, or above one.
-pub fn is_of_the_system(path: &Path) -> bool {
-    OF_THE_SYSTEM.iter().any(|system| Path::new(system).starts_with(path))
+/// Whether the path is a directory of the system such as `/etc`, or is above one.
+pub fn is_system_directory(path: &Path) -> bool {
+    SYSTEM_DIRECTORIES.iter().any(|system| Path::new(system).starts_with(path))
 }
 
+/// Whether the path is specific to one machine, as devices, temporary files, logs and caches are.
 pub fn belongs_to_the_machine(path: &Path) -> bool {
     DIRECTORIES_OF_THE_MACHINE.iter().chain(&FILES_OF_THE_MACHINE).any(|top| path.starts_with(top))
 }
 
+/// Whether the file's extension marks it as a log, a PID file, a lock or a socket.
+// RENAME is_of_a_run -> is_runtime_file
 pub fn is_of_a_run(path: &Path) -> bool {
-    path.extension().is_some_and(|it| OF_A_RUN.iter().any(|known| it == *known))
+    path.extension().is_some_and(|it| RUNTIME_EXTENSIONS.iter().any(|known| it == *known))
 }
 
 /// Makes a path absolute, and removes `.` and `..` as Compose does, without looking at the disk.
@@ -154,26 +168,31 @@ pub struct ContainerPath {
 /// The values of `--replicate` and `--local`. Each is an absolute path, or the name of a volume.
 #[derive(Debug, Clone, Default)]
 pub struct Choices {
+    /// What is kept on the mount.
     pub replicate: Vec<PathBuf>,
+    /// What stays on each machine, so that a failover does not take it along.
     pub local: Vec<PathBuf>,
-    /// The value of `--data-at`.
+    /// The value of `--data-at`: the path at which the application's whole directory is shown.
     pub whole: Option<PathBuf>,
     /// The paths that are known to be single files, even on a machine that lacks them.
     pub files: BTreeSet<PathBuf>,
-    /// The values of `--replicate` that become anonymous volumes. A stored project has those volumes itself.
+    /// The values of `--replicate` that are paths inside containers, and become anonymous volumes. The stored Compose
+    /// file of an added project has those volumes itself.
     pub in_containers: BTreeSet<ContainerPath>,
 }
 
 impl Choices {
-    /// The place of an absolute path of the machine.
+    /// Like [`Place::of_host`], and it also finds out whether the path is a single file.
     pub fn place_of(&self, path: &Path) -> Place {
         Place { is_file: self.files.contains(path) || path.is_file(), ..Place::of_host(path) }
     }
 
+    /// Whether the path is at or below a value of `--local`.
     pub fn is_local(&self, path: &Path) -> bool {
         self.local.iter().any(|local| path.starts_with(local))
     }
 
+    /// Whether the path is at or below a value of `--replicate`.
     pub fn is_replicated(&self, path: &Path) -> bool {
         self.replicate.iter().any(|replicated| path.starts_with(replicated))
     }
@@ -186,7 +205,7 @@ impl Choices {
                 format!("it contains {}, which is --local; move that elsewhere", local.display())
             } else if path.starts_with(mount) || mount.starts_with(path) {
                 format!("it overlaps with the mount, {}", mount.display())
-            } else if is_of_the_system(path) || is_system_file {
+            } else if is_system_directory(path) || is_system_file {
                 "it belongs to the system; name the application's own directory".to_owned()
             } else if path.metadata().is_ok_and(|found| !found.is_dir() && !found.is_file()) {
                 "it is neither a directory nor a file".to_owned()
@@ -201,7 +220,7 @@ impl Choices {
     }
 }
 
-/// The refusal of writable paths about which the user has not decided.
+/// Fails if there are any `paths`, which `writer` can write and about which the user has not decided.
 pub fn undecided(writer: &str, paths: BTreeSet<PathBuf>) -> Result<(), GuardError> {
     if paths.is_empty() {
         Ok(())

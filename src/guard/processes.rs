@@ -1,4 +1,9 @@
-//! Finds and kills the processes of an instance. All calls block.
+//! Finds, signals and kills the processes of an application, by reading `/proc`.
+//!
+//! An *instance* is one run of the application on this machine. None of its processes may survive it, because the next
+//! instance may start on another machine. They are found in two ways: as descendants of the calling process, which is
+//! the guard or its watchdog, or by a marker in their environment, which also finds the orphans of an earlier guard.
+//! All functions here block the calling thread.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -17,7 +22,7 @@ pub const MARKER_VARIABLE: &str = "LITEFS_PY_INSTANCE_OF";
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
 
-/// The parent of each process.
+/// The id of each process's parent, by its own id.
 fn parents() -> BTreeMap<i32, i32> {
     pids().filter_map(|pid| Some((pid.cast_signed(), Stat::of(pid)?.ppid))).collect()
 }
@@ -34,8 +39,8 @@ fn with_descendants(parents: &BTreeMap<i32, i32>, mut found: Vec<i32>) -> Vec<i3
     found
 }
 
-/// Kills what `find` returns, until it returns nothing. A process that waits for the mount ends when it gets its
-/// answer.
+/// Kills what `find` returns, until it returns nothing. That can take long, because a process that waits for the FUSE
+/// mount ends only when it gets its answer.
 fn kill_all(find: impl Fn() -> Vec<i32>) {
     let mut backoff = Backoff::new(POLL_INTERVAL, POLL_INTERVAL_MAX);
     loop {
@@ -52,19 +57,26 @@ fn kill_all(find: impl Fn() -> Vec<i32>) {
     }
 }
 
-/// The caller is a subreaper, so a process cannot escape by losing its parent (`PR_SET_CHILD_SUBREAPER(2const)`).
+/// Kills all descendants of this process, and returns when they are gone. The caller is a subreaper, so a process
+/// cannot escape by losing its parent (`PR_SET_CHILD_SUBREAPER(2const)`).
 pub fn kill_descendants() {
-    let me = getpid().as_raw_nonzero().get();
-    kill_all(|| with_descendants(&parents(), vec![me]).split_off(1));
+    let own_pid = getpid().as_raw_nonzero().get();
+    kill_all(|| with_descendants(&parents(), vec![own_pid]).split_off(1));
 }
 
+/// The descendants of this process, found by reading all of `/proc`.
 fn descendants() -> Vec<u32> {
-    let me = getpid().as_raw_nonzero().get();
-    with_descendants(&parents(), vec![me]).into_iter().skip(1).map(i32::cast_unsigned).collect()
+    let own_pid = getpid().as_raw_nonzero().get();
+    with_descendants(&parents(), vec![own_pid])
+        .into_iter()
+        .skip(1)
+        .map(i32::cast_unsigned)
+        .collect()
 }
 
-/// The descendants, for a look that is repeated. It reads only their own part of `/proc`, so many guards on a machine do not
-/// cost their number squared. It can miss a process while a sibling of that ends (`proc_tid_children(5)`).
+/// The descendants of this process, for periodic checks. It reads only their own part of `/proc`, so the cost of many
+/// guards on a machine does not grow with the square of their number. It can miss a process while a sibling of that
+/// ends (`proc_tid_children(5)`).
 pub fn sample_descendants() -> Vec<u32> {
     // The kernel has this file only with `CONFIG_PROC_CHILDREN`.
     if !Path::new("/proc/thread-self/children").exists() {
@@ -80,7 +92,7 @@ pub fn sample_descendants() -> Vec<u32> {
     found.into_iter().collect()
 }
 
-/// Each of these processes with its descendants.
+/// For each of these processes, a list of itself and its descendants.
 pub fn families(ancestors: &[u32]) -> Vec<Vec<u32>> {
     let parents = parents();
     let family = |pid: &u32| {
@@ -92,7 +104,7 @@ pub fn families(ancestors: &[u32]) -> Vec<Vec<u32>> {
     ancestors.iter().map(family).collect()
 }
 
-/// Sends SIGTERM to all processes of the instance, as systemd does by default (`systemd.kill(5)`).
+/// Sends SIGTERM to all descendants of this process, as systemd does by default for a service (`systemd.kill(5)`).
 pub fn terminate_descendants() {
     for pid in descendants().into_iter().filter_map(|pid| Pid::from_raw(pid.cast_signed())) {
         // It fails if the process has just ended.
@@ -100,23 +112,23 @@ pub fn terminate_descendants() {
     }
 }
 
-/// The processes that have this value in a variable, with their descendants.
+/// The processes other than this one that have the value `marker` in an environment variable, with their descendants.
 fn marked(variable: &str, marker: &str) -> Vec<i32> {
-    let me = getpid().as_raw_nonzero().get();
+    let own_pid = getpid().as_raw_nonzero().get();
     let wanted = format!("{variable}={marker}");
     // A zombie has no environment any more.
     let is_marked = |pid: &i32| {
         let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-        *pid != me && environment.split(|byte| *byte == 0).any(|one| one == wanted.as_bytes())
+        *pid != own_pid && environment.split(|byte| *byte == 0).any(|one| one == wanted.as_bytes())
     };
     let parents = parents();
     let mut found = with_descendants(&parents, parents.keys().copied().filter(is_marked).collect());
-    found.retain(|pid| *pid != me);
+    found.retain(|pid| *pid != own_pid);
     found
 }
 
-/// Rule 56: kills the processes that have this value in [`MARKER_VARIABLE`], with their descendants, so that no orphan
-/// writes under the next grant.
+/// Kills the processes that have this value in [`MARKER_VARIABLE`], with their descendants, so that no orphan of an
+/// earlier instance writes beside the next one.
 pub fn kill_marked(marker: &str) {
     kill_all(|| marked(MARKER_VARIABLE, marker));
 }

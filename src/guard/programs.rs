@@ -1,7 +1,19 @@
-//! Rule 125: compares the programs of an application that no package owns, so that an old one never starts on migrated data.
+//! Keeps an old program from starting on data that a newer one has migrated, for programs that no package owns.
 //!
-//! Their content does not say which of two is the newer one. So only the machine that has run the application last can
-//! bring in another program by itself, and `app update` can bring in one that has never run. All calls block.
+//! Each machine has its own copy of such a program, for example `/opt/app/server`. `litefs-py app add` stores their
+//! paths and hashes in the application's *definition*, which all machines share. The machine that runs the application
+//! [`record`]s its hashes in the application's directory, and the others [`check`] theirs against that.
+//!
+//! A hash does not say which of two programs is the newer one. So only the machine that has run the application last
+//! can bring in another program by itself, and `app update` can bring in one that has never run. All functions here
+//! block the calling thread.
+//!
+//! # Rules
+//!
+//! - **Older software does not start.** The application's directory records the images, packages and programs that have
+//!   run on it, and older ones do not start. Without this, the owner upgrades on machine A, the new version migrates
+//!   the database, and the next move starts the old one on it. [`compose::images`](crate::compose::images) does this
+//!   for images, and [`systemd::software`](crate::systemd::software) for packages.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -18,35 +30,45 @@ use super::observation::FileId;
 use super::settings::Settings;
 use litefs_py_base::{durable, hex};
 
-/// A restore takes it back together with the data.
+/// This file in the application's directory has the programs that have run. A restore takes it back together with the
+/// data.
 pub const RECORD_FILE: &str = "litefs-py-programs.json";
 
-/// How many earlier programs the record has.
+/// How many earlier sets of programs the record has.
 const REPLACED_MAX: usize = 64;
 
-/// The hash of each file. That of a missing one is empty.
+/// The hash of each program file, by its path. The hash of a missing file is empty.
 pub type Programs = BTreeMap<PathBuf, String>;
 
-/// A file with the time of its last change, which nobody can set back.
-type Stamp = (FileId, i64, i64);
+/// Identifies one version of a file, by the time of its last change, which nobody can set back.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Stamp {
+    file: FileId,
+    ctime: i64,
+    ctime_nsec: i64,
+}
 
-/// The guard compares every few seconds, and a program can have hundreds of megabytes.
+/// A cache of hashes. The guard compares every few seconds, and a program can have hundreds of megabytes.
 static KNOWN_HASHES: Mutex<BTreeMap<PathBuf, (Stamp, String)>> = Mutex::new(BTreeMap::new());
 
+/// The content of [`RECORD_FILE`].
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-struct Record {
-    /// The node that has run the application last, and what its machine had.
+struct ProgramRecord {
+    /// The node that has run the application last.
     node: String,
+    /// The programs that its machine had.
     programs: Programs,
-    /// The fingerprints of what has run before that.
+    /// The fingerprints of the programs that have run before those, the latest first.
     replaced: Vec<String>,
 }
 
+/// The first half of the SHA-256 of a file, from the cache if the file has not changed.
 fn hash_of(path: &Path) -> io::Result<String> {
     let mut file = File::open(path)?;
     let found = file.metadata()?;
-    let stamp = (FileId::of(&found), found.ctime(), found.ctime_nsec());
+    let stamp =
+        Stamp { file: FileId::of(&found), ctime: found.ctime(), ctime_nsec: found.ctime_nsec() };
     let mut known = KNOWN_HASHES.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some((_, hash)) = known.get(path).filter(|(its, _)| *its == stamp) {
         return Ok(hash.clone());
@@ -60,22 +82,25 @@ fn hash_of(path: &Path) -> io::Result<String> {
     Ok(hash)
 }
 
-/// What this machine has at these paths.
+/// Hashes the files that this machine has at these paths.
 pub fn read<'a>(paths: impl IntoIterator<Item = &'a PathBuf>) -> Programs {
     paths.into_iter().map(|path| (path.clone(), hash_of(path).unwrap_or_default())).collect()
 }
 
+/// One short hash for a whole set of programs.
 fn fingerprint(programs: &Programs) -> String {
     hex(&Sha256::digest(programs.values().cloned().collect::<String>())[..8])
 }
 
-impl Record {
-    fn of(data: &Path) -> Self {
+impl ProgramRecord {
+    /// Reads the record in an application's directory. One that is missing or damaged is empty.
+    fn read(data: &Path) -> Self {
         serde_json::from_slice(&fs::read(data.join(RECORD_FILE)).unwrap_or_default())
             .unwrap_or_default()
     }
 
-    /// A file that keeps a node with the programs `own` from starting. `defined` are those of the definition.
+    /// The first file that keeps a node with the programs `own` from starting, or `None` if it may start. `defined` are
+    /// the programs of the definition.
     fn obstacle<'a>(
         &self,
         node: &str,
@@ -87,9 +112,10 @@ impl Record {
             self.programs.get(*path).or_else(|| defined.get(*path)) != Some(*hash)
         };
         let different = own.iter().find(differs).map(|(path, _)| path);
-        different.filter(|_| self.node != node && !is_newly_defined)
+        if self.node == node || is_newly_defined { None } else { different }
     }
 
+    /// The record after `node` has run the application with `programs`.
     fn after(mut self, node: &str, programs: Programs) -> Self {
         if !self.programs.is_empty() && self.programs != programs {
             self.replaced.insert(0, fingerprint(&self.programs));
@@ -99,7 +125,7 @@ impl Record {
     }
 }
 
-/// The programs of the definition. With `--app-version`, the user orders them instead.
+/// The programs of the definition. Returns `None` if there are none, or if `--app-version` orders the versions instead.
 fn defined(settings: &Settings) -> Option<&Programs> {
     let has_version = settings.installation.as_ref().is_some_and(|it| it.version_file.is_some());
     let programs = &settings.mode.adopted()?.programs;
@@ -110,7 +136,7 @@ fn defined(settings: &Settings) -> Option<&Programs> {
 pub fn check(settings: &Settings) -> Result<(), GuardError> {
     let Some(defined) = defined(settings) else { return Ok(()) };
     let (own, data) = (read(defined.keys()), settings.data());
-    let Some(path) = Record::of(&data).obstacle(&settings.node, &own, defined) else {
+    let Some(path) = ProgramRecord::read(&data).obstacle(&settings.node, &own, defined) else {
         return Ok(());
     };
     Err(GuardError::Obstacle(format!(
@@ -119,7 +145,7 @@ pub fn check(settings: &Settings) -> Result<(), GuardError> {
     )))
 }
 
-/// Call this on the machine that runs the application, once it has passed [`check`].
+/// Records this machine's programs. Call this on the machine that runs the application, once it has passed [`check`].
 pub fn record(settings: &Settings) -> Result<(), GuardError> {
     let Some(defined) = defined(settings) else { return Ok(()) };
     let data = settings.data();
@@ -127,7 +153,7 @@ pub fn record(settings: &Settings) -> Result<(), GuardError> {
     if fs::read_dir(&data).is_ok_and(|mut entries| entries.next().is_none()) {
         return Ok(());
     }
-    let (last, path) = (Record::of(&data), data.join(RECORD_FILE));
+    let (last, path) = (ProgramRecord::read(&data), data.join(RECORD_FILE));
     let new = last.clone().after(&settings.node, read(defined.keys()));
     let write = || durable::write(&path, &serde_json::to_vec_pretty(&new)?);
     // Machines that start at the same time must not all write it.
@@ -142,12 +168,12 @@ mod tests {
     #[test]
     fn a_program_that_has_been_replaced_starts_on_no_other_machine() {
         let version = |hash: &str| Programs::from([("/opt/app".into(), hash.to_owned())]);
-        let may_start = |record: &Record, node: &str, own: &str, defined: &str| {
+        let may_start = |record: &ProgramRecord, node: &str, own: &str, defined: &str| {
             record.obstacle(node, &version(own), &version(defined)).is_none()
         };
-        assert!(may_start(&Record::default(), "n2", "1", "1"));
-        assert!(!may_start(&Record::default(), "n2", "0", "1"));
-        let first = Record::default().after("n1", version("1"));
+        assert!(may_start(&ProgramRecord::default(), "n2", "1", "1"));
+        assert!(!may_start(&ProgramRecord::default(), "n2", "0", "1"));
+        let first = ProgramRecord::default().after("n1", version("1"));
         assert!(may_start(&first, "n1", "2", "1"), "it updates itself where it runs");
         assert!(may_start(&first, "n2", "2", "2"), "an update brings it");
         assert!(!may_start(&first, "n2", "2", "1"), "it may as well be an older one");

@@ -15,6 +15,7 @@ use super::observation::list;
 
 const SHELL: &str = "/bin/sh";
 
+/// The values of `--release-command` and `--release-service`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ReleaseCommand {
     /// What the shell runs.

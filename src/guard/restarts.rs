@@ -1,5 +1,5 @@
-//! Rule 61: decides whether an instance that has exited is started again on this machine, and when. So an
-//! application that keeps failing here moves, and does not stay down.
+//! Decides whether an application that has exited is started again on this machine, and when. After too many failures
+//! it moves to another machine, so it neither stays down nor keeps failing here.
 
 use std::time::Duration;
 
@@ -16,9 +16,12 @@ const STEADY_TIME: Duration = Duration::from_secs(10);
 
 const DELAY_UNIT: Duration = Duration::from_millis(250);
 
+/// Counts the consecutive failures under one grant.
 #[derive(Default)]
 pub struct Restarts {
+    /// The exits before the application was ready.
     failed_starts: u32,
+    /// The exits after it was ready.
     crashes: u32,
 }
 
@@ -28,8 +31,8 @@ impl Restarts {
         self.failed_starts > 0 || self.crashes > 1
     }
 
-    /// The pause before the next start. `ready_for` is `None` if the instance was never ready. Returns `None` if the
-    /// application should move to another machine.
+    /// Counts an exit, and returns the pause before the next start. `ready_for` is `None` if it was never ready.
+    /// Returns `None` if the application should move to another machine.
     pub fn after_exit(&mut self, ready_for: Option<Duration>) -> Option<Duration> {
         let Some(ready_for) = ready_for else {
             self.failed_starts += 1;
@@ -53,7 +56,7 @@ mod tests {
         delays.take(10).map(|delay| delay.as_millis()).collect()
     }
 
-    /// Rule 61: an application must neither stay down after one crash, nor keep failing on one machine.
+    /// An application must neither stay down after one crash, nor keep failing on one machine.
     #[test]
     fn only_quick_crashes_and_failed_starts_end_the_restarts() {
         assert_eq!(delays_ms(None), [250, 500]);

@@ -1,4 +1,13 @@
-//! The main loop of a guard: it checks its settings, registers, serves one grant after the other, and leaves.
+//! The main loop of a *guard*, the process that supervises one application on one machine.
+//!
+//! `litefs-py run` and the service of an added application call [`run`]. It checks that the guard would lose no data
+//! and take nobody's port or address, and registers with the *node*, the litefs-py daemon on this machine. Then it
+//! serves one *grant* after the other. A grant is the leader's expiring permission to run the application here, and its
+//! *epoch* is a serial number that only grows. The application's processes under a grant are its *instance*.
+//!
+//! A guard without a grant is a *standby*, unless it reports an *obstacle*: a reason why the application could not
+//! start here. An added application has a *definition*, its stored description for all machines. When root approves a
+//! later revision of that, this guard ends, and the caller starts the next one in the same process.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -13,30 +22,32 @@ use tokio::time::{sleep, timeout};
 
 use super::address::{FloatingAddress, Sources};
 use super::blocking;
-use super::compose::Retire;
+use super::compose::RetireScope;
 use super::error::GuardError;
 use super::forwarder::Forwarder;
-use super::health::Checks;
+use super::guard_process::{KeptGrant, Station, hold_address};
+use super::health::{ProbeSources, first_in_use};
 use super::heartbeat::{Heartbeat, Renewal, one_line};
 use super::holding;
+use super::incomplete_copy::check_complete;
 use super::inspector::Inspector;
 use super::instance;
+use super::isolation;
+use super::monitor::has_proof;
 use super::node::Node;
-use super::payload::Payload;
-use super::preflight::{check_unused, floating_address, resolve};
-use super::proof;
-use super::replacement::{KeptGrant, hold_address};
+use super::payload::{Payload, own_service};
 use super::settings::{Settings, WriteBehind};
-use super::signals::{Meaning, Signals};
-use super::station::Station;
+use super::signals::{SignalAction, Signals};
 use super::supervisor::Supervisor;
 use litefs_py_base::applications::{GuardFindings, GuardReport, InstanceReport};
 
-/// How long a guard that exits waits for the leader to hear of it. Otherwise its grant expires.
+/// How long an exiting guard waits for the leader to confirm its exit. Otherwise its grant expires.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// How often the network interface of the floating address is checked.
 const LINK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
+/// How often the source addresses and routing rules for forwarded clients are refreshed.
 const SOURCES_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The pause before a guard looks again at an application that cannot start on its machine.
@@ -49,16 +60,17 @@ const SIGNALS_MAX: usize = 16;
 ///
 /// # Life cycle
 ///
-/// 1. [`run`] makes the checks of [`preflight`](super::preflight), opens the ports and creates the guard. From then on,
-///    the [`Heartbeat`] reports to the node, and the [`Forwarder`] accepts clients.
+/// 1. [`run`] checks the settings, opens the ports and creates the guard. From then on, the [`Heartbeat`] reports to
+///    the node, and the [`Forwarder`] accepts clients and relays them to wherever the application runs.
 /// 2. When its first report is accepted, the guard kills what an earlier one has left, and removes the floating address.
-/// 3. It waits until the [`Payload`] can be resolved, and installs it, so that nothing starts it without a grant.
+/// 3. It waits until the [`Payload`] (the command, units or Compose project) is available on this machine, and installs
+///    the hooks that keep anybody from starting it without a grant.
 /// 4. It is a standby while the [`Inspector`] finds no obstacle. For each grant, a [`Supervisor`] runs the instance.
-/// 5. A signal or a later approval ends it: it stops the instance, releases the grant and returns. If the node refuses it, it returns at
-///    once, and the watchdog kills the instance as the process exits.
+/// 5. A signal or a later revision of the definition ends it: it stops the instance, releases the grant and returns. If
+///    the node refuses the guard, it returns at once, and the instance's watchdog process kills the instance.
 ///
-/// If the application runs on every machine, a later approval does not end the grant. The [`Station`] keeps that for the
-/// next guard, which starts its instance under it.
+/// If the application runs on every machine, a later revision does not end the grant. The [`GuardProcess`] keeps the
+/// grant for the next guard, which starts its instance under it.
 ///
 /// # Invariants
 ///
@@ -70,6 +82,7 @@ struct Guard {
     settings: Arc<Settings>,
     heartbeat: Heartbeat,
     forwarder: Arc<Forwarder>,
+    /// The floating IP address of `--address`, if the application has one.
     address: Option<FloatingAddress>,
     /// It turns true when the guard has to exit, and stays so.
     is_stopping: watch::Sender<bool>,
@@ -83,19 +96,22 @@ struct Guard {
 
 /// Why a guard has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+// RENAME Departure -> GuardExit
 pub enum Departure {
+    /// The process got a signal to stop.
     Signalled,
     /// Its definition is no longer the approved one.
     Outdated,
 }
 
-/// `on_start` is called once the guard has passed its checks and is registered.
+/// Runs one guard until it gets a signal to stop, or its definition is outdated. `on_start` is called once the guard
+/// has passed its checks and is registered.
 pub async fn run(
     settings: Settings,
-    station: &mut Station,
+    process: &mut Station,
     on_start: impl FnOnce(),
 ) -> Result<Departure, GuardError> {
-    let node = Arc::clone(&station.node);
+    let node = Arc::clone(&process.node);
     let resolved = match resolve(&settings, &*node).await {
         Err(error)
             if settings.mode.policy().exits_on_error
@@ -106,13 +122,13 @@ pub async fn run(
         resolved => resolved,
     };
     let address = floating_address(&settings)?;
-    station.listen(&settings, address.as_ref()).await?;
+    process.listen(&settings, address.as_ref()).await?;
     check_unused(&settings, &*node, address.as_ref()).await?;
     set_child_subreaper(Some(getpid()))
         .map_err(|error| GuardError::system("adopt orphaned processes")(error.into()))?;
-    let kept_epoch = OptionFuture::from(station.kept_grant.take().map(KeptGrant::pass_on)).await;
+    let kept_epoch = OptionFuture::from(process.kept_grant.take().map(KeptGrant::pass_on)).await;
     let first = GuardReport {
-        guard: station.number,
+        guard: process.number,
         options: settings.options.clone(),
         every_machine: settings.every_machine,
         version: settings.version.clone(),
@@ -124,8 +140,8 @@ pub async fn run(
             epoch,
             is_ready: false,
         }),
-        // It would otherwise be listed as a standby while it still waits for systemd, Docker or the network, or before it
-        // has compared this machine with its definition.
+        // With `is_leaving`, the leader does not count this guard as a standby. That must wait while the guard waits
+        // for systemd, Docker or the network, and until it has compared this machine with its definition.
         is_leaving: address.is_some()
             || settings.installation.is_some()
             || !resolved.as_ref().is_ok_and(Payload::is_plain),
@@ -136,7 +152,7 @@ pub async fn run(
         commits_behind: settings.write_behind == Some(WriteBehind::All),
         output_gate: None,
         findings: Some(GuardFindings {
-            is_proven: proof::exists(&settings),
+            is_proven: has_proof(&settings),
             with: settings.ties(),
             revision: settings.installation.as_ref().map(|it| it.revision),
             definition: settings.installation.as_ref().and_then(|it| it.definition.clone()),
@@ -145,63 +161,68 @@ pub async fn run(
     };
     let guard = Guard {
         heartbeat: Heartbeat::new(Arc::clone(&node), &settings, first),
-        forwarder: Arc::clone(&station.forwarder),
+        forwarder: Arc::clone(&process.forwarder),
         address,
         is_stopping: watch::Sender::new(false),
         departure: Cell::new(Departure::Outdated),
         signals: broadcast::Sender::new(SIGNALS_MAX),
-        open_files: station.open_files,
+        open_files: process.open_files,
         settings: Arc::new(settings),
     };
     if let Err(error) = &resolved {
         guard.heartbeat.set_obstacle(Some(error));
     }
-    station.tell_systemd();
+    process.tell_systemd();
+    // A machine that can forward clients to other instances keeps the address even while it has no instance itself.
     let lasting_address =
-        guard.address.as_ref().filter(|_| guard.settings.forwards_to_other_instances());
+        if guard.settings.forwards_to_other_instances() { guard.address.as_ref() } else { None };
     let outcome = tokio::select! {
-        never = guard.obey(&mut station.signals) => match never {},
+        never = guard.handle_signals(&mut process.signals) => match never {},
         never = guard.watch_approval() => match never {},
         never = guard.watch_link() => match never {},
         never = hold_address(&guard.heartbeat, lasting_address) => match never {},
         outcome = guard.serve(&*node, resolved.ok(), kept_epoch, on_start) => outcome,
-        error = guard.heartbeat.beat() => Err(error),
+        error = guard.heartbeat.send_reports() => Err(error),
         error = guard.heartbeat.follow(&guard.settings.node, &guard.forwarder) => Err(error),
     };
     // If an instance is left, its watchdog kills it as this process exits, and its address expires.
     outcome?;
     let kept_epoch = guard.kept_epoch();
     let Guard { settings, heartbeat, forwarder, address, departure, .. } = guard;
-    station.kept_grant = kept_epoch
+    process.kept_grant = kept_epoch
         .map(|epoch| KeptGrant::keep(epoch, settings.node.clone(), heartbeat, forwarder, address));
     Ok(departure.get())
 }
 
 impl Guard {
-    async fn obey(&self, signals: &mut Signals) -> Infallible {
+    /// Begins the guard's exit on a signal to stop, and passes all other signals on to the instance.
+    async fn handle_signals(&self, signals: &mut Signals) -> Infallible {
         loop {
             match signals.receive().await {
-                Meaning::Stop => {
+                SignalAction::Stop => {
                     self.departure.set(Departure::Signalled);
                     self.is_stopping.send_replace(true);
                 }
                 // Without an instance on this machine, nobody gets it.
-                Meaning::PassOn(signal) => _ = self.signals.send(signal),
+                SignalAction::PassOn(signal) => _ = self.signals.send(signal),
             }
         }
     }
 
+    /// Begins the guard's exit when the leader names a later revision of the definition than the installed one.
     async fn watch_approval(&self) -> Infallible {
         if let Some(installed) = &self.settings.installation {
             self.heartbeat
-                .until(|renewal| renewal.answer.revision > Some(installed.revision))
+                .until(|renewal| {
+                    renewal.answer.revision.is_some_and(|approved| approved > installed.revision)
+                })
                 .await;
             self.is_stopping.send_replace(true);
         }
         std::future::pending().await
     }
 
-    /// Tells the leader whether clients could reach the floating address here.
+    /// Keeps telling the leader whether clients could reach the floating address on this machine.
     async fn watch_link(&self) -> Infallible {
         let Some(address) = &self.address else {
             match std::future::pending::<Infallible>().await {}
@@ -220,9 +241,9 @@ impl Guard {
         }
     }
 
-    /// Tells the forwarder and the node from which addresses they can reach the instance.
+    /// Keeps telling the forwarder and the node which source addresses they can use to connect a client to the instance.
     async fn keep_sources(&self) -> Infallible {
-        let Some(sources) = Sources::of(&self.settings) else {
+        let Some(sources) = Sources::from_settings(&self.settings) else {
             match std::future::pending::<Infallible>().await {}
         };
         loop {
@@ -235,7 +256,7 @@ impl Guard {
         }
     }
 
-    /// `None`: the guard has to exit.
+    /// Waits for an answer of the leader that `is_wanted` accepts. Returns `None` if the guard has to exit first.
     async fn until(&self, is_wanted: impl Fn(&Renewal) -> bool) -> Option<Renewal> {
         let mut is_stopping = self.is_stopping.subscribe();
         tokio::select! {
@@ -255,7 +276,8 @@ impl Guard {
         blocking::run(move || work(&settings)).await.map_err(GuardError::system(what))
     }
 
-    /// Waits until the application can start on this machine. `None`: the guard has to exit.
+    /// Waits until the payload can be resolved on this machine, and reports the obstacle meanwhile. Returns `None` if
+    /// the guard has to exit first.
     async fn until_resolved(&self, node: &dyn Node) -> Option<Payload> {
         let mut is_stopping = self.is_stopping.subscribe();
         loop {
@@ -270,6 +292,8 @@ impl Guard {
         }
     }
 
+    /// Carries out steps 2 to 5 of the life cycle. `payload` is `None` if it could not be resolved yet, and
+    /// `kept_epoch` is the grant that the previous guard of this process has left, if any.
     async fn serve(
         &self,
         node: &dyn Node,
@@ -284,7 +308,9 @@ impl Guard {
             Ok(())
         })
         .await?;
-        if let Some(epoch) = kept_epoch.take_if(|_| payload.is_none()) {
+        if payload.is_none()
+            && let Some(epoch) = kept_epoch.take()
+        {
             self.release(epoch, self.obstacle());
         }
         if kept_epoch.is_none() {
@@ -322,6 +348,7 @@ impl Guard {
         Ok(())
     }
 
+    /// Makes each start of the payload depend on a grant, and stops whatever of it is running without one.
     async fn install(&self, payload: &Arc<Payload>) -> Result<(), GuardError> {
         let installed = Arc::clone(payload);
         self.blocking("guard the application", move |settings| {
@@ -340,27 +367,32 @@ impl Guard {
         }
         if let Some(project) = payload.project()
             && let Err(error) =
-                project.retire_unguarded(Retire::All, payload.installation.is_some()).await
+                project.retire_unguarded(RetireScope::All, payload.installation.is_some()).await
         {
             tracing::warn!("cannot stop the project's earlier containers: {error}");
         }
         Ok(())
     }
 
+    /// The obstacle that the guard is reporting, if any.
     fn obstacle(&self) -> Option<String> {
         self.heartbeat.report.borrow().obstacle.clone()
     }
 
-    /// Tells the leader that no process and no address of this epoch or an earlier one is left.
+    /// Releases the grant: tells the leader that no process and no address of this epoch or an earlier one is left.
+    /// `failure` says why the application has failed here, if it has.
     fn release(&self, last_epoch: u64, failure: Option<String>) {
-        let address = self.address.as_ref().filter(|_| self.settings.forwards_to_other_instances());
-        if let Some(Err(error)) = address.map(FloatingAddress::remove) {
+        if self.settings.forwards_to_other_instances()
+            && let Some(address) = &self.address
+            && let Err(error) = address.remove()
+        {
             tracing::warn!("{error}");
         }
         self.heartbeat.set_instance(InstanceReport::Idle { last_epoch, failure });
     }
 
-    /// The epoch of the grant that has to outlast this guard, because its instance is being replaced.
+    /// The epoch of the grant that has to outlast this guard, because only its definition is being replaced. Returns
+    /// `None` if the grant has to be released, or if the guard is not exiting.
     fn kept_epoch(&self) -> Option<u64> {
         let InstanceReport::Running { epoch, .. } = self.heartbeat.report.borrow().instance else {
             return None;
@@ -369,22 +401,24 @@ impl Guard {
         // The clients of an address that nothing forwards have to get to another machine.
         let has_direct_clients = self.address.is_some()
             && !self.settings.forwards_to_other_instances()
-            && self.heartbeat.was_told(|answer| answer.is_active);
-        let lasts =
-            self.heartbeat.was_told(|answer| answer.epoch == Some(epoch) && !answer.is_ending);
+            && self.heartbeat.last_answer_says(|answer| answer.is_active);
+        let lasts = self
+            .heartbeat
+            .last_answer_says(|answer| answer.epoch == Some(epoch) && !answer.is_ending);
         (self.settings.every_machine && is_replaced && lasts && !has_direct_clients)
             .then_some(epoch)
     }
 
     /// Waits until the inspector has looked at the machine, and returns the obstacle that it has found.
     async fn until_inspected(&self) -> Option<String> {
-        let has_verdict = |report: &GuardReport| !report.is_leaving || report.obstacle.is_some();
+        let is_inspected = |report: &GuardReport| !report.is_leaving || report.obstacle.is_some();
         // The sender lives as long as `self`.
-        let _ = self.heartbeat.report.subscribe().wait_for(has_verdict).await;
+        let _ = self.heartbeat.report.subscribe().wait_for(is_inspected).await;
         self.obstacle()
     }
 
-    /// Returns the last epoch, when the guard has to exit. It begins with the grant of `kept_epoch`, if there is one.
+    /// Serves one grant after the other, beginning with that of `kept_epoch` if there is one. When the guard has to
+    /// exit, it returns the last epoch that it has served.
     async fn serve_grants(
         &self,
         payload: &Arc<Payload>,
@@ -405,9 +439,11 @@ impl Guard {
             }
             let can_close_ports =
                 holding::obstacle(&self.settings, payload, payload.mode.observation()).is_none();
-            self.heartbeat.note(|findings| findings.can_close_ports = can_close_ports);
+            self.heartbeat.update_findings(|findings| findings.can_close_ports = can_close_ports);
             self.release(last_epoch, failure);
-            let granted = self.until(|renewal| renewal.answer.epoch > Some(last_epoch)).await;
+            let granted = self
+                .until(|renewal| renewal.answer.epoch.is_some_and(|epoch| epoch > last_epoch))
+                .await;
             let Some(epoch) = granted.and_then(|renewal| renewal.answer.epoch) else {
                 return last_epoch;
             };
@@ -423,18 +459,23 @@ impl Guard {
             payload: Arc::clone(payload),
             heartbeat: &self.heartbeat,
             forwarder: &self.forwarder,
-            address: self.address.as_ref().filter(|_| !self.settings.forwards_to_other_instances()),
+            address: if self.settings.forwards_to_other_instances() {
+                None
+            } else {
+                self.address.as_ref()
+            },
             is_stopping: &self.is_stopping,
             signals: &self.signals,
             open_files: self.open_files,
             epoch,
             closed_ports: tokio::sync::Mutex::default(),
-            checks: Checks::default(),
+            checks: ProbeSources::default(),
         };
         supervisor.run().await.map(|why| one_line(&why))
     }
 
-    /// Releases the grant, including one that has arrived just now.
+    /// Tells the leader that the guard exits, and returns when the leader has confirmed that it holds no grant. It also
+    /// releases a grant that arrives meanwhile.
     async fn leave(&self, mut last_epoch: u64) {
         self.heartbeat.report.send_modify(|report| {
             report.is_leaving = true;
@@ -449,5 +490,71 @@ impl Guard {
             last_epoch = epoch;
             self.heartbeat.set_instance(InstanceReport::Idle { last_epoch, failure: None });
         }
+    }
+}
+
+/// Whether the application has had a grant in this cluster, with the same options as these settings.
+async fn has_run(settings: &Settings, node: &dyn Node) -> bool {
+    node.watch(0).await.is_ok_and(|status| status.grants > 0 && status.options == settings.options)
+}
+
+/// Resolves the payload on this machine. Fails if the application would start without data that it has on the local
+/// disk. That check is skipped for an added application, whose data `app add` has copied to the mount.
+pub async fn resolve(settings: &Settings, node: &dyn Node) -> Result<Payload, GuardError> {
+    isolation::units::install(settings)?;
+    let payload = Payload::resolve(settings).await?;
+    if settings.mode.policy().has_copied_data {
+        return Ok(payload);
+    }
+    if let Some(project) = payload.project()
+        && project.runs_unguarded().await?
+        && !has_run(settings, node).await
+    {
+        let why = "the project is running; litefs-py app add takes it over with its data";
+        return Err(GuardError::Input(why.to_owned()));
+    }
+    if !payload.places.is_empty() {
+        check_complete(&settings.data())?;
+    }
+    payload.places.iter().try_for_each(|place| place.check_copied(&settings.data()))?;
+    Ok(payload)
+}
+
+/// The floating address of the application, if it has one. Fails if this process could not manage it.
+pub fn floating_address(settings: &Settings) -> Result<Option<FloatingAddress>, GuardError> {
+    let Some(spec) = settings.address else { return Ok(None) };
+    FloatingAddress::new(spec, settings.interface.as_deref()).map(Some)
+}
+
+/// Fails if something else has the application's port or floating address. Once the application has run, that may be
+/// its own instance, so it is no error.
+pub async fn check_unused(
+    settings: &Settings,
+    node: &dyn Node,
+    address: Option<&FloatingAddress>,
+) -> Result<(), GuardError> {
+    let has_run = async || has_run(settings, node).await;
+    if has_run().await {
+        return Ok(());
+    }
+    // systemd would start the guard again and again until the address is free. The inspector reports it instead.
+    let may_exit = settings.mode.policy().exits_on_error && own_service().is_none();
+    if may_exit && let Some(address) = address {
+        match address.check_free().await {
+            Err(GuardError::AddressInUse(_)) if has_run().await => {}
+            checked => checked?,
+        }
+    }
+    match first_in_use(&settings.to).await {
+        Some(to) if !has_run().await => Err(GuardError::TargetInUse(to)),
+        _ => Ok(()),
+    }
+}
+
+/// Fails if a guard could not have the floating address, or if another machine has it.
+pub async fn check_address(settings: &Settings) -> Result<(), GuardError> {
+    match floating_address(settings)? {
+        Some(address) => address.check_free().await,
+        None => Ok(()),
     }
 }

@@ -1,4 +1,5 @@
-//! Finds the processes of an instance that runs on this machine.
+//! Finds the main process or the container of the application that runs on this machine, for `litefs-py app exec` and
+//! for the connections into a clone.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -11,10 +12,11 @@ use super::error::GuardError;
 use super::observation::list;
 use super::systemd::Unit;
 
-/// An instance, as its watchdog knows it.
+/// A running application, as its watchdog process knows it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+// RENAME Running -> RunningInstance
 pub enum Running {
-    /// The main process of a command, and where that can write if it is confined.
+    /// The main process of a command, and the paths that it can write. There are none if it is not confined.
     Process {
         pid: u32,
         writable: Vec<PathBuf>,
@@ -32,7 +34,7 @@ pub async fn container_of(
     let started = project.started().await?;
     let running = || started.running().filter(|one| one.is_guarded());
     let services: BTreeSet<_> = running().map(Container::service).collect();
-    let only = services.first().copied().filter(|_| services.len() == 1);
+    let only = if services.len() == 1 { services.first().copied() } else { None };
     let wanted = service.or(only);
     let found = running().find(|one| Some(one.service()) == wanted).cloned();
     found.ok_or_else(|| {
@@ -41,7 +43,7 @@ pub async fn container_of(
 }
 
 impl Running {
-    /// The main process. `service` chooses among those of a project.
+    /// The id of the main process. `service` chooses among the services of a Compose project.
     pub(crate) async fn main_process(&self, service: Option<&str>) -> Result<u32, GuardError> {
         match self {
             Self::Project(project) => Ok(container_of(project, service).await?.state.pid),

@@ -1,4 +1,8 @@
-//! What a guard is told to run, and how.
+//! The settings of a *guard*, the process that supervises one application on this machine.
+//!
+//! [`Settings`] is the checked form of the command-line [`Options`](crate::Options), with the defaults filled in and
+//! the addresses resolved. For an application of `litefs-py app add`, the options come from its *definition*, the
+//! description that the cluster stores for all machines. The settings do not change while a guard runs.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -17,15 +21,18 @@ use super::systemd::Units;
 use super::tree::remove_all;
 use litefs_py_base::applications::ApplicationOptions;
 
+/// What the user has asked the guard to run.
 #[derive(Debug, Clone)]
 pub enum Workload {
     /// A program with its arguments. It has to stay in the foreground.
     Command(Vec<OsString>),
+    /// The systemd units of `--unit`.
     Units {
         units: Units,
-        /// The directories that the units name are replicated.
+        /// The directories to replicate are derived from the units' settings, because `--data` was not given.
         is_derived: bool,
     },
+    /// The Docker Compose project of `--compose`.
     Compose {
         invocation: Invocation,
         /// The user's own file, if the files of `invocation` are a copy of the project.
@@ -34,73 +41,90 @@ pub enum Workload {
 }
 
 /// What returns before a quorum has it.
+// The value of `--write-behind`: with `Files`, only changes of files return early, and with `All` also unsynced commits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum WriteBehind {
     Files,
     All,
 }
 
-/// Where the machine has a definition.
+/// Where a definition is installed on this machine, and which one it is.
 #[derive(Debug, Clone)]
+// RENAME Installed -> InstalledDefinition
 pub struct Installed {
+    /// The local directory with the definition's files.
     pub directory: PathBuf,
     /// The node's configuration file.
     pub config: PathBuf,
     /// The file with this machine's `--app-version`, if the definition has that option.
     pub version_file: Option<PathBuf>,
-    /// The revision of its approval.
+    /// The serial number under which root has approved the definition.
     pub revision: u64,
     /// The id of the definition.
     pub definition: Option<String>,
 }
 
+/// All that a guard needs to know to run one application on this machine.
 #[derive(Debug, Clone)]
 pub struct Settings {
+    /// The name of the application.
     pub name: String,
     pub cluster: String,
     /// The name of this machine's node.
     pub node: String,
+    /// The mount point of the replicated file system.
     pub mount: PathBuf,
+    /// The options that the cluster knows too, such as the application's directory and the lease time.
     pub options: ApplicationOptions,
     /// The application runs on all machines at once.
     pub every_machine: bool,
     /// The services of its project that run only on the active machine.
     pub once: Vec<String>,
+    /// The command that runs once before each new release, such as a migration.
     pub release_command: Option<ReleaseCommand>,
+    /// Which writes return before a quorum has them. With `None`, none does.
     pub write_behind: Option<WriteBehind>,
+    /// The version by which the leader orders the guards: `--app-version`, or the revision of a definition.
     pub version: Option<String>,
     pub workload: Workload,
+    /// The paths that the user has chosen to replicate, or to leave local.
     pub choices: Choices,
     /// The value of `--user`.
     pub user: Option<String>,
+    /// Whether the application was started by hand, added or cloned.
     pub mode: Mode,
-    /// It is set for the guard of a definition.
+    /// It is `None` unless the guard runs a definition.
     pub installation: Option<Installed>,
     /// The applications after which it starts, on the same machine.
     pub with: Vec<String>,
     /// The guards of the other nodes run on this machine too, as in `litefs-py dev`. They all listen on the same ports.
     pub shares_machine: bool,
-    /// Each of these leads to the address at the same position of `to`.
+    /// The addresses on which the guard accepts clients. Each leads to the address at the same position of `to`.
     pub listen: Vec<SocketAddr>,
+    /// The addresses on which the application itself listens.
     pub to: Vec<SocketAddr>,
+    /// The floating IP address that follows the application, and the network interface for it.
     pub address: Option<AddressSpec>,
     pub interface: Option<String>,
     pub health: Health,
+    /// How long the application may take to become healthy.
     pub start_timeout: Duration,
+    /// How long it may take to stop before it is killed.
     pub stop_timeout: Duration,
 }
 
 impl Settings {
+    /// The application's directory on the mount.
     pub fn data(&self) -> PathBuf {
         self.mount.join(&self.options.directory)
     }
 
-    /// The application's directory, if the images that have run are recorded there.
+    /// The application's directory, if the container images that have run are recorded there.
     pub(super) fn data_with_images(&self) -> Option<PathBuf> {
         self.mode.policy().records_images.then(|| self.data())
     }
 
-    /// Lets older images than the last ones run. The application has to be stopped.
+    /// Removes the record of the images that have run, so that older ones may run. The application has to be stopped.
     pub fn forget_images(&self) -> Result<(), GuardError> {
         let path = self.data().join(images::RECORD_FILE);
         let is_project = matches!(self.workload, Workload::Compose { .. });
@@ -108,7 +132,8 @@ impl Settings {
         removed.map_err(|source| GuardError::File { what: "remove", path, source })
     }
 
-    /// The applications that have to run on the same machine.
+    /// The other applications that have to run on the same machine: those of `--with`, and those that share a Docker
+    /// network.
     pub fn ties(&self) -> BTreeSet<String> {
         let shared = self.mode.observation().into_iter().flat_map(|it| &it.ties);
         self.with.iter().chain(shared).cloned().collect()
@@ -119,11 +144,13 @@ impl Settings {
         self.every_machine && !self.listen.is_empty()
     }
 
-    /// Whether the cluster brings earlier images back without their data, as it does when a release has failed to roll.
+    /// Whether updates replace one instance after the other. If such an update fails, the cluster brings the earlier
+    /// images back without restoring their data.
     pub(super) fn rolls(&self) -> bool {
         self.every_machine && self.installation.is_some()
     }
 
+    /// How long the application may run without an answer from the leader.
     pub fn lease(&self) -> Duration {
         Duration::from_millis(self.options.lease_ms)
     }

@@ -1,4 +1,5 @@
-//! Checks that an instance can share the application's directory with those of other machines. All calls block.
+//! Checks before each start with `--every-machine` that the application can share its directory with the instances on
+//! other machines. All functions here block the calling thread.
 
 use std::io;
 use std::path::Path;
@@ -74,6 +75,8 @@ pub(super) fn check_owners(settings: &Settings, payload: &Payload) -> io::Result
         };
         user.iter().try_for_each(|user| owners::check_given(&data.join(&place.directory), user))?;
     }
-    let user = payload.other_user().filter(|_| payload.is_plain());
-    user.map_or(Ok(()), |user| owners::check_given(&data, user))
+    match payload.other_user() {
+        Some(user) if payload.is_plain() => owners::check_given(&data, user),
+        _ => Ok(()),
+    }
 }

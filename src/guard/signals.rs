@@ -9,14 +9,18 @@ use tokio::signal::unix::{self, SignalKind};
 
 const HANDLED: [Signal; 5] = [Signal::TERM, Signal::INT, Signal::HUP, Signal::USR1, Signal::USR2];
 
-pub enum Meaning {
+/// What the guard does on a signal.
+pub enum SignalAction {
+    /// It stops the application, and exits.
     Stop,
+    /// It sends the signal to the application's main process.
     PassOn(Signal),
 }
 
-/// From its creation on, none of these signals ends the process.
+/// The handlers of the signals in [`HANDLED`]. From their creation on, none of these signals ends the process.
 pub struct Signals {
     streams: Vec<unix::Signal>,
+    /// The process had a controlling terminal when the handlers were installed.
     had_terminal: bool,
 }
 
@@ -31,12 +35,13 @@ impl Signals {
         Ok(Self { streams: streams.collect::<io::Result<_>>()?, had_terminal: has_terminal() })
     }
 
-    pub async fn receive(&mut self) -> Meaning {
+    /// Waits for the next signal. SIGHUP means a stop only if the terminal has hung up.
+    pub async fn receive(&mut self) -> SignalAction {
         let index = select_all(self.streams.iter_mut().map(|one| Box::pin(one.recv()))).await.1;
         match HANDLED[index] {
-            Signal::TERM | Signal::INT => Meaning::Stop,
-            Signal::HUP if self.had_terminal && !has_terminal() => Meaning::Stop,
-            signal => Meaning::PassOn(signal),
+            Signal::TERM | Signal::INT => SignalAction::Stop,
+            Signal::HUP if self.had_terminal && !has_terminal() => SignalAction::Stop,
+            signal => SignalAction::PassOn(signal),
         }
     }
 }

@@ -1,4 +1,20 @@
-//! Runs the instance for as long as one grant lasts: it starts it, restarts it after a crash, and stops it.
+//! Runs the application on this machine for as long as one grant lasts.
+//!
+//! A *grant* is the leader's permission for this machine to run the application, and its *epoch* is its serial number.
+//! It expires unless the [`Heartbeat`] keeps getting *renewals*. For each grant, the guard's main loop creates one
+//! [`Supervisor`]. That starts the *instance* (the application's processes), restarts it after a crash, and stops it.
+//! The instance runs below a *watchdog* process, to which the supervisor passes each renewal as a deadline for killing
+//! it.
+//!
+//! A *release* is a new version of the application, brought by an update. It is *on trial* until it has passed its
+//! first health check, and clients must not reach it until then, so that a failed release can be rolled back with its
+//! data.
+//!
+//! # Rules
+//!
+//! - **An instance starts on current data, and alone.** An instance starts only after its node has applied the grant,
+//!   and after the processes of earlier instances on that machine are gone. Without this, it reads old data, or an
+//!   orphaned process writes under the new grant.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -12,18 +28,17 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::address::FloatingAddress;
 use super::clock::{CHECK_INTERVAL, since_boot};
-use super::compose::{habits, images};
+use super::compose::{images, replacements};
 use super::confinement::RuleTargets;
 use super::drain::DirectClients;
 use super::error::GuardError;
-use super::forwarder::Forwarder;
-use super::health::{Checks, Stage, first_in_use};
+use super::forwarder::{Forwarder, GuardGate};
+use super::health::{ProbeSources, Stage, first_in_use};
 use super::heartbeat::{Heartbeat, Renewal, one_line};
 use super::holding::{ClosedPorts, Hold, remove_firewall};
 use super::inspector::check_start;
 use super::instance::{self, Instance};
 use super::monitor::{Monitor, Readiness};
-use super::output_gate::GuardGate;
 use super::payload::Payload;
 use super::restarts::Restarts;
 use super::settings::Settings;
@@ -36,6 +51,7 @@ use litefs_py_mesh::output_gate::Counters;
 /// How long the node may take to prepare the directory.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How often a start asks whether the applications of `--with` are running.
 const PARTNER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How often a planned stop looks for open requests.
@@ -53,19 +69,31 @@ enum End {
     Requested,
     /// The grant is gone, or may be, so the instance is killed.
     Lost,
+    /// The application cannot run on this machine, for this reason, and should move to another one.
     Failed(String),
 }
 
-/// What has become of an instance while its grant lasted.
+/// Why one run of the instance has ended while the grant still lasts. Each text is the reason for the user.
 enum Outcome {
+    /// It has exited by itself.
     Exited(String),
+    /// It did not become ready in time, or its health check keeps failing.
     Unhealthy(String),
     /// Somebody has replaced its containers, so it is started again.
     Replaced(String),
-    /// An operator has asked for a restart, or the confinement has to be made anew.
+    /// An operator has asked for a restart, or a `--local` path was remounted, which needs new Landlock rules.
     Restart,
 }
 
+/// An exit of the instance, after which it may be started again.
+struct Exit {
+    /// The reason for the user, such as the exit status.
+    how: String,
+    /// How long ago the instance first became ready. `None` if it never did.
+    ready_for: Option<Duration>,
+}
+
+/// Whether this report tells the leader that the guard can keep all clients from a release on trial.
 fn can_close_ports(report: &GuardReport) -> bool {
     report.findings.as_ref().is_some_and(|it| it.can_close_ports)
 }
@@ -74,12 +102,13 @@ fn can_close_ports(report: &GuardReport) -> bool {
 ///
 /// # Life cycle
 ///
-/// 1. It waits until the node has prepared the directory, and until the applications of `--with` run.
-///    The first instance of a release also waits for the release command.
-/// 2. It starts an [`Instance`], which a [`Monitor`] watches. One that exits is started again while [`Restarts`] allows it.
-/// 3. It comes to an [`End`]. Unless the grant is lost, the instance first gets time to stop by itself. Before a planned
-///    stop, it also gets time to answer its open requests.
-/// 4. It kills what is left, and removes the floating address.
+/// 1. It waits until the node has caught up with the application's directory, and until the applications of `--with`
+///    run. The first instance of a release also waits for the release command, such as a migration.
+/// 2. It starts an [`Instance`], which a [`Monitor`] watches. One that exits is started again while [`Restarts`] allows
+///    it.
+/// 3. It comes to an [`End`]. Unless the grant is lost, the instance first gets time to stop by itself. Before a
+///    planned stop, it also gets time to answer its open requests.
+/// 4. It kills what is left, and removes the floating IP address.
 ///
 /// # Invariants
 ///
@@ -87,13 +116,15 @@ fn can_close_ports(report: &GuardReport) -> bool {
 /// - The watchdog's deadline is the end of the last renewal of this epoch, unless the user has given `--keep-running`.
 ///   The address lives no longer than that renewal in either case.
 /// - New clients are forwarded to the instance only while it is ready.
-/// - Rule 157: until the log says that a release on trial has passed, no client is forwarded, and its ports are closed. If they
-///   cannot be, the log says so before the instance starts, or before its failure is reported. It also says so before the
-///   instance gets an answer from outside.
+/// - Until the Raft log says that a release on trial has passed, no client is forwarded to it, and a firewall closes
+///   its ports. If they cannot be closed, the log records that the release is *exposed* before the instance starts, or
+///   before its failure is reported. It also records that before the instance gets an answer from outside.
 pub struct Supervisor<'a> {
     pub settings: Arc<Settings>,
+    /// What is run: a command, systemd units or a Compose project.
     pub payload: Arc<Payload>,
     pub heartbeat: &'a Heartbeat,
+    /// Relays the clients of `--listen` to the instance.
     pub forwarder: &'a Forwarder,
     /// The floating address, if that is on the machine only while the instance is.
     pub address: Option<&'a FloatingAddress>,
@@ -101,14 +132,18 @@ pub struct Supervisor<'a> {
     pub is_stopping: &'a watch::Sender<bool>,
     /// The signals that are meant for the application.
     pub signals: &'a broadcast::Sender<Signal>,
+    /// The limit of open files that the application gets. `None` leaves the limit as it is.
     pub open_files: Option<u64>,
     pub epoch: u64,
+    /// The firewall in front of the instance, during a trial or a drain. `None` while the ports are open.
     pub closed_ports: Mutex<Option<ClosedPorts>>,
-    pub checks: Checks,
+    /// The source addresses of the guard's own health checks, which must not be taken for clients.
+    pub checks: ProbeSources,
 }
 
 impl Supervisor<'_> {
-    /// Returns when no process and no address is left, with the reason if the application has failed here.
+    /// Serves the grant, and returns when no process and no address is left. Returns the reason if the application
+    /// cannot run on this machine.
     pub async fn run(&self) -> Option<String> {
         let end = self.run_instances().await;
         self.remove_address();
@@ -120,13 +155,14 @@ impl Supervisor<'_> {
         }
         self.open_ports().await;
         self.forwarder.gate.borrow().iter().for_each(|gate| gate.end());
-        self.heartbeat.note(|findings| findings.trouble = None);
+        self.heartbeat.update_findings(|findings| findings.trouble = None);
         match end {
             End::Requested => {
                 tracing::info!(epoch = self.epoch, "the application has stopped here");
-                // If that is why it has to move, the status shows it.
-                let address = self.address.filter(|_| !self.settings.every_machine);
-                return address.and_then(FloatingAddress::obstacle);
+                // If a dead network interface is why the application has to move, the status shows that.
+                if !self.settings.every_machine {
+                    return self.address.and_then(FloatingAddress::obstacle);
+                }
             }
             End::Lost => tracing::warn!(
                 epoch = self.epoch,
@@ -140,11 +176,13 @@ impl Supervisor<'_> {
         None
     }
 
+    /// Prepares the start, and then runs one instance after the other until the grant ends.
     async fn run_instances(&self) -> End {
         if let Err(end) = self.prepare().await {
             return end;
         }
         if self.is_on_trial() {
+            // A guard that has promised to keep all clients away also blocks the instance's outgoing connections.
             let is_held = can_close_ports(&self.heartbeat.until(|_| true).await.report);
             let hold = if is_held { Hold::ClientsAndAnswers } else { Hold::Clients };
             if let Err(error) = self.close_ports(hold).await {
@@ -152,7 +190,7 @@ impl Supervisor<'_> {
             }
         } else {
             let name = self.settings.name.clone();
-            // The work itself cannot fail.
+            // A killed guard may have left its firewall. Removing it returns no error.
             let _ = spawn_blocking(move || remove_firewall(&name)).await;
         }
         if let Err(end) = self.run_release_command().await {
@@ -163,7 +201,7 @@ impl Supervisor<'_> {
         loop {
             let ran = self.run_instance(last_failure.as_deref()).await;
             self.kill().await;
-            let (how, ready_for) = match ran {
+            let Exit { how, ready_for } = match ran {
                 Ok(Some(exit)) => exit,
                 Ok(None) => {
                     self.open_ports().await;
@@ -185,7 +223,7 @@ impl Supervisor<'_> {
             last_failure = restarts
                 .is_failing()
                 .then(|| one_line(&format!("it had to be started again ({how})")));
-            self.heartbeat.note(|findings| findings.trouble.clone_from(&last_failure));
+            self.heartbeat.update_findings(|findings| findings.trouble.clone_from(&last_failure));
             self.set_readiness(Readiness::NotReady);
             if let Err(end) = self.while_granted(None, sleep(delay)).await {
                 return end;
@@ -193,8 +231,8 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Rule 56: waits until the node shows everything that earlier instances have committed, so that the next one reads no
-    /// old data.
+    /// Waits until the node shows everything that earlier instances have committed, so that the next one reads no old
+    /// data. Then it waits for the applications of `--with`, and checks that the application's ports are free.
     async fn prepare(&self) -> Result<(), End> {
         let is_prepared = |renewal: &Renewal| renewal.answer.obstacle.is_none();
         let prepared = timeout(PREPARE_TIMEOUT, self.heartbeat.until(is_prepared));
@@ -212,7 +250,9 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Rule 208: the node writes nothing behind until it hears that the gate is open.
+    /// Opens the *output gate* that the node offers with `--write-behind`, and reports that. The gate holds the
+    /// application's answers to clients until a quorum has the writes before them. Until the node gets this report, it
+    /// lets no write return early, because an answer could overtake that write.
     fn open_output_gate(&self) {
         let offered = self.heartbeat.renewal.borrow().as_ref().and_then(|it| it.answer.output_gate);
         let node = &self.heartbeat.node;
@@ -226,7 +266,8 @@ impl Supervisor<'_> {
         self.heartbeat.report.send_modify(|report| report.output_gate = id);
     }
 
-    /// Checks that the instance may start, and creates its directory. Returns what its rules of Landlock will refer to.
+    /// Checks that the instance may start, creates its directory, and records which container images run on the data.
+    /// Returns the files that a command's Landlock rules will refer to, so that their replacement can be noticed.
     async fn prepare_start(&self) -> Result<RuleTargets, End> {
         let checked = self.while_granted(None, check_start(&self.settings, &self.payload)).await?;
         let images = checked.map_err(|error| End::Failed(error.to_string()))?;
@@ -239,21 +280,26 @@ impl Supervisor<'_> {
                 sharing::check_owners(&settings, &payload)?;
             }
             instance::make_directory(&settings, &payload)?;
-            if let Some(data) = settings.data_with_images().filter(|_| !images.is_empty()) {
+            if let Some(data) = settings.data_with_images()
+                && !images.is_empty()
+            {
                 if settings.rolls() && images::first_older(&images, &data).is_some() {
                     settings.forget_images().map_err(std::io::Error::other)?;
                 }
                 images::record(&images, &data)?;
             }
-            // A service gets later mounts by propagation (`mount_namespaces(7)`).
-            let of_command = payload.confinement.writable().filter(|_| payload.units().is_none());
-            Ok(of_command.map_or_default(RuleTargets::of))
+            if payload.units().is_some() {
+                // A service gets later mounts by propagation (`mount_namespaces(7)`), so nothing has to be watched.
+                return Ok(RuleTargets::default());
+            }
+            Ok(payload.confinement.writable().map_or_default(RuleTargets::from_writable))
         });
         let made = self.while_granted(None, making).await?;
         made.unwrap_or_else(|error| Err(error.into()))
             .map_err(|error| End::Failed(format!("its directory cannot be used: {error}")))
     }
 
+    /// Spawns a watchdog that runs `task`.
     fn start(&self, task: &Task) -> Result<Instance, End> {
         let Self { settings, payload, epoch, open_files, .. } = self;
         let started =
@@ -261,11 +307,12 @@ impl Supervisor<'_> {
         started.map_err(|error| End::Failed(format!("it cannot be started: {error}")))
     }
 
-    /// Runs the release command, if this machine has the first instance of a release.
+    /// Runs `--release-command` to its end, if this machine has the first instance of a release.
     async fn run_release_command(&self) -> Result<(), End> {
-        let is_due = self.heartbeat.was_told(|answer| answer.is_first_of_release);
-        let Some(command) = self.settings.release_command.clone().filter(|_| is_due) else {
-            return Ok(());
+        let is_due = self.heartbeat.last_answer_says(|answer| answer.is_first_of_release);
+        let command = match &self.settings.release_command {
+            Some(command) if is_due => command.clone(),
+            _ => return Ok(()),
         };
         let run = async {
             self.prepare_start().await?;
@@ -294,13 +341,13 @@ impl Supervisor<'_> {
         outcome
     }
 
-    /// Runs the instance until it exits. Returns how, and for how long it had been ready, or `None` for a requested restart.
-    async fn run_instance(
-        &self,
-        last_failure: Option<&str>,
-    ) -> Result<Option<(String, Option<Duration>)>, End> {
+    /// Starts one instance, and watches it until it ends. Returns `None` if it was stopped for a requested restart, and
+    /// an error if the grant ends. `last_failure` describes the previous exit, which is reported until this instance is
+    /// stable.
+    async fn run_instance(&self, last_failure: Option<&str>) -> Result<Option<Exit>, End> {
+        // Each request for a restart has a random number. This start fulfils the latest one.
         let restart = self.heartbeat.renewal.borrow().as_ref().and_then(|it| it.answer.restart);
-        self.heartbeat.note(|findings| findings.restart = restart);
+        self.heartbeat.update_findings(|findings| findings.restart = restart);
         let rule_targets = self.prepare_start().await?;
         tracing::info!(epoch = self.epoch, "starting the application");
         let started_ms = unix_ms();
@@ -352,22 +399,22 @@ impl Supervisor<'_> {
             }
         };
         let outcome = self.while_granted(Some(&instance), Box::pin(watched)).await;
-        self.heartbeat.note(|findings| {
+        self.heartbeat.update_findings(|findings| {
             findings.steady_epoch = None;
             findings.trouble = None;
         });
         let ready_for = ready_since.map(|at: Instant| at.elapsed());
         let end = match outcome {
-            Ok(Outcome::Exited(how)) => return Ok(Some((how, ready_for))),
+            Ok(Outcome::Exited(how)) => return Ok(Some(Exit { how, ready_for })),
             Ok(Outcome::Restart) => {
                 self.drain(&instance).await;
                 self.stop(&instance, ready_for.is_some()).await;
                 return Ok(None);
             }
             Ok(Outcome::Replaced(why)) => {
-                self.heartbeat.refusal.send_replace(Some(why.clone()));
+                self.heartbeat.undone_change.send_replace(Some(why.clone()));
                 self.stop(&instance, ready_for.is_some()).await;
-                return Ok(Some((why, ready_for)));
+                return Ok(Some(Exit { how: why, ready_for }));
             }
             Ok(Outcome::Unhealthy(why)) => End::Failed(why),
             Err(end) => end,
@@ -381,11 +428,12 @@ impl Supervisor<'_> {
         Err(end)
     }
 
-    /// Returns only if somebody has replaced the containers by ones that must not stay, with the reason.
+    /// Watches an added Compose project for containers that somebody else creates. Returns only if those must not stay,
+    /// with the reason. It also restarts other containers that mount the data, such as a backup, so that they see it.
     async fn watch_project(&self) -> String {
-        let Some(project) = self.payload.project().filter(|_| self.payload.installation.is_some())
-        else {
-            return std::future::pending().await;
+        let project = match self.payload.project() {
+            Some(project) if self.payload.installation.is_some() => project,
+            _ => return std::future::pending().await,
         };
         let restart_readers = async {
             if let Err(error) = project.restart_readers(&self.payload.places).await {
@@ -393,18 +441,19 @@ impl Supervisor<'_> {
             }
         };
         let watch = async {
-            // Until then, the containers of an earlier instance may be left.
+            // Until the instance is ready, the containers of an earlier one may be left.
             let is_ready = |report: &GuardReport| {
                 report.instance == InstanceReport::Running { epoch: self.epoch, is_ready: true }
             };
             let _ = self.heartbeat.report.subscribe().wait_for(is_ready).await;
-            habits::watch(project, &self.settings).await
+            replacements::watch(project, &self.settings).await
         };
         tokio::join!(restart_readers, watch).1
     }
 
-    /// Rule 121: waits until the applications of `--with` run on this machine, unless they are not going to. This
-    /// one could not reach them on another machine.
+    /// Waits until the applications of `--with` run on this machine, because this one depends on them and could not
+    /// reach them elsewhere. It does not wait for one that is stopped, failed or unknown, nor beyond the start timeout
+    /// for each.
     async fn until_partners_run(&self) {
         for name in &self.settings.with {
             let began = Instant::now();
@@ -432,8 +481,9 @@ impl Supervisor<'_> {
         self.checks.borrow().clone()
     }
 
+    /// Tells the node that the instance takes no new connections, and installs the firewall unless it is there already.
     async fn close_ports(&self, hold: Hold) -> std::io::Result<()> {
-        self.heartbeat.note(|findings| findings.has_closed_ports = true);
+        self.heartbeat.update_findings(|findings| findings.has_closed_ports = true);
         self.pass_on_closed_ports();
         let mut ports = self.closed_ports.lock().await;
         if ports.is_none() {
@@ -442,32 +492,35 @@ impl Supervisor<'_> {
         Ok(())
     }
 
+    /// Undoes [`Self::close_ports`]. It does no harm if the ports are open.
     async fn open_ports(&self) {
         let mut ports = self.closed_ports.lock().await;
         if let Some(ports) = ports.as_ref() {
             ports.open().await;
         }
-        self.heartbeat.note(|findings| findings.has_closed_ports = false);
+        self.heartbeat.update_findings(|findings| findings.has_closed_ports = false);
         self.pass_on_closed_ports();
         *ports = None;
     }
 
-    /// This guard's own relays drain whenever its node's do.
+    /// Puts the forwarder's relays into draining mode while the ports are closed, as the node does with its own relays.
     fn pass_on_closed_ports(&self) {
         self.forwarder.requests.set_draining(self.heartbeat.report.borrow().has_closed_ports());
     }
 
-    /// Rule 158: returns when the log says that clients could reach the release, or when the grant is lost.
+    /// Tells the leader that clients could reach the release on trial, so that a failure does not roll back what they
+    /// have written. Returns when the Raft log has recorded that, or when the grant is lost.
     async fn report_exposure(&self, why: &std::io::Error) {
         if can_close_ports(&self.heartbeat.report.borrow()) {
             tracing::warn!("clients can reach the new release before it has passed: {why}");
-            self.heartbeat.note(|findings| findings.can_close_ports = false);
+            self.heartbeat.update_findings(|findings| findings.can_close_ports = false);
         }
         let mut logged = pin!(self.heartbeat.until(|renewal| !can_close_ports(&renewal.report)));
         while !self.is_lost() && timeout(CHECK_INTERVAL, &mut logged).await.is_err() {}
     }
 
-    /// Keeps the ports closed while the release is on trial, and opens them when it has passed.
+    /// Keeps the firewall up to date while the release is on trial, and opens the ports when it has passed. It never
+    /// returns.
     async fn hold_until_passed(&self) -> Infallible {
         let mut passed = pin!(self.heartbeat.until(|renewal| !renewal.answer.is_on_trial));
         let renew = async {
@@ -520,7 +573,9 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Returns when no request is open, apart from those that have been silent for longer than `silence_max`.
+    /// Closes the ports, and returns when no request is open, apart from those that have been silent for longer than
+    /// `silence_max`. Requests come in three ways: relayed by the node from other machines, directly, or by the
+    /// forwarder.
     async fn until_answered(&self, silence_max: Duration) {
         if let Err(error) = self.close_ports(Hold::Clients).await {
             tracing::debug!(%error, "direct clients can connect until the stop");
@@ -530,6 +585,7 @@ impl Supervisor<'_> {
         let Ok(direct) = found.await else { return };
         loop {
             let mut renewals = self.heartbeat.renewal.subscribe();
+            // This triggers a report at once. The node's answer says whether it relays an open request.
             self.heartbeat.report.send_modify(|_| ());
             let is_closed =
                 |it: &Option<Renewal>| it.as_ref().is_some_and(|it| it.report.has_closed_ports());
@@ -571,6 +627,7 @@ impl Supervisor<'_> {
         );
     }
 
+    /// Kills all processes of the instance, and returns when they are gone.
     async fn kill(&self) {
         self.forwarder.route.send_modify(|route| route.local = None);
         let payload = Arc::clone(&self.payload);
@@ -587,7 +644,7 @@ impl Supervisor<'_> {
         }
         // Docker's proxy closes its port only some time after the container's end.
         if self.payload.project().is_none() {
-            self.heartbeat.survivor.send_replace(first_in_use(&self.settings.to).await);
+            self.heartbeat.surviving_port.send_replace(first_in_use(&self.settings.to).await);
         }
     }
 
@@ -615,6 +672,8 @@ impl Supervisor<'_> {
         }
     }
 
+    /// Extends the watchdog's deadline after a renewal. On the active machine, it also starts the services of `--once`,
+    /// and extends the lifetime of the floating address.
     fn pass_on_renewal(&self, instance: Option<&Instance>) -> Result<(), End> {
         let Some(instance) = instance else { return Ok(()) };
         let Some(until) = self.granted_until() else { return Ok(()) };
@@ -629,28 +688,30 @@ impl Supervisor<'_> {
         held.map_err(|error| End::Failed(error.to_string()))
     }
 
-    /// `None`: the leader says that this epoch is over.
+    /// The time since boot at which the grant expires. Returns `None` if the leader says that this epoch is over.
     fn granted_until(&self) -> Option<Duration> {
         let renewal = self.heartbeat.renewal.borrow();
         renewal.as_ref().filter(|it| it.answer.epoch == Some(self.epoch)).map(|it| it.until)
     }
 
-    /// When the instance has to be dead, unless the grant is renewed.
+    /// The time since boot at which the instance has to be dead, unless the grant is renewed.
     fn deadline(&self) -> Duration {
         let keep_running = self.settings.options.keep_running;
         self.granted_until()
             .map_or(Duration::ZERO, |until| if keep_running { Duration::MAX } else { until })
     }
 
+    /// Whether the grant has expired or was revoked.
     fn is_lost(&self) -> bool {
         since_boot() >= self.deadline()
     }
 
+    /// Why the grant has to end now. Returns `None` if it goes on.
     fn end_by_renewal(&self) -> Option<End> {
         if self.is_lost() {
             return Some(End::Lost);
         }
-        let is_ending = self.heartbeat.was_told(|answer| answer.is_ending);
+        let is_ending = self.heartbeat.last_answer_says(|answer| answer.is_ending);
         (is_ending || *self.is_stopping.borrow()).then_some(End::Requested)
     }
 
@@ -661,14 +722,15 @@ impl Supervisor<'_> {
     }
 
     fn is_on_trial(&self) -> bool {
-        self.heartbeat.was_told(|answer| answer.is_on_trial)
+        self.heartbeat.last_answer_says(|answer| answer.is_on_trial)
     }
 
-    /// Whether the instance belongs to a release that fails with it.
+    /// Whether the instance belongs to a release that has not proven itself, so that its failure fails the release.
     fn is_new_release(&self) -> bool {
-        self.heartbeat.was_told(|answer| answer.is_on_trial || answer.is_rolling)
+        self.heartbeat.last_answer_says(|answer| answer.is_on_trial || answer.is_rolling)
     }
 
+    /// Lets the forwarder send clients to the instance if that is ready and not on trial, and stops that otherwise.
     fn admit_clients(&self) {
         let ready = InstanceReport::Running { epoch: self.epoch, is_ready: true };
         let is_open = self.heartbeat.report.borrow().instance == ready && !self.is_on_trial();

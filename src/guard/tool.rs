@@ -7,12 +7,13 @@ use std::process::{Command, Output, Stdio};
 
 use rustix::fs::{Access, access};
 
-/// What systemd tells the guard is not meant for its children (`sd_notify(3)`).
+/// These variables of systemd are meant for the guard, and not for its children (`sd_notify(3)`).
 pub const NOT_INHERITED: [&str; 3] = ["NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC"];
 
 /// This program, even if its file has been replaced by an upgrade.
 pub const OWN_PROGRAM: &str = "/proc/self/exe";
 
+/// Builds a command that has no input, and lacks the variables of [`NOT_INHERITED`].
 pub fn command(program: &str) -> Command {
     let mut command = Command::new(program);
     for variable in NOT_INHERITED {
@@ -22,12 +23,13 @@ pub fn command(program: &str) -> Command {
     command
 }
 
-/// Returns the standard output. Blocks.
+/// Runs a command, and returns its trimmed standard output. Fails unless it exits with 0. This call blocks.
 pub fn output(command: &mut Command) -> io::Result<String> {
     let output = command.output();
     judge(command, output)
 }
 
+/// Runs `docker` with these arguments, like [`output`].
 pub fn docker(words: &[&str]) -> io::Result<String> {
     output(command("docker").args(words))
 }
@@ -39,7 +41,9 @@ pub async fn output_async(command: Command) -> io::Result<String> {
     judge(command.as_std(), output)
 }
 
-/// The error of a failed program is the last thing that it has said, because warnings and progress come first.
+/// Turns the result of a command into its trimmed standard output, or into an error. The error is the last line that
+/// the program has printed, because warnings and progress come first.
+// RENAME judge -> check_output
 pub fn judge(command: &Command, output: io::Result<Output>) -> io::Result<String> {
     let program = command.get_program().display();
     let output = output
@@ -47,10 +51,10 @@ pub fn judge(command: &Command, output: io::Result<Output>) -> io::Result<String
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     // systemctl and docker end with a pointer to their logs or their help, which only its wording tells from the error.
     let is_advice = |line: &str| line.starts_with("See ") || line.starts_with("Run '");
-    let last = said.lines().map(str::trim).rfind(|line| !line.is_empty() && !is_advice(line));
+    let last = stderr.lines().map(str::trim).rfind(|line| !line.is_empty() && !is_advice(line));
     let ended = || format!("{program} ended with {}", output.status);
     Err(io::Error::other(last.map_or_else(ended, str::to_owned)))
 }
@@ -65,7 +69,7 @@ pub fn is_installed(program: &OsStr) -> bool {
     std::env::split_paths(&search).any(|directory| is_executable(&directory.join(program)))
 }
 
-/// One word for a shell.
+/// Quotes a path as one word for a shell, if that is needed.
 pub fn shell_word(path: &Path) -> String {
     let text = path.to_string_lossy();
     let is_plain = text.chars().all(|one| one.is_ascii_alphanumeric() || "/._-".contains(one));

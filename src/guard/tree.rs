@@ -1,4 +1,4 @@
-//! Lists and removes the files at and below a path. All calls block.
+//! Lists and removes the files at and below a path. All functions here block the calling thread.
 
 use std::fs::{self, Metadata};
 use std::io;
@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use super::error::{GuardError, failed};
 use litefs_py_base::parallel::in_parallel;
 
-/// A change on the mount waits for a quorum, and changes that wait at the same time share one commit.
+/// How many threads change files on the mount at once. A change there waits for a quorum, and changes that wait at the
+/// same time share one commit.
 pub const MOUNT_THREADS: usize = 32;
 
 /// The mount stores a change of a large file in pieces of this size.
@@ -18,8 +19,8 @@ pub fn join(top: &Path, within: &Path) -> PathBuf {
     top.iter().chain(within).collect()
 }
 
-/// The paths are relative to `top`, which comes first, and a directory comes before its content. It follows no link below
-/// `top`, and skips what is removed meanwhile.
+/// Lists all that is at and below `top`. The paths are relative to `top`, which comes first, and a directory comes
+/// before its content. It follows no link below `top`, and skips what is removed meanwhile.
 pub fn walk(top: &Path) -> io::Result<Vec<(PathBuf, Metadata)>> {
     let mut found = vec![(PathBuf::new(), top.metadata()?)];
     let mut next = 0;
@@ -39,6 +40,7 @@ pub fn walk(top: &Path) -> io::Result<Vec<(PathBuf, Metadata)>> {
     Ok(found)
 }
 
+/// Turns the error for a missing path into `None`.
 pub fn unless_removed<T>(outcome: io::Result<T>) -> io::Result<Option<T>> {
     match outcome {
         Err(error)
@@ -50,8 +52,9 @@ pub fn unless_removed<T>(outcome: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// How much there is at and below a path.
+/// The number and the size of the files at and below a path.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+// RENAME Extent -> TreeSize
 pub struct Extent {
     /// The number of all names but those of directories.
     pub files: u64,
@@ -59,6 +62,8 @@ pub struct Extent {
 }
 
 impl Extent {
+    /// Adds up the result of [`walk`].
+    // RENAME of -> from_entries
     pub fn of(entries: &[(PathBuf, Metadata)]) -> Self {
         let files = entries.iter().filter(|(_, found)| !found.is_dir());
         Self {
@@ -67,7 +72,7 @@ impl Extent {
         }
     }
 
-    /// What cannot be read counts as nothing.
+    /// Measures a path. What cannot be read counts as nothing.
     pub fn at(path: &Path) -> Self {
         Self::of(&walk(path).unwrap_or_default())
     }

@@ -1,8 +1,19 @@
-//! The watchdog: a process between the guard and the instance. It kills the instance when the grant expires, so that
-//! happens even if the guard is killed or frozen (Rule 57).
+//! The *watchdog* is a process between the guard and the application (`litefs-py run-watchdog`).
 //!
-//! Its standard input is a socket. The guard sends numbers of 8 bytes, big-endian: a deadline in milliseconds of
-//! [`since_boot`], [`TERMINATE`], [`ACTIVATE`], or a signal. The watchdog answers with [`News`], as one line of JSON each.
+//! The *guard* may run the application on this machine only while it has a *grant*, a lease from the cluster's leader.
+//! The guard itself could be killed or frozen when that expires, so it starts a watchdog for each *instance* (one run
+//! of the application). The watchdog starts the command, the systemd units or the Compose project, and kills all of it
+//! when its deadline passes or the guard is gone.
+//!
+//! Its standard input is a socket to the guard. The guard sends *orders*, which are numbers of 8 bytes, big-endian: a
+//! deadline in milliseconds of [`since_boot`], [`TERMINATE`], [`ACTIVATE`], or a signal number. The first order is
+//! always a deadline. The watchdog sends back each [`WatchdogEvent`] as one line of JSON.
+//!
+//! # Rules
+//!
+//! - **An instance does not outlive its lease.** A quorum confirms each renewal. The guard trusts it for the lease time
+//!   from the moment of *sending* its request, by `CLOCK_BOOTTIME`, and this separate process kills the instance after
+//!   that. Without this, a late answer starts an instance beside its successor, or a frozen guard leaves one running.
 
 use std::cell::Cell;
 use std::ffi::OsString;
@@ -26,8 +37,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::blocking;
 use super::clock::{CHECK_INTERVAL, since_boot};
 use super::compose::Project;
-use super::confinement::launch::Launch;
-use super::confinement::{Confinement, Refusals};
+use super::confinement::{Confinement, Launch, Refusals};
 use super::exec;
 use super::health::Condition;
 use super::heartbeat::one_line;
@@ -41,14 +51,14 @@ use super::systemd::Units;
 use super::tool::{self, OWN_PROGRAM};
 use litefs_py_base::clock::unix_ms;
 
-/// Asks the instance to stop by itself.
+/// The order that asks the instance to stop gracefully.
 pub const TERMINATE: u64 = 0;
 
-/// Says that the machine has become the active one. The numbers between this and [`TERMINATE`] are signals for the main
-/// process.
+/// The order that says that the machine has become the active one, which also runs the services of `--once`. The
+/// numbers between [`TERMINATE`] and this are signals for the main process.
 pub const ACTIVATE: u64 = 65;
 
-/// All higher numbers are deadlines.
+/// The highest order that is not a deadline.
 pub const ORDER_MAX: u64 = ACTIVATE;
 
 /// How often systemd is asked about a service that has no main process to watch.
@@ -65,37 +75,42 @@ const LAST_LINES_TIMEOUT: Duration = Duration::from_secs(1);
 pub enum Task {
     /// The whole application, on its active machine.
     Active,
-    /// The application beside that of the active machine, so without the services that run once.
+    /// A further instance of an application that runs on every machine. It leaves out the services of `--once`.
     Further,
+    /// Only the command that prepares a new release, such as a migration.
     Release(ReleaseCommand),
 }
 
-/// What a watchdog tells its guard.
+/// A message from a watchdog to its guard.
 #[derive(Serialize, Deserialize)]
-pub enum News {
+pub enum WatchdogEvent {
     /// The watchdog is prepared, and starts the instance now.
     Starting,
     /// The services that run only on the active machine have been started too.
     Activated,
     /// The release command has exited with 0.
     Succeeded,
-    /// The confinement has refused a write.
+    /// The sandbox of the instance has refused a write. The text names the path.
     Refused(String),
-    /// Refused writes cannot be watched.
+    /// Refused writes cannot be watched on this machine. The text is a warning for the user.
     Unwatched(String),
     /// The instance has exited in this way. It is the last message.
     Ended(String),
 }
 
-impl News {
-    /// It never blocks, and a socket takes a short message whole or not at all.
-    fn tell(&self, mut guard: &std::os::unix::net::UnixStream) {
+impl WatchdogEvent {
+    /// Sends the event to the guard. It never blocks, and a socket takes a short message whole or not at all.
+    fn send(&self, mut guard: &std::os::unix::net::UnixStream) {
         // The guard may be gone or frozen.
         let _ = serde_json::to_string(self).map(|json| guard.write_all((json + "\n").as_bytes()));
     }
 }
 
-/// With `exec_socket`, it takes the commands of `litefs-py app exec`.
+/// The main function of a watchdog. It runs `task` until that ends, the deadline passes or the guard is gone, and then
+/// kills all its processes.
+///
+/// `payload` is the application, and `launch` has the user and the writable paths of a command. With `exec_socket`, it
+/// accepts the commands of `litefs-py app exec` there. `isolation` does nothing unless the application is a test clone.
 pub async fn run(
     payload: &Payload,
     task: &Task,
@@ -116,9 +131,10 @@ pub async fn run(
     let answers = Arc::new(guard.try_clone()?);
     let mut guard = UnixStream::from_std(guard)?;
     let deadline = Duration::from_millis(guard.read_u64().await?);
-    let units = payload.units().filter(|_| !matches!(task, Task::Release(_)));
+    let units = if matches!(task, Task::Release(_)) { None } else { payload.units() };
     let refusals = watch_refusals(units, launch, &answers);
-    News::Starting.tell(&answers);
+    WatchdogEvent::Starting.send(&answers);
+    // A guarded unit can start only while its permit file has a deadline in the future.
     units.iter().try_for_each(|units| units.permit(deadline))?;
     let (pass_on, orders) = mpsc::unbounded_channel();
     let main_pid = Cell::new(0);
@@ -134,7 +150,7 @@ pub async fn run(
             (Task::Release(command), kind) => {
                 let status = run_release_command(command, kind, launch, orders).await?;
                 if status.success() {
-                    News::Succeeded.tell(&answers);
+                    WatchdogEvent::Succeeded.send(&answers);
                 }
                 Ok(status.to_string())
             }
@@ -152,16 +168,17 @@ pub async fn run(
     };
     let how = tokio::select! {
         how = instance => how.unwrap_or_else(|error| error.to_string()),
-        () = obey(&mut guard, deadline, units, &pass_on) => "its lease expired".to_owned(),
+        () = follow_orders(&mut guard, deadline, units, &pass_on) => "its lease expired".to_owned(),
         never = exec::serve(commands, running) => match never {},
         never = bridges.serve(running) => match never {},
     };
-    News::Ended(how).tell(&answers);
+    WatchdogEvent::Ended(how).send(&answers);
     payload.kill_with_descendants();
     Ok(())
 }
 
-/// An instance also runs where its refused writes cannot be watched.
+/// Starts reporting to the guard each write that the sandbox refuses. Returns `None` if the instance has no sandbox, or
+/// if the kernel cannot be watched, in which case the instance runs all the same.
 fn watch_refusals(
     units: Option<&Units>,
     launch: &Launch,
@@ -171,14 +188,16 @@ fn watch_refusals(
         return None;
     }
     let of_thread = Arc::clone(guard);
-    let tell = move |refused| News::Refused(one_line(&format!("{refused}"))).tell(&of_thread);
-    Refusals::watch(units, &launch.writable, tell)
-        .inspect_err(|why| News::Unwatched(Confinement::unnamed(why)).tell(guard))
+    let on_refusal =
+        move |refused| WatchdogEvent::Refused(one_line(&format!("{refused}"))).send(&of_thread);
+    Refusals::watch(units, &launch.writable, on_refusal)
+        .inspect_err(|why| WatchdogEvent::Unwatched(Confinement::unnamed(why)).send(guard))
         .ok()
 }
 
-/// Returns when the deadline has passed, or the guard is gone.
-async fn obey(
+/// Reads the guard's orders. It applies the deadlines itself, also to the permit files of `units`, and sends all other
+/// orders to `pass_on`. Returns when the deadline has passed, or the guard is gone.
+async fn follow_orders(
     guard: &mut UnixStream,
     mut deadline: Duration,
     units: Option<&Units>,
@@ -205,6 +224,7 @@ async fn obey(
     }
 }
 
+/// Sends a process the signal whose number is `order`. It ignores a number that is no signal.
 fn send_signal(pid: u32, order: u64) {
     let Some(pid) = Pid::from_raw(pid.cast_signed()) else { return };
     let Some(signal) = i32::try_from(order).ok().and_then(Signal::from_named_raw) else { return };
@@ -212,7 +232,7 @@ fn send_signal(pid: u32, order: u64) {
     let _ = kill_process(pid, signal);
 }
 
-/// The process that runs a program, and ends with the watchdog.
+/// Builds the command that runs a program through `litefs-py dev-child`, which makes it end with the watchdog.
 fn child_for(words: &[OsString]) -> Command {
     let mut child = Command::new(OWN_PROGRAM);
     child
@@ -223,7 +243,8 @@ fn child_for(words: &[OsString]) -> Command {
     child
 }
 
-/// Returns how the command has ended. That of a service gets the service's user, variables and working directory.
+/// Runs the release command, and returns its exit status. For a service, it gets the service's user, variables and
+/// working directory. For a Compose project, it runs in a new container.
 async fn run_release_command(
     command: &ReleaseCommand,
     kind: &Kind,
@@ -237,7 +258,7 @@ async fn run_release_command(
         Kind::Units(units) => {
             let why = "a release command cannot run as a DynamicUser";
             launch.user = Some(units.user().ok_or_else(|| io::Error::other(why))?.name);
-            units.main.lend_surroundings(&mut child)?;
+            units.main.apply_environment(&mut child)?;
         }
         Kind::Compose(project) => {
             project.open()?;
@@ -248,8 +269,8 @@ async fn run_release_command(
     run_command(child, &launch, orders, &Cell::new(0)).await
 }
 
-/// Returns how the main process ended. After [`TERMINATE`], it waits for all processes, because the main one may be a
-/// shell.
+/// Runs a command, stores its id in `main_pid`, and returns its exit status. After [`TERMINATE`], it waits for all
+/// descendants too, because the main process may be a shell.
 async fn run_command(
     child: Command,
     launch: &Launch,
@@ -272,6 +293,7 @@ async fn run_command(
                 send_signal(pid, order);
             },
         }
+        // Reaps all children that have ended, including adopted orphans. `wait` fails when there are none left.
         let has_children = loop {
             match wait(WaitOptions::NOHANG) {
                 Ok(Some((pid, status))) if Some(pid) == main => {
@@ -281,12 +303,15 @@ async fn run_command(
                 waited => break waited.is_ok(),
             }
         };
-        if let Some(how) = how.take_if(|_| !has_children || !is_terminating) {
+        if (!has_children || !is_terminating)
+            && let Some(how) = how.take()
+        {
             return Ok(how);
         }
     }
 }
 
+/// Runs a call of `systemctl` on a thread that may block.
 async fn on_units<T: Send + 'static>(
     units: &Units,
     work: fn(&Units) -> io::Result<T>,
@@ -295,6 +320,7 @@ async fn on_units<T: Send + 'static>(
     blocking::run(move || work(&units)).await
 }
 
+/// Runs systemd units until the main one crashes or the guard orders a stop. Returns the reason for the user.
 async fn run_units(units: &Units, mut orders: mpsc::UnboundedReceiver<u64>) -> io::Result<String> {
     let until_terminated = async {
         while let Some(order) = orders.recv().await.filter(|order| *order != TERMINATE) {
@@ -311,7 +337,8 @@ async fn run_units(units: &Units, mut orders: mpsc::UnboundedReceiver<u64>) -> i
     Ok("it was stopped".to_owned())
 }
 
-/// A stop or a restart that somebody has asked systemd for is no crash. The health check notices if it lasts.
+/// Starts the units, and returns a description when the main one has crashed or has not come up. A stop or a restart
+/// that somebody has asked systemd for is no crash. The health check notices if that lasts.
 async fn until_crash(units: &Units) -> io::Result<String> {
     on_units(units, Units::start).await?;
     let mut restarts = u32::MAX;
@@ -330,6 +357,7 @@ async fn until_crash(units: &Units) -> io::Result<String> {
         }
         is_first = false;
         restarts = state.restarts;
+        // Looking into `/proc` is cheaper than asking systemd, so systemd is asked again when the main process is gone.
         let process = format!("/proc/{}", state.pid);
         let asked = Instant::now();
         let has_no_process = state.pid == 0 && matches!(state.condition, Condition::Up);
@@ -342,9 +370,9 @@ async fn until_crash(units: &Units) -> io::Result<String> {
     }
 }
 
-/// Passes on the output of `docker compose logs`. Compose 2.26 begins each line with a control sequence, for which
-/// journalctl would hide the line.
-async fn show(mut command: Command) -> io::Result<ExitStatus> {
+/// Runs `docker compose logs`, and copies its lines to the standard output. Compose 2.26 begins each line with a
+/// control sequence, which is removed because journalctl would hide the line.
+async fn show_logs(mut command: Command) -> io::Result<ExitStatus> {
     let (reader, writer) = io::pipe()?;
     command.stdout(writer).stderr(Stdio::null());
     // It has a thread, because a stuck journal must not delay the kill.
@@ -358,7 +386,8 @@ async fn show(mut command: Command) -> io::Result<ExitStatus> {
     tokio::process::Command::from(command).kill_on_drop(true).status().await
 }
 
-/// Docker restarts a container that crashes, and the health check notices if that does not help.
+/// Runs a Compose project and shows its output, until the guard orders a stop or a start fails. Returns the reason for
+/// the user. Docker restarts a container that crashes, and the health check notices if that does not help.
 async fn run_project(
     project: &Project,
     task: &Task,
@@ -372,8 +401,8 @@ async fn run_project(
     };
     let show_output = async |since_ms: u64, follow: &[&str]| {
         let since = format!("--since={}.{:03}", since_ms / 1000, since_ms % 1000);
-        // The output is a help, and the application runs without it.
-        let _ = show(compose(&[&["logs", &since], follow].concat())).await;
+        // The application also runs if its output cannot be shown.
+        let _ = show_logs(compose(&[&["logs", &since], follow].concat())).await;
     };
     let mut since_ms = unix_ms();
     let up = || compose(&["up", "--detach", "--pull=never", "--no-build", "--remove-orphans"]);
@@ -387,7 +416,7 @@ async fn run_project(
     });
     let stop =
         async || tool::output_async(compose(&["stop"])).await.map(|_| "it was stopped".into());
-    // Not on another thread, where it could end after the kill.
+    // This lets containers start. It must not run on another thread, where it could finish after the kill.
     project.open()?;
     let mut first_up = up();
     if matches!(task, Task::Active) {
@@ -404,7 +433,7 @@ async fn run_project(
         show_output(since_ms, &[]).await;
         return started;
     }
-    // This returns only if the services that run once cannot be started.
+    // This starts the services of `--once` when the order comes. It returns only if they cannot be started.
     let mut activated = pin!(async {
         activation.notified().await;
         if !project.once.is_empty() {
@@ -413,7 +442,7 @@ async fn run_project(
             up_once.arg("--no-deps").args(&project.once);
             tool::output_async(up_once).await?;
         }
-        News::Activated.tell(guard);
+        WatchdogEvent::Activated.send(guard);
         std::future::pending().await
     });
     loop {

@@ -5,11 +5,13 @@ use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+/// Runs a compiler, and fails unless that succeeds.
 fn run(command: &mut Command) -> Result<(), Box<dyn Error>> {
     if command.status()?.success() { Ok(()) } else { Err(format!("{command:?} has failed").into()) }
 }
 
-/// From `LITEFS_PY_COMMIT`, which packagers set, or from Git. A source archive has neither.
+/// The commit that is being built, from `LITEFS_PY_COMMIT`, which packagers set, or from Git. A source archive has
+/// neither.
 fn commit() -> Option<String> {
     println!("cargo::rerun-if-env-changed=LITEFS_PY_COMMIT");
     if let Ok(commit) = env::var("LITEFS_PY_COMMIT") {
@@ -34,16 +36,16 @@ fn main() -> Result<(), Box<dyn Error>> {
     let commit = commit().map_or_default(|commit| format!(" ({commit})"));
     println!("cargo::rustc-env=LITEFS_PY_VERSION={}{commit}", env::var("CARGO_PKG_VERSION")?);
     println!("cargo::rerun-if-changed=src/native");
-    // Only its path: the flags of a static program do not fit a shared library.
+    // Only the compiler's path is taken, because the flags of a static program do not suit a shared library.
     let compiler = cc::Build::new().try_get_compiler()?.path().to_owned();
     let out = PathBuf::from(env::var("OUT_DIR")?);
     // C23, under the name that the GCC 12 behind Debian 12's musl-gcc knows too.
     let mut flags = vec!["-c", "-std=gnu2x", "-O2", "-fPIC", "-fno-stack-protector"];
     if env::var("CARGO_CFG_TARGET_ARCH")? == "aarch64" {
-        // These would need libgcc.
+        // Outline atomics would need libgcc.
         flags.push("-mno-outline-atomics");
     }
-    // A step of its own, because Zig finds no headers with -nostdlib.
+    // Linking is a step of its own, because Zig finds no headers with -nostdlib.
     let mut link = Command::new(&compiler);
     for name in ["library", "read_locks", "frames", "write_queue", "connections"] {
         let object = out.join(format!("{name}.o"));

@@ -1,9 +1,12 @@
-/* Wraps the files that SQLite opens on a mount, so that its writers queue (write_queue.c) and their commits can form groups.
+/* Wraps the files that SQLite opens on a litefs-py mount, so that its writers queue (write_queue.c) and their commits can form
+ * groups.
  *
- * A commit in a group returns from its last write before a quorum has it (src/commit/database/group_commits.rs). So its connection
- * waits for the verdict after it has released the write lock, and reports the verdict as the result of COMMIT.
+ * Normally a commit keeps the write lock until the *daemon* behind the mount has its *verdict*: the Raft log's decision that the
+ * transaction is committed or refused. In a *group*, a commit returns from its last write before that, so the next writer can go
+ * on, and all of them share one round of replication (the crate commit, its group commits). Its connection waits for the verdict
+ * after it has released the write lock, and reports the verdict as the result of COMMIT.
  *
- * The daemon lets nobody read the frames of a group before their verdict. Only a member of the group may, while it holds the
+ * The daemon lets nobody read the frames of a group before their verdict. Only a *member* of the group may, while it holds the
  * write lock. The library cannot see statements, so a connection is a member only if its program makes this promise:
  *
  *   PRAGMA litefs_group_commit = on          The program runs the next two as described, and attaches no database.
@@ -11,7 +14,7 @@
  *   PRAGMA litefs_group_commit = wait_failed After a constraint has failed, which may have ended the transaction.
  *   PRAGMA litefs_group_commit = off         Ends the promise.
  *
- * The last three fail with an I/O error if the transaction has seen a commit that is withdrawn.
+ * The last three fail with an I/O error if the transaction has seen a commit that was refused and withdrawn.
  */
 
 #include "library.h"
@@ -26,7 +29,9 @@ enum { SHM_LOCK = 2, SHM_EXCLUSIVE = 8, SHM_REGION_BYTES = 32768 };
 /* From linux/magic.h, which musl's headers lack. */
 enum { FUSE_SUPER_MAGIC = 0x65735546 };
 
-/* What a read of the WAL asks of the daemon, in the high bits of its offset (WalRead, src/commit/file_api.rs). */
+/* What a read of the WAL asks of the daemon, in the high bits of its offset (the daemon's WalRead). PROVISIONAL reads frames that
+ * have no verdict yet. The others wait for the verdict up to a frame: after a commit, before a query's rows are seen, or after a
+ * write transaction without a commit. */
 enum request { PROVISIONAL = 1, COMMIT = 2, QUERY = 3, ROLLBACK = 4 };
 enum { REQUEST_SHIFT = 52 };
 
@@ -50,13 +55,17 @@ struct sqlite_file {
 
 /* One connection to a database. Its files find it through their methods, and one thread uses it at a time. */
 struct connection {
+    /* The wrapped methods of the database and of its WAL. */
     struct file_methods methods, wal_methods;
+    /* The methods that those replace. */
     const struct file_methods *next, *next_wal;
+    /* The WAL, while it is open and wrapped. */
     struct sqlite_file *wal;
     /* The wal-index, from the first lock of a transaction to its end. */
     _Atomic uint32_t *index;
     /* The wal-index's count of transactions in the connection's snapshot, and when it got the write lock. */
     uint32_t snapshot_change, locked_change;
+    /* Whether its program has made the promise, and whether it holds the write lock. */
     bool is_member, is_writing;
     /* It has read the first page of a group without the write lock. */
     bool has_provisional_header;
@@ -65,6 +74,7 @@ struct connection {
 };
 
 static int (*next_open)(struct vfs *, const char *, struct sqlite_file *, int, int *);
+/* SQLite's sqlite3_database_file_object, or NULL. */
 static struct sqlite_file *(*database_of_wal)(const char *);
 
 static struct connection *connection_of(struct sqlite_file *database) {
@@ -75,17 +85,20 @@ static struct connection *connection_of_wal(struct sqlite_file *wal) {
     return (struct connection *)((char *)wal->methods - offsetof(struct connection, wal_methods));
 }
 
+/* Whether the connection is a member, and the daemon says that its database has a group. */
 static bool has_group(struct connection *connection) {
     return connection->is_member && connection->wal && connection->index && connection->index[GROUP_WORD] & HAS_GROUP;
 }
 
-/* The connection's read lock keeps the WAL from being restarted, so the frame's number stays valid. */
+/* Waits for the verdict on all commits up to a frame, and returns an I/O error if one was refused. The connection's read lock
+ * keeps the WAL from being restarted, so the frame's number stays valid. */
 static int await_verdict(struct connection *connection, enum request request, uint32_t frame) {
     char answer;
     int result = connection->next_wal->read(connection->wal, &answer, 1, (int64_t)request << REQUEST_SHIFT | frame);
     return result == SQLITE_OK ? SQLITE_OK : SQLITE_IOERR_FSYNC;
 }
 
+/* Reads the WAL. A member that holds the write lock also gets the frames that have no verdict yet. */
 static int own_wal_read(struct sqlite_file *file, void *bytes, int len, int64_t offset) {
     struct connection *connection = connection_of_wal(file);
     int (*read)(struct sqlite_file *, void *, int, int64_t) = connection->next_wal->read;
@@ -103,6 +116,7 @@ static int own_wal_read(struct sqlite_file *file, void *bytes, int len, int64_t 
     return read(file, bytes, len, offset);
 }
 
+/* Takes the write lock when the queue allows that. A member tells the daemon that it will wait for its verdict by itself. */
 static int lock_to_write(struct sqlite_file *file, int flags) {
     struct connection *connection = connection_of(file);
     _Atomic uint32_t *index = connection->index;
@@ -122,6 +136,7 @@ static int lock_to_write(struct sqlite_file *file, int flags) {
     return result;
 }
 
+/* Releases the write lock, and wakes the next writer. Only then does a member wait for the verdict on what it has written or seen. */
 static int unlock_after_writing(struct sqlite_file *file, int flags) {
     struct connection *connection = connection_of(file);
     _Atomic uint32_t *index = connection->index;
@@ -138,6 +153,7 @@ static int unlock_after_writing(struct sqlite_file *file, int flags) {
     return result;
 }
 
+/* SQLite's xShmLock, in which byte 0 is the write lock. A read lock begins a snapshot. */
 static int own_shm_lock(struct sqlite_file *file, int byte, int count, int flags) {
     struct connection *connection = connection_of(file);
     bool is_write_lock = byte == 0 && count == 1 && flags & SHM_EXCLUSIVE;
@@ -157,6 +173,7 @@ static int own_shm_lock(struct sqlite_file *file, int byte, int count, int flags
     return result;
 }
 
+/* Carries out PRAGMA litefs_group_commit, and returns a result code. */
 static int handle_pragma(struct connection *connection, const char *value) {
     bool is_off = strcmp(value, "off") == 0, is_after_failure = strcmp(value, "wait_failed") == 0;
     if (strcmp(value, "on") == 0) {
@@ -173,6 +190,7 @@ static int handle_pragma(struct connection *connection, const char *value) {
     return is_after_failure ? connection->verdict : SQLITE_OK;
 }
 
+/* SQLite's xFileControl, which brings the pragma, and through which a refused commit is reported. */
 static int own_control(struct sqlite_file *file, int operation, void *argument) {
     struct connection *connection = connection_of(file);
     /* This follows the release of the write lock, and its error is that of COMMIT (pager_end_transaction, pager.c). */
@@ -183,7 +201,8 @@ static int own_control(struct sqlite_file *file, int operation, void *argument) 
     }
     char **words = argument;
     if (operation == FCNTL_PRAGMA && strcmp(words[1], "litefs_group_commit") == 0 && words[2]) {
-        /* After SQLITE_OK, the statement would have a column without a name (sqlite3Pragma, pragma.c). */
+        /* Success is reported as SQLITE_NOTFOUND. After SQLITE_OK, the statement would have a column without a name
+         * (sqlite3Pragma, pragma.c). */
         return handle_pragma(connection, words[2]) ?: SQLITE_NOTFOUND;
     }
     return connection->next->control(file, operation, argument);
@@ -205,6 +224,7 @@ static int own_close(struct sqlite_file *file) {
     return file->methods->close(file);
 }
 
+/* Wraps a database that is on a FUSE mount, and leaves any other alone. */
 static void wrap_database(struct sqlite_file *file, const char *path) {
     struct statfs file_system;
     if (!path || !file->methods->shm_map || statfs(path, &file_system) != 0 || file_system.f_type != FUSE_SUPER_MAGIC) return;
@@ -218,6 +238,7 @@ static void wrap_database(struct sqlite_file *file, const char *path) {
     file->methods = &connection->methods;
 }
 
+/* Wraps a WAL if its database is wrapped. */
 static void wrap_wal(struct sqlite_file *file, struct sqlite_file *database) {
     if (!database->methods || database->methods->close != own_close) return;
     struct connection *connection = connection_of(database);
@@ -238,7 +259,7 @@ static int own_open(struct vfs *vfs, const char *path, struct sqlite_file *file,
 }
 
 void wrap_connections(struct vfs *vfs, vfs_find_call *find, struct sqlite_file *(*database_file_object)(const char *)) {
-    /* This serves one copy of SQLite, and only if no other copy of the library does. */
+    /* This serves one copy of SQLite, and only if no other copy of the library does. "unix-none" still has the original xOpen. */
     struct vfs *unchanged = find("unix-none");
     if (next_open || !unchanged || unchanged->open != vfs->open) return;
     next_open = vfs->open;

@@ -1,36 +1,45 @@
-/* SQLite writes each frame of the WAL with two calls, for its header and its page, in an order that depends on its version and
- * on the frame (walWriteOneFrame, wal.c). While it holds the write lock, this file gathers frames that follow each other, and
- * sends them with one call.
+/* Gathers SQLite's writes of WAL frames in a buffer, because each write to the FUSE mount costs a round trip to its *daemon*.
  *
- * Rule 42: no call that may complete a commit frame returns before the daemon has answered it, and all before it. So each
- * frame is judged by itself, and is gathered only when the transaction writes it for the first time. Its other part must then
- * be still to come. Any other write, a read and a sync first send what is gathered. Only a rollback leaves frames unsent.
+ * SQLite writes each frame of the WAL with two calls, for its header and its page, in an order that depends on its version and
+ * on the frame (walWriteOneFrame, wal.c). During a *hold*, the time for which it has the write lock, this file gathers frames that
+ * follow each other, and sends them with one call. One transaction of the process gathers at a time. Others write directly.
  *
- * One transaction of the process gathers at a time. Others write as ever.
+ * The daemon replicates a transaction when it gets the commit frame. So no call that may complete a commit frame returns before
+ * the daemon has answered it, and all before it. Each frame is judged by itself, and is gathered only when the transaction writes
+ * it for the first time, because its other part must then be still to come. Any other write first sends what is gathered. Only a
+ * rollback leaves frames unsent.
+ *
+ * # Rules
+ *
+ * - **Buffered frames go out with the commit.** Buffered frames are sent with the commit frame, and before they are read or
+ *   synced. A frame is buffered only when its transaction first writes it, in whichever order. Without this, COMMIT returns, and
+ *   no node has the transaction.
  */
 
 #include "library.h"
 
 enum { WAL_HEADER_BYTES = 32, HEADER_BYTES = 24, PAGE_BYTES_MIN = 512, PAGE_BYTES_MAX = 65536, BUFFER_BYTES = 256 << 10 };
 
+/* Which part of a frame a write is. NO_PART is any other write. */
 enum part { NO_PART, HEADER, PAGE };
 
-/* Descriptors are stored plus one, so that 0 is none. */
+/* The *batch* of gathered frames. Descriptors are stored plus one, so that 0 is none. */
 static struct {
     /* The wal-index whose write lock was taken last, until a frame is written. */
     _Atomic int newest_hold;
-    /* Those of the transaction that gathers. Only its connection uses what follows. */
+    /* The wal-index and the WAL of the transaction that gathers. Only its connection uses the fields below. */
     _Atomic int index, wal;
     /* Its WAL, from the answer to its commit frame until it releases the write lock. */
     _Atomic int committed_wal;
-    /* After a failed send the WAL has a gap, so nothing more of the transaction may succeed. */
+    /* The errno of a failed send. After that, the WAL has a gap, so nothing more of the transaction may succeed. */
     int error;
-    /* It is 0 until the transaction has written a page. */
+    /* The page size. It is 0 until the transaction has written a page. */
     size_t page_bytes;
     /* The offset of the furthest frame that the transaction has written to. */
     off_t furthest_frame;
-    /* The one part that this frame has, while the other is awaited. */
+    /* The one part that this frame has, while the other is awaited. It is NO_PART if the frame is whole. */
     enum part half;
+    /* The buffer has `len` bytes, which belong at this offset of the WAL. */
     off_t offset;
     size_t len;
     unsigned char bytes[BUFFER_BYTES];
@@ -54,6 +63,7 @@ bool end_hold(int index_fd) {
     return has_committed;
 }
 
+/* Whether `fd` is the WAL of the database with this wal-index, according to their paths. */
 static bool is_wal_of(int fd, int index_fd) {
     char wal[PATH_BYTES], index[PATH_BYTES];
     size_t len = path_of(fd, wal);
@@ -61,7 +71,7 @@ static bool is_wal_of(int fd, int index_fd) {
            strcmp(wal + len - 4, "-wal") == 0;
 }
 
-/* A batch begins with the first write of a hold to its frames, or not at all. */
+/* Begins a batch, and returns whether it has. That happens with the first write of a hold to its frames, or not at all. */
 static bool begin_batch(int fd, enum part part, off_t offset) {
     int index = batch && offset >= WAL_HEADER_BYTES ? batch->newest_hold : 0;
     if (!index) return false;
@@ -83,6 +93,7 @@ static bool is_gathering(int fd) {
     return batch && fd >= 0 && batch->wal == fd + 1;
 }
 
+/* Writes a range of the buffer to the WAL, and stores a failure in `batch->error`. */
 static void send_bytes(int fd, size_t from, size_t to) {
     while (from < to && !batch->error) {
         ssize_t more = next_pwrite(fd, batch->bytes + from, to - from, batch->offset + from);
@@ -91,12 +102,13 @@ static void send_bytes(int fd, size_t from, size_t to) {
     }
 }
 
-/* The size of the database is 0 in all frames but the commit frame (file format, 4.1). */
+/* Whether this is the header of a commit frame. The size of the database is 0 in all others (file format, 4.1). */
 static bool is_commit(const unsigned char *header) {
     return header[4] | header[5] | header[6] | header[7];
 }
 
-/* Once the daemon has the header of a commit frame, any write may be the last. So nothing is gathered after that. */
+/* Sends and empties the buffer, without the header that the last frame may still lack. Returns false if a send has failed.
+ * Once the daemon has the header of a commit frame, any write may be the last. So nothing is gathered after that. */
 static bool send_batch(int fd) {
     size_t last = batch->len ? batch->furthest_frame - batch->offset : 0;
     bool lacks_header = batch->half == PAGE;
@@ -132,13 +144,15 @@ static enum part part_of(size_t len, off_t offset, size_t page_bytes) {
     return is_page_size && at % (HEADER_BYTES + len) == HEADER_BYTES ? PAGE : NO_PART;
 }
 
+/* Copies a write into the buffer. */
 static void gather(const unsigned char *bytes, size_t len, off_t offset) {
     size_t at = offset - batch->offset;
     memcpy(batch->bytes + at, bytes, len);
     if (batch->len < at + len) batch->len = at + len;
 }
 
-/* Returns false if a send has failed. */
+/* Call this when the last frame has both parts. It sends the batch at a commit frame, or if the buffer has no room for another
+ * frame. Returns false if a send has failed. */
 static bool complete_frame(int fd) {
     batch->half = NO_PART;
     bool commits = is_commit(batch->bytes + (batch->furthest_frame - batch->offset));
@@ -155,11 +169,13 @@ ssize_t write_or_gather(int fd, const unsigned char *bytes, size_t len, off_t of
     enum part part = part_of(len, offset, batch->page_bytes);
     if (part == PAGE) batch->page_bytes = len;
     off_t frame = part == PAGE ? offset - HEADER_BYTES : offset;
+    /* The write is the other half of the last frame. */
     if (part != NO_PART && batch->half != NO_PART && part != batch->half && frame == batch->furthest_frame) {
         gather(bytes, len, offset);
         return complete_frame(fd) ? (ssize_t)len : -1;
     }
 
+    /* The write begins a new frame. If that does not follow the batch directly, the batch is sent first. */
     bool is_new = part != NO_PART && frame > batch->furthest_frame;
     bool follows = is_new && batch->len && batch->half == NO_PART && frame == batch->offset + (off_t)batch->len;
     if (!follows && !send_batch(fd)) return -1;
@@ -170,7 +186,7 @@ ssize_t write_or_gather(int fd, const unsigned char *bytes, size_t len, off_t of
         gather(bytes, len, offset);
         return len;
     }
-    /* A write of another shape may hold a part of a commit frame's header, too. */
+    /* A write of another shape may hold a part of a commit frame's header too, so gathering ends. */
     if (part == NO_PART || (part == HEADER && is_commit(bytes))) batch->wal = 0;
     return next_pwrite(fd, bytes, len, offset);
 }

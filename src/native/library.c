@@ -1,6 +1,10 @@
-/* The native library stands between SQLite and the kernel, and spares it requests to the daemon: read_locks.c those for
- * read locks, frames.c most of those that write the WAL. Whatever is in doubt goes to the kernel. If it is loaded as an
- * extension, connections.c also lets writers queue, and lets their commits share a sync.
+/* The native library makes SQLite faster on a litefs-py mount. That is a FUSE file system, so each lock and each write costs a
+ * round trip to its *daemon*. The library replaces SQLite's system calls, and spares it many of those requests: read_locks.c
+ * those for read locks, and frames.c most of those that write the WAL. Whatever is in doubt goes to the kernel.
+ *
+ * This file has the entry points. A program gets the library by LD_PRELOAD, or loads it as an extension of SQLite. In the second
+ * case, connections.c also lets writers queue, and lets their commits share a sync. LITEFS_PY_NATIVE=0 turns the library off,
+ * and LITEFS_PY_NATIVE=reads leaves only the cache of read locks on.
  *
  * It is linked with no C library, so the same file loads with glibc and with musl. Its system calls take no mutex and
  * call no malloc, because programs make them in signal handlers and after vfork.
@@ -8,9 +12,10 @@
 
 #include "library.h"
 
-/* Before glibc 2.34 it is in libdl, which a program may lack. */
+/* Before glibc 2.34, dlsym is in libdl, which a program may lack. */
 #pragma weak dlsym
 
+/* The next definitions of the replaced functions. If one is NULL, the system call is made directly. */
 static int (*found_fcntl)(int, int, ...);
 static ssize_t (*found_pread)(int, void *, size_t, off_t);
 static ssize_t (*found_pwrite)(int, const void *, size_t, off_t);
@@ -53,9 +58,11 @@ size_t path_of(int fd, char path[PATH_BYTES]) {
     return len;
 }
 
-/* One copy of the library knows another by its answer to this command. */
+/* A private command of fcntl. One copy of the library recognises another by its answer to this. */
 enum { IS_LIBRARY = 0x6c667079 };
 
+/* Serves a lock of the wal-index from the lock cache if possible. It also tells frames.c when a *hold* begins and ends, which is
+ * the time for which a connection has the write lock. */
 static int own_fcntl(int fd, int command, ...) {
     if (fd == -1 && command == IS_LIBRARY) return 0;
     va_list rest;
@@ -100,7 +107,7 @@ static int own_fdatasync(int fd) {
     return found_fdatasync ? found_fdatasync(fd) : (int)syscall(SYS_fdatasync, fd);
 }
 
-/* For LD_PRELOAD. The names are the assembler's, because musl's headers make macros of some. */
+/* Exports the replacements for LD_PRELOAD. The names are the assembler's, because musl's headers make macros of some. */
 #define EXPORT(own, name) extern __typeof(own) exported_##name __asm__(#name) __attribute__((alias(#own)))
 EXPORT(own_fcntl, fcntl);
 EXPORT(own_fcntl, fcntl64);
@@ -111,14 +118,14 @@ EXPORT(own_pread, pread64);
 EXPORT(own_pwrite, pwrite);
 EXPORT(own_pwrite, pwrite64);
 
-/* Makes one copy of SQLite use the library, for all its connections. Returns whether it does. */
+/* Makes one copy of SQLite use the library, for all its connections. `find` is its sqlite3_vfs_find. Returns whether it does. */
 int litefs_native_install(vfs_find_call *find) {
     struct vfs *vfs = is_on ? find("unix") : NULL;
     if (!vfs || vfs->version < 3) return false;
-    /* Another copy may have gathered frames, which this one would never send. */
+    /* If a copy of the library is installed already, that stays. It may have gathered frames, which this one would never send. */
     int (*present)(int, int, ...) = vfs->get_system_call(vfs, "fcntl");
     if (present(-1, IS_LIBRARY, NULL) == 0) return true;
-    /* In this order, since other threads may be at work: nothing is gathered before the last call. */
+    /* Other threads may be at work, so fcntl comes last: no frame is gathered before the library sees a write lock. */
     return vfs->set_system_call(vfs, "pread", own_pread) == 0 && vfs->set_system_call(vfs, "pread64", own_pread) == 0 &&
            vfs->set_system_call(vfs, "pwrite", own_pwrite) == 0 && vfs->set_system_call(vfs, "pwrite64", own_pwrite) == 0 &&
            vfs->set_system_call(vfs, "fcntl", own_fcntl) == 0;
@@ -131,9 +138,10 @@ void litefs_native_wrap(vfs_find_call *find, struct sqlite_file *(*database_file
     if (vfs && vfs->version >= 3) wrap_connections(vfs, find, database_file_object);
 }
 
-/* Places in sqlite3_api_routines (sqlite3ext.h). */
+/* Positions in sqlite3_api_routines (sqlite3ext.h), and the result that keeps an extension loaded. */
 enum { LIBVERSION_NUMBER = 67, VFS_FIND = 141, DATABASE_FILE_OBJECT = 251, SQLITE_OK_LOAD_PERMANENTLY = 256 };
 
+/* SQLite calls this when it loads the library as an extension. */
 int sqlite3_extension_init(void *connection, char **error, void *const *routines) {
     (void)connection, (void)error;
     int (*version_number)(void) = routines[LIBVERSION_NUMBER];

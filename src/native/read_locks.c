@@ -1,6 +1,18 @@
-/* A read lock that the daemon has granted stays with the program when SQLite releases it, and a word of shared memory
- * says that it is idle. The daemon takes an idle lock back when it is in somebody's way. src/logic/locks/cached.rs is the other
- * side of that word. The write lock stays in the same way, but only after a commit (Rule 209).
+/* Caches the locks of SQLite's wal-index in the program, so that most read transactions need no request to the *daemon*, the
+ * litefs-py process behind the FUSE mount.
+ *
+ * A read lock that the daemon has granted stays with the program when SQLite releases it, and a word of shared memory says that
+ * it is idle. SQLite's next lock only changes that word back. The daemon takes an idle lock away when it is in somebody's way.
+ * These words are the *lock cache*, a small file that the daemon offers beside each wal-index, and that both sides map (the
+ * crate logic has the daemon's side, with its cached locks). The write lock stays in the same way, but only after a commit, and
+ * only if the daemon has offered that.
+ *
+ * # Rules
+ *
+ * - **A child inherits no lock cache.** A child process does not inherit a lock cache at fork. Without this, the child ends its
+ *   copy of a transaction, and so frees its parent's lock.
+ * - **One real lock a second.** At least one lock a second is a real request to the daemon. Without this, programs keep reading
+ *   stale rows forever after the daemon has died.
  */
 
 #include "library.h"
@@ -8,19 +20,22 @@
 /* F_GETLK of this byte asks for a lock cache. Another protocol would ask with another byte. */
 #define ASK_BYTE (((off_t)1 << 40) + 1)
 
-/* A connection that reads less often gains nothing. */
+/* A cache is asked for after this many read locks. A connection that reads less often gains nothing. */
 enum { LOCKS_BEFORE_ASKING = 16 };
 
 /* Room for the name of a lock cache. */
 enum { NAME_BYTES = 40 };
 
+/* The states of a lock in the cache: the program does not have it, SQLite is using it, or it is kept for the next use. */
 enum { ABSENT = 0, HELD = 1, IDLE = 2 };
 
+/* The memory that is shared with the daemon. */
 struct lock_cache {
     _Atomic uint32_t locks[READERS];
+    /* The daemon has given this cache up. */
     _Atomic uint32_t has_ended;
     _Atomic uint32_t write_lock;
-    /* The write lock was taken from here, so the next write belongs to a new transaction. */
+    /* The write lock was taken from this cache, so the next write belongs to a new transaction. */
     _Atomic uint32_t writes_again;
     /* A commit may return before a quorum has it. */
     _Atomic uint32_t needs_syncs;
@@ -28,12 +43,14 @@ struct lock_cache {
     _Atomic uint32_t committed_txid, visible_txid;
 };
 
+/* The stages of a descriptor: it counts its locks, a thread is mapping or unmapping its cache, it has one, or it has got none. */
 enum { COUNTING, CHANGING, CACHING, WITHOUT };
 
+/* What the library knows about one file descriptor of a wal-index. */
 struct descriptor {
     _Atomic int stage;
     _Atomic int locks_taken;
-    /* When the daemon last granted a lock. */
+    /* The second in which the daemon last granted a lock. */
     _Atomic long granted_second;
     /* The hash of the file's path, from the request for a cache on, even if that has failed. */
     _Atomic uint64_t path_hash;
@@ -41,6 +58,7 @@ struct descriptor {
     struct lock_cache *cache;
 };
 
+/* The table of all descriptors, by their numbers. Those that have asked for a cache are below `end`. */
 static struct {
     _Atomic int end;
     struct descriptor of[DESCRIPTORS_MAX];
@@ -51,11 +69,13 @@ bool begin_read_locks(void) {
     return descriptors != NULL;
 }
 
+/* Changes the stage of a descriptor if that is `from`, and returns whether it was. */
 static bool move_on(struct descriptor *descriptor, int from, int to) {
     return atomic_compare_exchange_strong(&descriptor->stage, &from, to);
 }
 
-/* Opens the file that the daemon offers beside the wal-index. */
+/* Opens the lock cache that the daemon offers for a wal-index. `path` is that of the wal-index, and is overwritten. Returns -1
+ * if there is no offer. */
 static int open_cache(int fd, char path[PATH_BYTES + NAME_BYTES]) {
     struct flock offer = {.l_type = F_RDLCK, .l_whence = SEEK_SET, .l_start = ASK_BYTE, .l_len = 1};
     /* No real lock gives this answer: a read lock is not in the way of another. */
@@ -67,6 +87,7 @@ static int open_cache(int fd, char path[PATH_BYTES + NAME_BYTES]) {
     return open(path, O_RDWR | O_CLOEXEC | O_NOFOLLOW);
 }
 
+/* Maps the lock cache, at the descriptor's earlier address if it has one. Returns whether that has worked. */
 static bool map_cache(struct descriptor *descriptor, int fd, char path[PATH_BYTES + NAME_BYTES]) {
     int file = open_cache(fd, path);
     if (file < 0) return false;
@@ -105,8 +126,9 @@ bool ask_for_cache(int fd) {
     return descriptor->stage == CACHING;
 }
 
-/* Returns a TXID of the database whose wal-index has this path, or 0 if the caller has to ask the daemon. It has to if the
- * process has two such files open, because one of them belongs to a deleted database or to an earlier mount. */
+/* Returns the id of the last committed transaction of the database whose wal-index has this path, or with `must_be_visible` of
+ * the last one that a new reader sees. Returns 0 if the caller has to ask the daemon. It has to if the process has two such files
+ * open, because one of them belongs to a deleted database or to an earlier mount. */
 uint32_t litefs_native_txid(const char *index_path, bool must_be_visible) {
     uint64_t hash = hash_of(index_path);
     struct descriptor *found = NULL;
@@ -124,7 +146,7 @@ uint32_t litefs_native_txid(const char *index_path, bool must_be_visible) {
     return found->granted_second == present_second() ? found->cache->visible_txid : 0;
 }
 
-/* Puts plain memory in the place of the cache, which would keep the mount busy. */
+/* Resets a descriptor. It puts plain memory in the place of the cache, which would keep the mount busy. */
 static void forget(struct descriptor *descriptor) {
     descriptor->locks_taken = 0;
     descriptor->path_hash = 0;
@@ -136,6 +158,7 @@ static void forget(struct descriptor *descriptor) {
     }
 }
 
+/* Resets the descriptors whose caches the daemon has given up. */
 static void forget_ended(void) {
     for (int fd = 0; fd < descriptors->end; fd++) {
         struct descriptor *descriptor = &descriptors->of[fd];
@@ -143,15 +166,17 @@ static void forget_ended(void) {
     }
 }
 
+/* Changes the state of the read lock of this byte in the cache if that is `from`, and returns whether it was. */
 static bool turn(struct descriptor *descriptor, off_t byte, uint32_t from, uint32_t to) {
     return descriptor->stage == CACHING &&
            atomic_compare_exchange_strong(&descriptor->cache->locks[byte - READ0], &from, to);
 }
 
+/* Takes an idle read lock from the cache, or else asks the daemon. */
 static int take_read_lock(int fd, int command, struct flock *lock) {
     struct descriptor *descriptor = &descriptors->of[fd];
     long second = present_second();
-    /* Rule 41: one request a second, or nobody would notice that the daemon has died. */
+    /* The first lock of each second is a real request, or nobody would notice that the daemon has died. */
     if (descriptor->granted_second == second && turn(descriptor, lock->l_start, IDLE, HELD)) return 0;
 
     if (descriptor->stage == COUNTING && ++descriptor->locks_taken >= LOCKS_BEFORE_ASKING) ask_for_cache(fd);
@@ -160,6 +185,7 @@ static int take_read_lock(int fd, int command, struct flock *lock) {
     return result;
 }
 
+/* Like `turn`, for the write lock. */
 static bool turn_write_lock(int fd, uint32_t from, uint32_t to) {
     struct descriptor *descriptor = &descriptors->of[fd];
     return descriptor->stage == CACHING && atomic_compare_exchange_strong(&descriptor->cache->write_lock, &from, to);

@@ -1,11 +1,12 @@
-/* A queue for the write lock, among the threads and processes of one machine.
+/* A fair queue for SQLite's write lock on a litefs-py mount, among the threads and processes of one machine. connections.c calls
+ * it around each attempt to take the *real* lock, which is SQLite's own, and which another node of the cluster may hold too.
  *
  * SQLite does not queue. A connection that finds the lock taken releases its snapshot, sleeps for up to 100 ms and tries again
  * (btreeBeginTrans, btree.c). So the lock is often free while its waiters sleep, and newcomers overtake them. This file replaces
  * that sleep with a wait on a futex. Whoever releases the lock wakes the first waiter, and reserves the lock for it.
  *
- * The futex is the *queue word* of the wal-index. It decides only who asks for the real lock next. It has a deadline, so a process
- * that dies delays the others briefly.
+ * The futex is the *queue word*, a word of the wal-index that SQLite does not use. It decides only whose *turn* it is to ask for
+ * the real lock. It has a deadline, so a process that dies delays the others only briefly.
  *
  * This needs SQLite's VFS, because the threads of one process refuse each other without a system call (unixShmLock, os_unix.c).
  * It is therefore not active under LD_PRELOAD alone.
@@ -38,19 +39,20 @@ enum cause {
     OUTDATED = 1,
     /* The queue word has refused it. */
     QUEUED = 2,
-    /* The real lock was taken by a program outside the queue, or by another node. Nobody may wake it. */
+    /* The real lock was taken by a program outside the queue, or by another node. Possibly nobody will wake it. */
     REFUSED = 4,
 };
 
 /* What a thread knows of the write lock that it has used last. It waits for one lock at a time. */
 static _Thread_local struct {
-    /* A sleep passes this address only to the kernel, because the connection may have been closed. */
+    /* The queue word. A sleep passes this address only to the kernel, because the connection may have been closed. */
     _Atomic uint32_t *word;
     /* The word's value for as long as there is a reason to wait, or 0 if there is none. */
     uint32_t seen;
     enum cause cause;
     /* It has slept since its last unlock, so it has a busy handler. */
     bool is_retrying;
+    /* Whether it is woken before the other waiters, and whether the lock is reserved for it. */
     bool goes_first, has_reservation;
     /* The time that SQLite has counted towards the busy timeout, less the time that has really passed. */
     int64_t unslept_us;
@@ -64,19 +66,23 @@ static int64_t now_us(void) {
     return (int64_t)now.tv_sec * 1000000 + now.tv_nsec / 1000;
 }
 
+/* A queue word without flags, whose deadline is this far ahead. */
 static uint32_t deadline_in(int ms) {
     return (uint32_t)(now_us() / 1000 + ms) << FLAG_BITS;
 }
 
-/* A deadline that is too far ahead has wrapped around, or is from another time namespace. */
+/* Whether the queue word has a deadline that has not passed. One that is too far ahead has wrapped around, or is from another time
+ * namespace. */
 static bool is_taken(uint32_t word) {
     return word >> FLAG_BITS && (word - deadline_in(0)) >> FLAG_BITS <= HOLD_MS;
 }
 
+/* Wakes up to `count` waiters with one of these causes, and returns whether there was any. */
 static bool wake(_Atomic uint32_t *word, int count, enum cause causes) {
     return syscall(SYS_futex, word, FUTEX_WAKE_BITSET, count, NULL, NULL, causes) > 0;
 }
 
+/* Marks the lock as reserved, and returns the word's new value. */
 static uint32_t reserve(_Atomic uint32_t *word) {
     return *word = deadline_in(RESERVATION_MS) | IS_RESERVED | HAS_WAITERS;
 }
@@ -132,6 +138,8 @@ void forget_refusal(void) {
     waiter.cause = NO_CAUSE;
 }
 
+/* Replaces the xSleep of the VFS. The sleep of a busy handler that waits for the write lock ends when it is this thread's turn,
+ * and any other sleep stays as it is. */
 static int own_sleep(struct vfs *vfs, int microseconds) {
     enum cause cause = waiter.cause;
     waiter.cause = NO_CAUSE;

@@ -1,5 +1,18 @@
-//! Rule 59: the address lives no longer than the grant, so the kernel removes it even if the guard is killed, and
-//! no two machines answer for it.
+//! The *floating address*: an IP address that is on the machine which runs the application, and that moves with it.
+//!
+//! A machine runs the application under a *grant*, a lease that its *guard* (the supervising process) renews twice a
+//! second. At each renewal, the guard calls [`FloatingAddress::hold`], which adds the address with a lifetime that ends
+//! with the lease. So the kernel removes the address even if the guard is killed.
+//!
+//! Before a guard offers to run the application, [`AddressConflict`] checks that no unrelated machine uses the address.
+//! An answer for the address proves that only while the application has no active machine. So a failover never asks:
+//! the last active machine may still answer, or a switch in its name.
+//!
+//! # Rules
+//!
+//! - **The address ends with the lease.** The floating address lives no longer than the lease, is announced repeatedly,
+//!   and is never the source of a new connection or the primary address of its network. Without this, the address
+//!   survives a killed guard, and two machines answer for it, or a machine loses its own address.
 
 use std::io;
 use std::net::IpAddr;
@@ -8,11 +21,13 @@ use std::str::FromStr;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use super::announce::{announce, open_socket};
-use super::netlink::{self, Address, Link};
-use super::probe::{Rival, find_rival};
+use super::neighbours::{ConflictingHost, announce, find_conflicting_host, open_socket};
+use super::netlink::{self, Address, AssignedAddress, Link};
 use crate::blocking;
 use crate::error::GuardError;
+use crate::node::Node;
+use crate::settings::Settings;
+use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_mesh::client_source::allow_any_source;
 
 /// The first renewals all announce the address, because a broadcast may be lost. After them, every tenth one does.
@@ -25,18 +40,19 @@ const FAILURES_MAX: u32 = 10;
 /// The address of a machine that has lost its grant stays for up to a second longer than its lifetime.
 const LINGER_TIME: Duration = Duration::from_secs(2);
 
-/// An address as the user gives it. Without a prefix length, it takes that of the machine's own address in its network.
+/// The value of `--address`. Without a prefix length, it takes that of the machine's own address in its network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AddressSpec {
     pub ip: IpAddr,
     pub prefix_len: Option<u8>,
 }
 
+/// The error for a text that is no address which a machine could have.
 #[derive(Debug, thiserror::Error)]
 #[error("write an address of your network, such as 192.168.1.50/24 or fd00::50/64")]
 pub struct BadAddress;
 
-/// The address as a number, and its width.
+/// The address as a number, and its width in bits.
 pub fn address_bits(ip: IpAddr) -> (u128, u8) {
     match ip {
         IpAddr::V4(ip) => (ip.to_bits().into(), 32),
@@ -44,6 +60,7 @@ pub fn address_bits(ip: IpAddr) -> (u128, u8) {
     }
 }
 
+/// Whether `ip` is in the subnet of the address `own`.
 fn is_in_network(ip: IpAddr, own: Address) -> bool {
     let (ours, len) = address_bits(ip);
     let (theirs, own_len) = address_bits(own.ip);
@@ -71,22 +88,26 @@ impl FromStr for AddressSpec {
     }
 }
 
-/// The machine's own address in the network of `ip`, on this interface or on any.
-fn own_address(all: &[(Address, bool)], ip: IpAddr, interface: Option<u32>) -> Option<Address> {
-    let fits = |own: &Address| {
+/// Of `all` addresses of the machine, its own one in the subnet of `ip`, on this interface or with `None` on any. The
+/// narrowest subnet wins.
+fn own_address(all: &[AssignedAddress], ip: IpAddr, interface: Option<u32>) -> Option<Address> {
+    let is_candidate = |own: &Address| {
         own.ip != ip && is_in_network(ip, *own) && interface.is_none_or(|it| it == own.interface)
     };
-    all.iter().map(|(own, _)| *own).filter(fits).max_by_key(|own| own.prefix_len)
+    all.iter().map(|own| own.address).filter(is_candidate).max_by_key(|own| own.prefix_len)
 }
 
+/// A floating address that this machine can take, with the interface for it.
 pub struct FloatingAddress {
     ip: IpAddr,
     prefix_len: u8,
-    /// The name is looked up each time, because an interface that is made anew has another index.
+    /// The name of the interface. It is looked up each time, because an interface that is made anew has another index.
     interface: String,
     /// The user has named the interface, so it needs no address of its own in that network.
     is_named: bool,
+    /// The number of renewals since the address was added, or since the interface got its carrier.
     renewals: AtomicU32,
+    /// The number of renewals in a row that have failed.
     failures: AtomicU32,
 }
 
@@ -105,7 +126,7 @@ impl FloatingAddress {
             None => None,
         };
         let all = netlink::addresses().map_err(failed)?;
-        if all.iter().any(|(own, is_permanent)| own.ip == ip && *is_permanent) {
+        if all.iter().any(|own| own.address.ip == ip && own.is_permanent) {
             return Err(GuardError::AddressInUse(ip));
         }
         let own = own_address(&all, ip, named);
@@ -113,7 +134,7 @@ impl FloatingAddress {
             named.or(own.map(|own| own.interface)).ok_or(GuardError::NoInterface(ip))?;
         let prefix_len = prefix_len.or(own.map(|own| own.prefix_len)).unwrap_or(address_bits(ip).1);
         let address = Address { interface, ip, prefix_len };
-        // This needs CAP_NET_ADMIN, and does no harm.
+        // This call tests for `CAP_NET_ADMIN`, and does no harm.
         address.forget_neighbour().map_err(failed)?;
         let name = rustix::net::netdevice::index_to_name(&socket, interface);
         Ok(Self {
@@ -130,15 +151,15 @@ impl FloatingAddress {
         self.ip
     }
 
-    /// The interface as it is now, and whether it has an address of its own in the network.
-    fn look(&self) -> io::Result<(Link, bool)> {
+    /// The interface as it is now, and whether it has an address of its own in the floating address's subnet.
+    fn link_state(&self) -> io::Result<(Link, bool)> {
         let link = netlink::link(&self.interface)?;
         Ok((link, own_address(&netlink::addresses()?, self.ip, Some(link.index)).is_some()))
     }
 
-    /// Why clients could not reach the address on this machine.
+    /// Why clients could not reach the address on this machine. Returns `None` if they could.
     pub fn obstacle(&self) -> Option<String> {
-        let what = match self.look() {
+        let what = match self.link_state() {
             Err(error) => format!("cannot be found ({error})"),
             Ok((link, _)) if !link.has_carrier => "has no carrier".to_owned(),
             Ok((_, false)) if !self.is_named => {
@@ -159,29 +180,30 @@ impl FloatingAddress {
         allow_any_source(listener.as_fd()).map_err(|error| self.failed(error))
     }
 
-    /// Another machine that answers for the address. Only a link like Ethernet can be asked.
-    async fn rival(&self) -> Result<Option<Rival>, GuardError> {
+    /// Asks the network whether another machine answers for the address. A link that is not like Ethernet cannot be
+    /// asked, and gives `None`.
+    async fn find_conflict(&self) -> Result<Option<ConflictingHost>, GuardError> {
         let Ok(Link { index, hardware: Some(hardware), .. }) = netlink::link(&self.interface)
         else {
             return Ok(None);
         };
         let ip = self.ip;
-        let found = blocking::run(move || find_rival(ip, index, hardware)).await;
+        let found = blocking::run(move || find_conflicting_host(ip, index, hardware)).await;
         found.map_err(|error| self.failed(error))
     }
 
-    /// Another machine that answers for longer than the last active one would.
-    pub async fn lasting_rival(&self) -> Result<Option<Rival>, GuardError> {
-        if self.rival().await?.is_none() {
+    /// Like [`Self::find_conflict`], but it ignores a machine that stops answering as soon as the last active one would.
+    pub async fn find_lasting_conflict(&self) -> Result<Option<ConflictingHost>, GuardError> {
+        if self.find_conflict().await?.is_none() {
             return Ok(None);
         }
         tokio::time::sleep(LINGER_TIME).await;
-        self.rival().await
+        self.find_conflict().await
     }
 
     /// Fails if another machine has the address.
     pub async fn check_free(&self) -> Result<(), GuardError> {
-        self.rival().await?.map_or(Ok(()), |_| Err(GuardError::AddressInUse(self.ip)))
+        self.find_conflict().await?.map_or(Ok(()), |_| Err(GuardError::AddressInUse(self.ip)))
     }
 
     /// Keeps the address on this machine for at most `time`. It is added again each time, because systemd-networkd
@@ -202,11 +224,12 @@ impl FloatingAddress {
         Ok(())
     }
 
+    /// Adds the address with this lifetime, and announces it if that is due.
     fn renew(&self, seconds: u32) -> io::Result<()> {
         let is_usable =
             |(link, has_own): &(Link, bool)| *has_own || (self.is_named && link.has_carrier);
-        // An interface that is being set up is left to its network manager.
-        let Some((link, has_own)) = self.look().ok().filter(is_usable) else {
+        // An interface that is being set up is left to its network manager, without the floating address.
+        let Some((link, has_own)) = self.link_state().ok().filter(is_usable) else {
             return self.withdraw();
         };
         let address = Address { interface: link.index, ip: self.ip, prefix_len: self.prefix_len };
@@ -225,15 +248,112 @@ impl FloatingAddress {
         Ok(())
     }
 
+    /// Removes the address from this machine, if it is there.
     pub fn remove(&self) -> Result<(), GuardError> {
         self.withdraw().map_err(|error| self.failed(error))
     }
 
+    /// Removes the address from all interfaces. A permanent one stays, because that is not the guard's.
     fn withdraw(&self) -> io::Result<()> {
         self.renewals.store(0, Ordering::Relaxed);
         let all = netlink::addresses()?;
-        let mut ours = all.iter().filter(|(one, is_permanent)| one.ip == self.ip && !is_permanent);
-        ours.try_for_each(|(one, _)| one.remove())
+        let mut ours = all.iter().filter(|one| one.address.ip == self.ip && !one.is_permanent);
+        ours.try_for_each(|one| one.address.remove())
+    }
+}
+
+/// Whether the application has or wants its address, according to the cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum AddressDemand {
+    /// One of its machines has the address.
+    Held,
+    /// The application is stopped, so it does not want the address now.
+    Stopped,
+    /// It gets the address as soon as a guard is ready.
+    Wanted,
+}
+
+/// Whether an unrelated machine uses the floating address, as far as this guard knows.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum AddressConflict {
+    /// No such machine has answered.
+    #[default]
+    Free,
+    /// This machine had the address at the last check, while the application was stopped.
+    Taken(ConflictingHost),
+    /// This machine had the address when the application wanted it. The guard does not ask again by itself, or it would
+    /// take the address in a moment in which that machine lacks it, for example during a move of its own.
+    Refused(ConflictingHost),
+}
+
+/// Derives the demand from the application's status, which is `None` if the cluster does not know it.
+fn demand(status: Option<&ApplicationStatus>, settings: &Settings) -> AddressDemand {
+    match status {
+        Some(it) if it.node.is_some() && it.options.address == settings.options.address => {
+            AddressDemand::Held
+        }
+        Some(it) if it.state == ApplicationState::Stopped => AddressDemand::Stopped,
+        _ => AddressDemand::Wanted,
+    }
+}
+
+impl AddressConflict {
+    /// The next state, if that is known without asking the network. Otherwise it returns `None`.
+    fn without_asking(self, demand: AddressDemand) -> Option<Self> {
+        match (self, demand) {
+            (_, AddressDemand::Held) => Some(Self::Free),
+            (Self::Refused(_), AddressDemand::Wanted) => {
+                cov_mark::hit!(refused_address_stays_refused);
+                Some(self)
+            }
+            _ => None,
+        }
+    }
+
+    /// Determines the next state. It reads the status before and after asking the network, because the application may
+    /// start on another machine meanwhile, which then answers for the address.
+    async fn next(
+        self,
+        address: &FloatingAddress,
+        settings: &Settings,
+        node: &dyn Node,
+    ) -> Result<Self, GuardError> {
+        let Ok(before) = node.other(&settings.name).await else { return Ok(self) };
+        if let Some(next) = self.without_asking(demand(before.as_ref(), settings)) {
+            return Ok(next);
+        }
+        let Some(rival) = address.find_lasting_conflict().await? else { return Ok(Self::Free) };
+        let Ok(after) = node.other(&settings.name).await else { return Ok(Self::Taken(rival)) };
+        let has_started =
+            after.as_ref().map_or(0, |it| it.grants) != before.map_or(0, |it| it.grants);
+        Ok(match demand(after.as_ref(), settings) {
+            AddressDemand::Held => Self::Free,
+            _ if has_started => Self::Free,
+            AddressDemand::Stopped => Self::Taken(rival),
+            AddressDemand::Wanted => Self::Refused(rival),
+        })
+    }
+
+    /// Updates the state, and fails while this machine must not take the address.
+    pub async fn check(
+        &mut self,
+        address: &FloatingAddress,
+        settings: &Settings,
+        node: &dyn Node,
+    ) -> Result<(), GuardError> {
+        *self = self.next(address, settings, node).await?;
+        let (rival, advice) = match *self {
+            Self::Free => return Ok(()),
+            Self::Taken(rival) => (rival, "free it, or choose another --address"),
+            Self::Refused(rival) => (
+                rival,
+                "it will not take that by itself, so choose another --address, or free it and restart the guard",
+            ),
+        };
+        Err(GuardError::Obstacle(format!(
+            "the address {} is in use by the machine {rival}; {advice}",
+            address.ip()
+        )))
     }
 }
 
@@ -273,5 +393,19 @@ mod tests {
         ] {
             assert!(text.parse::<AddressSpec>().is_err(), "{text}");
         }
+    }
+
+    /// Otherwise a copy for tests takes the address of production while that moves.
+    #[test]
+    fn a_refused_address_is_not_asked_for_again_while_it_is_wanted() {
+        cov_mark::check!(refused_address_stays_refused);
+        let refused = AddressConflict::Refused(ConflictingHost([1; 6]));
+        assert_eq!(refused.without_asking(AddressDemand::Wanted), Some(refused));
+        assert_eq!(refused.without_asking(AddressDemand::Stopped), None);
+        assert_eq!(refused.without_asking(AddressDemand::Held), Some(AddressConflict::Free));
+        assert_eq!(
+            AddressConflict::Taken(ConflictingHost([1; 6])).without_asking(AddressDemand::Wanted),
+            None
+        );
     }
 }

@@ -1,5 +1,8 @@
-//! The few requests to the kernel that addresses need (`netlink(7)`, `rtnetlink(7)`). They block only
-//! briefly.
+//! Requests to the kernel about interfaces, addresses and routes (`netlink(7)`, `rtnetlink(7)`). They block only briefly.
+//!
+//! They serve three purposes: adding and removing the *floating address*, the IP address that moves with an
+//! application; setting up the loopback interface in the network namespace of a test clone; and [`route_back`], which
+//! lets a proxy connect to a local application from its client's own address.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -29,17 +32,25 @@ const RECEIVE_BYTES: usize = 32 << 10;
 /// The metric of a route that the guard adds. The routes of network managers have lower ones, and so win.
 const ROUTE_METRIC: u32 = 1 << 20;
 
-/// The routing table that delivers everything locally, and the priority of the rules that lead there. It comes before
-/// those of VPNs.
+/// The number of the routing table that delivers everything locally, and the priority of the routing rules that lead
+/// there. That priority comes before those of VPNs.
 const LOCAL_TABLE: u32 = 4321;
 const RULE_PRIORITY: u32 = 43;
 
 /// An address on an interface.
 #[derive(Debug, Clone, Copy)]
 pub struct Address {
+    /// The index of the interface.
     pub interface: u32,
     pub ip: IpAddr,
     pub prefix_len: u8,
+}
+
+/// An address that this machine has.
+pub struct AssignedAddress {
+    pub address: Address,
+    /// It has no lifetime, unlike a floating address.
+    pub is_permanent: bool,
 }
 
 /// The length of the prefix that names only this address.
@@ -52,7 +63,7 @@ fn request(message: Message, flags: u16) -> io::Result<Vec<Message>> {
     request_to(None, message, flags)
 }
 
-/// Like [`request`], for any protocol of netlink.
+/// Like [`request`], for any protocol of netlink. `None` stands for `NETLINK_ROUTE`.
 pub fn request_to<M: NetlinkMessagePayload + NetlinkDeserializable>(
     protocol: Option<Protocol>,
     message: M,
@@ -87,8 +98,8 @@ pub fn request_to<M: NetlinkMessagePayload + NetlinkDeserializable>(
     }
 }
 
-/// All addresses of this machine, each with whether it is permanent.
-pub fn addresses() -> io::Result<Vec<(Address, bool)>> {
+/// All addresses of this machine.
+pub fn addresses() -> io::Result<Vec<AssignedAddress>> {
     let read = |answer| {
         let Message::NewAddress(AddressMessage { header, attributes, .. }) = answer else {
             return None;
@@ -103,19 +114,20 @@ pub fn addresses() -> io::Result<Vec<(Address, bool)>> {
             }
         }
         let address = Address { interface: header.index, ip: ip?, prefix_len: header.prefix_len };
-        Some((address, header.flags.contains(AddressHeaderFlags::Permanent)))
+        let is_permanent = header.flags.contains(AddressHeaderFlags::Permanent);
+        Some(AssignedAddress { address, is_permanent })
     };
     let answers = request(Message::GetAddress(AddressMessage::default()), NLM_F_DUMP)?;
     Ok(answers.into_iter().filter_map(read).collect())
 }
 
-/// An interface.
+/// A network interface.
 #[derive(Debug, Clone, Copy)]
 pub struct Link {
     pub index: u32,
     /// It is up, and can pass packets (`IFF_RUNNING`, `Documentation/networking/operstates.rst`).
     pub has_carrier: bool,
-    /// `None`: it is not like Ethernet.
+    /// Its MAC address. It is `None` if the interface is not like Ethernet.
     pub hardware: Option<[u8; 6]>,
 }
 
@@ -139,7 +151,8 @@ pub fn hardware_addresses() -> io::Result<Vec<[u8; 6]>> {
     Ok(links(LinkMessage::default(), NLM_F_DUMP)?.filter_map(|link| link.hardware).collect())
 }
 
-/// The highest index of an interface. The kernel gives each new one a higher index (`dev_index_reserve`, `net/core/dev.c`).
+/// The highest index of an interface. The kernel gives each new one a higher index (`dev_index_reserve`,
+/// `net/core/dev.c`).
 pub fn last_interface() -> io::Result<u32> {
     Ok(links(LinkMessage::default(), NLM_F_DUMP)?.map(|link| link.index).max().unwrap_or(LOOPBACK))
 }
@@ -154,7 +167,7 @@ pub fn link(name: &str) -> io::Result<Link> {
 /// In each network namespace, this is the index of the loopback interface (`LOOPBACK_IFINDEX`, `include/net/flow.h`).
 const LOOPBACK: u32 = 1;
 
-/// It is down in a new network namespace.
+/// Brings the loopback interface up, which is down in a new network namespace.
 pub fn raise_loopback() -> io::Result<()> {
     let mut link = LinkMessage::default();
     link.header.index = LOOPBACK;
@@ -163,13 +176,13 @@ pub fn raise_loopback() -> io::Result<()> {
     request(Message::NewLink(link), 0).map(drop)
 }
 
-/// The address stays for as long as the network namespace.
+/// Adds an address to the loopback interface. It stays for as long as the network namespace.
 pub fn add_to_loopback(ip: IpAddr) -> io::Result<()> {
     Address { interface: LOOPBACK, ip, prefix_len: host_prefix_len(ip) }
         .put(u32::MAX, AddressFlags::NoPrefixRoute)
 }
 
-/// These error numbers mean that there was nothing to do.
+/// Treats the error `numbers` as success, because they mean that there was nothing to do.
 fn done_despite<T>(numbers: &[i32], outcome: io::Result<T>) -> io::Result<()> {
     match outcome {
         Err(error) if !error.raw_os_error().is_some_and(|it| numbers.contains(&it)) => Err(error),
@@ -178,6 +191,7 @@ fn done_despite<T>(numbers: &[i32], outcome: io::Result<T>) -> io::Result<()> {
 }
 
 impl Address {
+    /// The message that names this address in a request.
     fn message(&self) -> AddressMessage {
         let mut message = AddressMessage::default();
         message.header.family = self.ip.into();
@@ -187,11 +201,12 @@ impl Address {
         message
     }
 
-    /// Adds the address, or renews its lifetime. Its preferred lifetime is 0, so IPv6 never picks it as a source (RFC
-    /// 6724, 5, rule 3). IPv4 takes the source from the route, which names the interface's own address.
+    /// Adds the address, or renews its lifetime. With `adds_route`, its subnet gets a route too. Its preferred lifetime
+    /// is 0, so IPv6 never picks it as a source (RFC 6724, 5, "Avoid deprecated addresses"). IPv4 takes the source from
+    /// the route, which names the interface's own address.
     ///
-    /// An IPv4 address always gets a network of its own. Among the addresses of one network, the first is the primary
-    /// one: only it has a route, and the others are deleted with it (`__inet_del_ifa`, `net/ipv4/devinet.c`).
+    /// An IPv4 address is always added as a /32. Among the addresses of one subnet, the first is the primary one: only
+    /// it has a route, and the others are deleted with it (`__inet_del_ifa`, `net/ipv4/devinet.c`).
     pub fn add(&self, valid_seconds: u32, adds_route: bool) -> io::Result<()> {
         let IpAddr::V4(ip) = self.ip else {
             return self.put(
@@ -203,7 +218,8 @@ impl Address {
         if adds_route && self.prefix_len < 32 { self.add_route(ip) } else { Ok(()) }
     }
 
-    /// The kernel removes the route together with its source address (`fib_sync_down_addr`).
+    /// Adds a route to the address's subnet. The kernel removes that together with its source address
+    /// (`fib_sync_down_addr`).
     fn add_route(&self, source: Ipv4Addr) -> io::Result<()> {
         let network = Ipv4Addr::from_bits(source.to_bits() & !(u32::MAX >> self.prefix_len));
         let mut route = kernel_route(self.ip, RouteScope::Link, RouteType::Unicast);
@@ -221,6 +237,7 @@ impl Address {
         )
     }
 
+    /// Creates or replaces the address, without duplicate address detection.
     fn put(&self, valid_seconds: u32, flags: AddressFlags) -> io::Result<()> {
         let mut lifetimes = AddressCacheInfo::default();
         lifetimes.ifa_valid = valid_seconds;
@@ -230,12 +247,13 @@ impl Address {
         request(Message::NewAddress(message), NLM_F_CREATE | NLM_F_REPLACE).map(drop)
     }
 
+    /// Removes the address. It is no error if the address or its interface is gone.
     pub fn remove(&self) -> io::Result<()> {
         let gone = [libc::EADDRNOTAVAIL, libc::ENODEV];
         done_despite(&gone, request(Message::DelAddress(self.message()), 0))
     }
 
-    /// Makes this machine forget who has the address.
+    /// Removes the entry for this address from the machine's table of neighbours.
     pub fn forget_neighbour(&self) -> io::Result<()> {
         let mut neighbour = NeighbourMessage::default();
         neighbour.header.family = self.ip.into();
@@ -255,7 +273,7 @@ fn kernel_route(ip: IpAddr, scope: RouteScope, kind: RouteType) -> RouteMessage 
     route
 }
 
-/// The rule that sends the packets from a TCP port to the local table.
+/// The routing rule that sends the packets from this address and TCP port to [`LOCAL_TABLE`].
 fn rule_of(port: SocketAddr) -> RuleMessage {
     let mut rule = RuleMessage::default();
     rule.header.family = port.ip().into();
@@ -272,7 +290,8 @@ fn rule_of(port: SocketAddr) -> RuleMessage {
     rule
 }
 
-/// Delivers all that is sent from this TCP port on this machine, whatever its destination (`ip-rule(8)`).
+/// Makes the kernel deliver locally all that is sent from this TCP port, whatever its destination (`ip-rule(8)`). So
+/// the application's answers reach a proxy that has connected with a foreign source address.
 pub fn route_back(port: SocketAddr) -> io::Result<()> {
     let mut route = kernel_route(port.ip(), RouteScope::Host, RouteType::Local);
     route.attributes = vec![RouteAttribute::Table(LOCAL_TABLE), RouteAttribute::Oif(LOOPBACK)];
@@ -281,6 +300,7 @@ pub fn route_back(port: SocketAddr) -> io::Result<()> {
     done_despite(&[libc::EEXIST], request(Message::NewRule(rule_of(port)), flags))
 }
 
+/// Removes the rule of [`route_back`]. Fails if there is none.
 pub fn remove_route_back(port: SocketAddr) -> io::Result<()> {
     request(Message::DelRule(rule_of(port)), 0).map(drop)
 }

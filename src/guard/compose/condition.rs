@@ -1,4 +1,19 @@
-//! Judges a project by its containers.
+//! Judges the health of a running Compose project by its containers.
+//!
+//! The guard's health monitor calls [`Project::condition`] at each check, and gets the worst [`Condition`] of any
+//! container. `Down` eventually moves the application to another machine, whereas `Degraded` is only reported. The
+//! [`ConditionQuery`] says in which stage the project is: starting, on *trial* as a new release, or running.
+//!
+//! A project that `litefs-py app add` has taken over was [`Observed`] then, so it is known which ports each service had
+//! and which health checks were failing already. It is judged against that. A project without an observation is judged
+//! by Docker's health checks and its published ports.
+//!
+//! # Rules
+//!
+//! - **Only a failure of this machine moves the application.** A failure moves an application only if another machine
+//!   may do better. A container's own health check and the crashes of one without ports are only reported, and a disk
+//!   that other programs keep busy has no fault. Without this, the internet goes down, the check of a VPN container
+//!   fails, and the whole project is restarted on one machine after the other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,21 +24,23 @@ use super::containers::Container;
 use super::project::Project;
 use super::started::Started;
 use crate::clock::since_boot;
-use crate::health::{Condition, Inquiry, STEADY_TIME, Stage, first_in_use};
+use crate::health::{Condition, ConditionQuery, STEADY_TIME, Stage, first_in_use};
 use crate::observation::{Observed, Port};
 use litefs_py_base::clock::unix_ms;
 use litefs_py_base::procfs::Stat;
 
-/// Nobody waits for the first verdict of a container's own health check if that runs less often.
+/// Nobody waits for the first result of a container's own health check if that runs less often than this.
 const CHECK_INTERVAL_MAX: Duration = Duration::from_mins(1);
 
-/// A container that has been stopped is noticed within the pause between two health checks, and within this time.
+/// How far back Docker's events are searched for a stop. A stopped container is noticed at the next health check.
 const STOP_AGE_MAX_MS: u64 = 300_000;
 
-fn awaits_verdict(container: &Container) -> bool {
+/// Whether the container's own health check has no result yet, and one is worth waiting for.
+fn awaits_check_result(container: &Container) -> bool {
     container.pending_check().is_some_and(|interval| interval <= CHECK_INTERVAL_MAX)
 }
 
+/// Whether Docker has restarted the container within the last [`STEADY_TIME`].
 fn has_just_restarted(container: &Container) -> bool {
     let started = Stat::of(container.state.pid).map(|stat| stat.start_ticks());
     let started = started
@@ -32,6 +49,7 @@ fn has_just_restarted(container: &Container) -> bool {
         && started.is_some_and(|at| since_boot().saturating_sub(at) < STEADY_TIME)
 }
 
+/// Describes a container that is not running.
 fn ended(container: &Container) -> String {
     format!(
         "{} is {} (exit code {})",
@@ -41,18 +59,19 @@ fn ended(container: &Container) -> String {
     )
 }
 
-/// A project that was not observed has to pass all its own health checks.
-async fn of_unobserved(container: &Container, inquiry: Inquiry) -> Condition {
+/// The condition of a running container that was not observed. It has to pass its own health check, and during a start
+/// to accept connections on a published port. If the user has given a check, that decides instead.
+async fn unobserved_condition(container: &Container, query: ConditionQuery) -> Condition {
     let service = container.service();
     let ports = container.published();
-    let is_unready = inquiry.stage.awaits_readiness()
+    let is_unready = query.stage.awaits_readiness()
         && if ports.is_empty() {
-            awaits_verdict(container)
+            awaits_check_result(container)
         } else {
-            (inquiry.stage.awaits_verdicts() && awaits_verdict(container))
+            (query.stage.awaits_container_checks() && awaits_check_result(container))
                 || first_in_use(&ports).await.is_none()
         };
-    if inquiry.is_probed {
+    if query.is_probed {
         Condition::Up
     } else if container.is_unhealthy() {
         Condition::Down(format!("{service} is unhealthy"))
@@ -63,25 +82,26 @@ async fn of_unobserved(container: &Container, inquiry: Inquiry) -> Condition {
     }
 }
 
-/// Rule 122: a container's own health check may fail for a cause that all machines share, so it moves nothing.
-async fn of_observed(
+/// The condition of a running container of an observed project, which is `listening` on these ports. Its own health
+/// check may fail for a cause that all machines share, so that only degrades it.
+async fn observed_condition(
     container: &Container,
     listening: &BTreeSet<Port>,
     observed: &Observed,
-    inquiry: Inquiry,
+    query: ConditionQuery,
 ) -> Condition {
     let service = container.service();
-    let is_checked = !observed.unhealthy.contains(service) && !inquiry.is_probed;
+    let is_checked = !observed.unhealthy.contains(service) && !query.is_probed;
     let by_ports = match observed.ports.get(service) {
-        Some(expected) => Condition::of_ports(service, expected, listening, inquiry),
-        // It was not running when the definition was made.
-        None if inquiry.stage.awaits_readiness() && !container.is_unhealthy() => {
-            of_unobserved(container, inquiry).await
+        Some(expected) => Condition::of_ports(service, expected, listening, query),
+        // The service was not running when the project was observed.
+        None if query.stage.awaits_readiness() && !container.is_unhealthy() => {
+            unobserved_condition(container, query).await
         }
         None => Condition::Up,
     };
     let crashed = || format!("{service} has crashed, and Docker has restarted it");
-    let is_crashing_at_start = inquiry.stage.awaits_readiness() && container.restart_count > 0;
+    let is_crashing_at_start = query.stage.awaits_readiness() && container.restart_count > 0;
     if is_crashing_at_start && matches!(by_ports, Condition::Down(_)) {
         // Its ports are missing because of the crash, which the user should look for.
         Condition::Down(crashed())
@@ -89,17 +109,18 @@ async fn of_observed(
         by_ports
     } else if is_checked && container.is_unhealthy() {
         Condition::Degraded(format!("the health check of {service} fails"))
-    } else if has_just_restarted(container) && !inquiry.stage.awaits_readiness() {
+    } else if has_just_restarted(container) && !query.stage.awaits_readiness() {
         Condition::Degraded(crashed())
-    } else if is_checked && inquiry.stage.awaits_verdicts() && awaits_verdict(container) {
+    } else if is_checked && query.stage.awaits_container_checks() && awaits_check_result(container)
+    {
         Condition::Unknown(format!("the health check of {service} has no verdict yet"))
     } else {
         Condition::Up
     }
 }
 
-/// Rule 122: a service that had no ports, beside one that had, serves no client. Such a tunnel or updater of DNS may exit
-/// for as long as the internet is down, and Docker keeps restarting it.
+/// Whether a service had no ports, beside one that had, and so serves no client. Such a tunnel or updater of DNS may
+/// exit for as long as the internet is down, and Docker keeps restarting it. Another machine would do no better.
 fn is_sidecar(service: &str, observed: Option<&Observed>) -> bool {
     observed.is_some_and(|observed| {
         observed.ports.get(service).is_some_and(BTreeSet::is_empty)
@@ -108,7 +129,8 @@ fn is_sidecar(service: &str, observed: Option<&Observed>) -> bool {
 }
 
 impl Project {
-    /// Whether somebody has stopped a container that is not running, as a backup does.
+    /// Whether a container has exited because somebody has stopped it, as a backup does. One that Docker would always
+    /// restart cannot have exited otherwise.
     async fn was_stopped(&self, container: &Container) -> bool {
         let filters = json!({"container": [container.id], "event": ["stop"]});
         let now_ms = unix_ms();
@@ -120,8 +142,8 @@ impl Project {
                     .await)
     }
 
-    /// Whether somebody has begun to stop a container after this Unix time, and it may still be ending. Its state does not
-    /// show that, but a stop begins with the event `kill` (`killWithSignal` in Moby's `daemon/kill.go`).
+    /// Whether somebody has begun to stop a container after this Unix time, and it may still be ending. Its state does
+    /// not show that, but a stop begins with the event `kill` (`killWithSignal` in Moby's `daemon/kill.go`).
     pub async fn is_stopping(&self, since_ms: u64) -> bool {
         let filters = json!({"type": ["container"], "event": ["kill"], "label": [self.label()]});
         let now_ms = unix_ms();
@@ -130,8 +152,9 @@ impl Project {
         self.docker.has_event(&filters, since_ms, Some(now_ms)).await
     }
 
-    /// A port of this service to which clients are forwarded, and on which it does not listen. Docker's proxy accepts a
-    /// connection to it all the same, so the client would not be sent to another machine.
+    /// With `--every-machine`, a port of this service to which clients are forwarded, and on which it is not
+    /// `listening`. Docker's proxy accepts a connection to that all the same, so the client would not be sent to
+    /// another machine.
     fn closed_client_port(
         &self,
         service: &str,
@@ -143,7 +166,8 @@ impl Project {
         self.client_ports.get(service)?.iter().copied().find(|number| !is_open(number))
     }
 
-    pub async fn condition(&self, observed: Option<&Observed>, inquiry: Inquiry) -> Condition {
+    /// The worst condition of any of the project's services. `observed` is `None` for a project without an observation.
+    pub async fn condition(&self, observed: Option<&Observed>, query: ConditionQuery) -> Condition {
         let nothing = || Condition::Down("no container is running".to_owned());
         let is_empty = self.processes().is_empty();
         if is_empty && observed.is_none() {
@@ -161,14 +185,16 @@ impl Project {
             if observed.is_none() && known.is_empty() { [].into() } else { started.ports(&known) };
         let mut worst = Condition::Up;
         let is_once = |service: &String| self.once.contains(service);
-        for service in self.services().filter(|it| inquiry.is_active || !is_once(it)) {
-            // The other services of an instance serve their clients without one that runs once.
+        for service in self.services().filter(|it| query.is_active || !is_once(it)) {
+            // A service of `--once` runs only on the active machine. The others serve their clients without it, so its
+            // failure only degrades the project.
             let weigh = |condition| match condition {
                 Condition::Down(why) | Condition::Stopped(why) if is_once(service) => {
                     Condition::Degraded(why)
                 }
                 other => other,
             };
+            // A service that is not lasting, such as a migration, may exit with 0.
             let is_lasting = self.lasting.contains(service)
                 || observed.is_some_and(|it| it.ports_of(service).next().is_some());
             let its = || started.0.iter().filter(|one| one.serves(service));
@@ -186,19 +212,19 @@ impl Project {
                         Condition::Down(format!("{service} does not listen on port {port}"))
                     }
                     Some(observed) => {
-                        of_observed(
+                        observed_condition(
                             one,
                             ports.get(service).unwrap_or(&[].into()),
                             observed,
-                            inquiry,
+                            query,
                         )
                         .await
                     }
-                    None => of_unobserved(one, inquiry).await,
+                    None => unobserved_condition(one, query).await,
                 };
                 // Until Compose replaces or starts it, a container shows how the release before has ended.
                 let is_on_trial =
-                    inquiry.stage == Stage::Trial && one.has_started_since(inquiry.started_ms);
+                    query.stage == Stage::Trial && one.has_started_since(query.started_ms);
                 worst = worst.or_worse(match condition {
                     Condition::Down(why) if one.is_lasting() && is_sidecar(service, observed) => {
                         Condition::Degraded(why)

@@ -1,7 +1,9 @@
 //! A Compose file in its canonical form, as `docker compose config` prints it (compose-go, `types/types.go`).
 //!
-//! Only the keys that litefs-py acts on have fields. The others are kept in `rest`, so nothing is lost on the way back.
-//! [`known_keys`](super::known_keys) lists all that a project may have.
+//! The guard reads the user's project into these types, and writes its own override file with them. The fields have the
+//! names and meanings of the Compose specification. Only the keys that litefs-py acts on have fields. The others are
+//! kept in `rest`, so nothing is lost when a project is written again. [`known_keys`](super::known_keys) lists all that
+//! a project may have.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,11 +16,12 @@ use serde_json::{Map, Value};
 use crate::observation::{Port, Protocol};
 use crate::places::normalize;
 
-/// A text in which each dollar sign is doubled.
+/// A string as a Compose file has it: each dollar sign is doubled, so that Compose does not take it for a variable.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Text(String);
 
 impl Text {
+    /// Escapes a plain string.
     pub fn new(plain: &str) -> Self {
         Self(plain.replace('$', "$$"))
     }
@@ -27,6 +30,7 @@ impl Text {
         Self::new(&path.to_string_lossy())
     }
 
+    /// The string without its escapes.
     pub fn plain(&self) -> String {
         self.0.replace("$$", "$")
     }
@@ -35,13 +39,16 @@ impl Text {
         self.plain().into()
     }
 
+    /// The string as the file has it.
     pub fn escaped(&self) -> &str {
         &self.0
     }
 }
 
+/// The keys of a mapping that have no field of their own.
 type Rest = Map<String, Value>;
 
+/// A whole Compose file.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Config {
@@ -60,7 +67,7 @@ pub struct Config {
     pub rest: Rest,
 }
 
-/// A volume, a network, a secret or a config.
+/// A volume, a network, a secret or a config, as the top level of the file declares it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Resource {
@@ -79,6 +86,7 @@ pub struct Resource {
     pub rest: Rest,
 }
 
+/// An entry of `services`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Service {
@@ -111,9 +119,9 @@ pub struct Service {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub devices: Vec<Device>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub secrets: Vec<Grant>,
+    pub secrets: Vec<FileReference>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub configs: Vec<Grant>,
+    pub configs: Vec<FileReference>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub depends_on: BTreeMap<String, Value>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -152,6 +160,7 @@ pub struct Service {
     pub rest: Rest,
 }
 
+/// The `build` section of a service.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Build {
@@ -163,6 +172,7 @@ pub struct Build {
     pub rest: Rest,
 }
 
+/// The `deploy` section of a service.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Deploy {
@@ -191,6 +201,7 @@ pub struct Volume {
     pub rest: Rest,
 }
 
+/// The `type` of an entry in a service's `volumes`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum VolumeKind {
@@ -201,6 +212,7 @@ pub enum VolumeKind {
     Other(String),
 }
 
+/// The options of a bind mount.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Bind {
@@ -212,20 +224,23 @@ pub struct Bind {
     pub rest: Rest,
 }
 
+/// An entry of a service's `ports`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Published {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host_ip: Option<IpAddr>,
-    /// A number, or a range from which Docker chooses.
+    /// The port of the machine: a number, or a range from which Docker chooses.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub published: Option<String>,
+    /// The port inside the container.
     pub target: u16,
     pub protocol: Protocol,
     #[serde(flatten)]
     pub rest: Rest,
 }
 
+/// An entry of a service's `devices`, in the short or the long syntax.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Device {
@@ -240,7 +255,7 @@ pub enum Device {
 /// A service's use of a secret or a config.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Grant {
+pub struct FileReference {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mode: Option<Value>,
     #[serde(flatten)]
@@ -274,8 +289,9 @@ impl Config {
         named.unwrap_or_else(|| format!("{}-{service}", self.name))
     }
 
-    /// Compose cannot read all that it prints (`MarshalJSON` in compose-go's `types`), and its versions disagree on some
-    /// of it. This makes it a file that all of them read in the same way.
+    /// Turns the output of `docker compose config` into a file that all versions of Compose read in the same way.
+    /// Compose cannot read all that it prints (`MarshalJSON` in compose-go's `types`), and its versions disagree on
+    /// some of it.
     pub fn make_portable(&mut self) {
         let names: Vec<_> = self.services.keys().cloned().collect();
         for service in self.services.values_mut() {
@@ -308,7 +324,8 @@ impl Config {
                     *mode = number.into();
                 }
             }
-            // Their content is in the model, or they matter only to commands that a guard does not run.
+            // Their content is already merged into the service, or they matter only to commands that a guard does not
+            // run.
             for key in ["develop", "env_file", "label_file", "pull_policy"] {
                 service.rest.remove(key);
             }
@@ -319,7 +336,8 @@ impl Config {
 }
 
 impl Resource {
-    /// The directory of a volume that is a bind.
+    /// The directory behind a named volume whose driver options make it a bind mount. Returns `None` for any other
+    /// volume.
     pub fn bound_directory(&self) -> Option<PathBuf> {
         let flags = self.driver_opts.get("o")?.plain();
         let device = self.driver_opts.get("device")?;
@@ -333,7 +351,7 @@ impl Service {
         self.deploy.as_ref().and_then(|deploy| deploy.replicas).or(self.scale).unwrap_or(1)
     }
 
-    /// Whether Docker restarts it even after it has succeeded.
+    /// Whether Docker restarts its containers even after they have exited with 0.
     pub fn is_lasting(&self) -> bool {
         matches!(self.restart.as_deref(), Some("always" | "unless-stopped"))
     }
@@ -343,11 +361,13 @@ impl Service {
         self.rest.get("use_api_socket").is_some_and(|value| *value != false)
     }
 
+    /// Whether its containers can control the Docker engine.
     pub fn has_docker_socket(&self) -> bool {
         let mut sources = self.volumes.iter().filter_map(Volume::bind_source);
         self.uses_api_socket() || sources.any(|source| source.ends_with("docker.sock"))
     }
 
+    /// Whether it asks for a GPU, by `gpus`, by a reservation, or by a device with a CDI name.
     pub fn needs_gpu(&self) -> bool {
         let resources = self.deploy.as_ref().and_then(|deploy| deploy.resources.as_ref());
         let is_named = |device: &Device| device.source().is_relative();
@@ -356,8 +376,8 @@ impl Service {
             || self.devices.iter().any(is_named)
     }
 
-    /// Whether its later containers get the host name of the present one. A program that controls Docker finds its own
-    /// container by that name, so it needs the new one.
+    /// Whether its later containers should get the random host name of the present one. A program that controls Docker
+    /// finds its own container by that name, so it needs the new one.
     pub fn keeps_hostname(&self) -> bool {
         self.has_random_hostname() && self.replicas() == 1 && !self.has_docker_socket()
     }
@@ -371,14 +391,15 @@ impl Service {
 }
 
 impl Volume {
+    /// The path on the machine, if this is a bind mount.
     pub fn bind_source(&self) -> Option<PathBuf> {
-        self.source
-            .as_ref()
-            .filter(|_| self.kind == VolumeKind::Bind)
-            .map(|source| normalize(&source.path()))
+        match (&self.kind, &self.source) {
+            (VolumeKind::Bind, Some(source)) => Some(normalize(&source.path())),
+            _ => None,
+        }
     }
 
-    /// A bind that fails if its source is missing.
+    /// A bind mount that makes the container's start fail if its source is missing.
     pub fn strict_bind(source: &Path, target: Text) -> Self {
         let bind = Some(Bind { create_host_path: Some(false), ..Bind::default() });
         Self {
@@ -392,7 +413,7 @@ impl Volume {
 }
 
 impl Published {
-    /// The port of the machine, unless Docker chooses that.
+    /// The port of the machine. Returns `None` if Docker chooses that.
     pub fn port(&self) -> Option<Port> {
         let number = self.published.as_ref()?.parse().ok().filter(|number| *number != 0)?;
         Some(Port {
@@ -404,7 +425,7 @@ impl Published {
 }
 
 impl Device {
-    /// A path of the machine, or the name of a device of CDI.
+    /// A path of the machine, or the name of a device of the Container Device Interface (CDI).
     pub fn source(&self) -> PathBuf {
         match self {
             Self::Short(text) => text.plain().split(':').next().unwrap_or_default().into(),

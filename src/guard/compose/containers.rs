@@ -1,4 +1,8 @@
-//! Containers, as the engine describes them (`GET /containers/{id}/json` of its API).
+//! Containers, as the Docker engine describes them (`GET /containers/{id}/json` of its API).
+//!
+//! The types have only the fields that litefs-py needs to check a Compose project's health, and to compare its
+//! containers with its files. A container is *guarded* if it was created with the override file of the *guard*, the
+//! process that lets the project run on only one machine at a time.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -13,12 +17,13 @@ use crate::error::GuardError;
 use crate::observation::numbers_in;
 use litefs_py_mesh::http::percent_encode;
 
-/// The guard's override gives each container this label.
+/// The guard's override gives each container this label, with the name of the application.
 pub const GUARDED_LABEL: &str = "litefs-py.application";
 
 const SSH_PORT: u16 = 22;
 
-/// The engine writes a time in the format of RFC 3339, and one of the year 1 for what has never happened.
+/// A time of the engine. It writes that in the format of RFC 3339, with the year 1 for what has never happened. Such a
+/// time becomes the Unix epoch here.
 #[derive(Debug, Clone, Copy, Deserialize)]
 #[serde(from = "String")]
 pub struct Time(pub SystemTime);
@@ -37,6 +42,7 @@ impl From<String> for Time {
     }
 }
 
+/// One container, running or not.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct Container {
@@ -46,17 +52,20 @@ pub struct Container {
     pub image: String,
     pub created: Time,
     pub state: State,
+    /// How often Docker has restarted it by its restart policy.
     pub restart_count: u32,
-    pub config: Settings,
+    pub config: ContainerConfig,
     pub host_config: HostConfig,
     pub mounts: Vec<Mount>,
     pub network_settings: NetworkSettings,
     graph_driver: Value,
 }
 
+/// Whether a container runs, and how its last run has ended.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct State {
+    /// A word such as `running`, `paused` or `exited`.
     pub status: String,
     pub pid: u32,
     pub exit_code: i32,
@@ -66,16 +75,17 @@ pub struct State {
     health: Option<Health>,
 }
 
+/// The result of a container's own health check: `starting`, `healthy` or `unhealthy`.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct Health {
     status: String,
 }
 
-/// What a container was created with. An image has the defaults for the same.
+/// What a container was created with. An image has the defaults for the same fields.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub struct Settings {
+pub struct ContainerConfig {
     pub hostname: String,
     pub user: String,
     pub env: Option<Vec<String>>,
@@ -89,18 +99,20 @@ pub struct Settings {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct Healthcheck {
-    /// In nanoseconds. It is 0 for Docker's default.
+    /// The pause between two checks, in nanoseconds. It is 0 for Docker's default.
     interval: u64,
 }
 
+/// The settings of a container that depend on its machine.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct HostConfig {
-    /// By the container's ports, such as `80/tcp`.
+    /// The published ports of the machine, by the container's ports, such as `80/tcp`.
     pub port_bindings: Option<BTreeMap<String, Option<Vec<Binding>>>>,
     restart_policy: RestartPolicy,
 }
 
+/// A port of the machine that leads to a port of a container.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct Binding {
@@ -113,10 +125,11 @@ struct RestartPolicy {
     name: String,
 }
 
+/// A volume or a bind mount of a container.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct Mount {
-    /// Only a volume has one.
+    /// The name of the volume. A bind mount has none.
     pub name: Option<String>,
     pub source: PathBuf,
     pub destination: PathBuf,
@@ -125,12 +138,14 @@ pub struct Mount {
     pub propagation: String,
 }
 
+/// The networks of a container, by their names.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct NetworkSettings {
     pub networks: Option<BTreeMap<String, Attachment>>,
 }
 
+/// A container's connection to one network.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
 pub struct Attachment {
@@ -141,6 +156,7 @@ pub struct Attachment {
     network_id: String,
 }
 
+/// Inspects all containers that match these filters of the API. It skips one that is removed meanwhile.
 async fn find(docker: &Docker, filters: &Value) -> Result<Vec<Container>, GuardError> {
     let path = format!("/containers/json?all=1&filters={}", percent_encode(&filters.to_string()));
     let mut found = Vec::new();
@@ -150,22 +166,25 @@ async fn find(docker: &Docker, filters: &Value) -> Result<Vec<Container>, GuardE
     Ok(found)
 }
 
+/// An entry in the engine's list of containers.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Listed {
     id: String,
 }
 
-/// The containers with this value in a label of Compose. That includes the stopped ones.
+/// The containers whose label `com.docker.compose.LABEL` has this value, including the stopped ones.
 pub async fn list(docker: &Docker, label: &str, value: &str) -> Result<Vec<Container>, GuardError> {
     find(docker, &json!({"label": [format!("com.docker.compose.{label}={value}")]})).await
 }
 
+/// All containers of the machine that are running or paused.
 pub async fn running(docker: &Docker) -> Result<Vec<Container>, GuardError> {
     find(docker, &json!({"status": ["running", "paused"]})).await
 }
 
-impl Settings {
+impl ContainerConfig {
+    /// The environment variables, by their names.
     pub fn variables(&self) -> BTreeMap<&str, &str> {
         self.env.iter().flatten().filter_map(|pair| pair.split_once('=')).collect()
     }
@@ -176,6 +195,7 @@ impl Container {
         self.name.trim_start_matches('/')
     }
 
+    /// The value of the label `com.docker.compose.NAME`. It is empty if the container has none.
     pub fn label(&self, name: &str) -> &str {
         let labels = self.config.labels.as_ref();
         labels
@@ -197,6 +217,7 @@ impl Container {
         self.label("oneoff") == "True"
     }
 
+    /// Whether it is a regular container of this service.
     pub fn serves(&self, service: &str) -> bool {
         self.service() == service && !self.is_one_off()
     }
@@ -205,6 +226,7 @@ impl Container {
         self.label("project.working_dir").as_ref()
     }
 
+    /// Whether it was created with the guard's override file.
     pub fn is_guarded(&self) -> bool {
         self.config.labels.as_ref().is_some_and(|all| all.contains_key(GUARDED_LABEL))
     }
@@ -218,11 +240,12 @@ impl Container {
         self.state.started_at.0 >= SystemTime::UNIX_EPOCH + Duration::from_millis(since_ms)
     }
 
+    /// Whether it has exited with 0.
     pub fn has_succeeded(&self) -> bool {
         self.state.status == "exited" && self.state.exit_code == 0
     }
 
-    /// Whether Docker restarts it even after it has succeeded.
+    /// Whether Docker restarts it even after it has exited with 0.
     pub fn is_lasting(&self) -> bool {
         matches!(self.host_config.restart_policy.name.as_str(), "always" | "unless-stopped")
     }
@@ -231,7 +254,7 @@ impl Container {
         self.state.health.as_ref().is_some_and(|health| health.status == "unhealthy")
     }
 
-    /// If its own health check has no verdict yet, the pause between two checks.
+    /// If its own health check has no result yet, the pause between two checks. Otherwise it returns `None`.
     pub fn pending_check(&self) -> Option<Duration> {
         self.state.health.as_ref().filter(|health| health.status == "starting")?;
         Some(Duration::from_nanos(
@@ -239,7 +262,7 @@ impl Container {
         ))
     }
 
-    /// The directory of its own layer. Only the classic store names it.
+    /// The directory of its writable layer. Only Docker's classic image store names that, and containerd's does not.
     pub(super) fn upper_directory(&self) -> Option<PathBuf> {
         self.graph_driver["Data"]["UpperDir"].as_str().map(PathBuf::from)
     }
@@ -252,9 +275,9 @@ impl Container {
         self.network_settings.networks.iter().flat_map(BTreeMap::keys)
     }
 
-    /// The numbers of its published ports, and those in its variables and its command.
+    /// The numbers that could be its ports: those that it publishes, and those in its variables and its command.
     pub fn named_numbers(&self) -> impl Iterator<Item = u16> {
-        let Settings { env, cmd, entrypoint, .. } = &self.config;
+        let ContainerConfig { env, cmd, entrypoint, .. } = &self.config;
         let published = self.host_config.port_bindings.iter().flat_map(BTreeMap::keys);
         let words = [env, cmd, entrypoint].into_iter().flatten().flatten();
         published.chain(words).flat_map(|text| numbers_in(text))
@@ -271,8 +294,8 @@ impl Container {
         Ok(false)
     }
 
-    /// Its published TCP ports, at its own addresses. A connection to the machine's port would prove nothing, because
-    /// Docker's proxy accepts it. SSH comes last, because it logs each connection.
+    /// Its published TCP ports, at the container's own addresses, for a health check. A connection to the machine's
+    /// port would prove nothing, because Docker's proxy accepts it. SSH comes last, because it logs each connection.
     pub fn published(&self) -> Vec<SocketAddr> {
         let attachments = self.network_settings.networks.iter().flat_map(BTreeMap::values);
         let ips: Vec<IpAddr> = attachments.filter_map(|one| one.ip_address.parse().ok()).collect();
@@ -284,7 +307,7 @@ impl Container {
         all
     }
 
-    /// Stops it, and keeps Docker from starting it again.
+    /// Stops the container, and removes its restart policy, so that Docker does not start it again.
     pub async fn retire(&self, docker: &Docker) -> Result<(), GuardError> {
         let never = json!({"RestartPolicy": {"Name": "no"}});
         docker.post(&format!("/containers/{}/update", self.id), &never).await?;

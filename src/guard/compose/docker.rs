@@ -1,4 +1,8 @@
-//! Asks the Docker engine on this machine over its HTTP API. Each call returns within a few seconds.
+//! A small client for the HTTP API of the Docker engine on this machine, over its Unix socket.
+//!
+//! The *guard*, which supervises a Compose project, uses it to inspect containers, images, volumes and networks. A
+//! request fails after [`ANSWER_TIMEOUT`], so a stuck engine does not hang the guard. Only the wait for events has no
+//! limit. Failures are [`GuardError::Obstacle`]s, which mean that the application cannot start here now, but may later.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -21,14 +25,17 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
 
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
 
+/// The address of a Docker engine. Each request opens a connection of its own.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Docker {
     socket: PathBuf,
 }
 
+/// What the engine says about itself (`GET /info`).
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Info {
+    /// The container runtimes that it knows, by their names.
     #[serde(default)]
     pub runtimes: BTreeMap<String, Value>,
     cgroup_driver: String,
@@ -55,6 +62,7 @@ impl Info {
     }
 }
 
+/// The error for an engine that a guard cannot use.
 fn unsupported(why: &str) -> GuardError {
     GuardError::Input(format!(
         "--compose needs a Docker engine that runs as root on this machine, with cgroup v2; {why}"
@@ -84,8 +92,9 @@ impl Docker {
         self.get("/info").await?.ok_or_else(|| unsupported("this is not one"))
     }
 
-    /// Whether the engine has an event with these filters since a Unix time. With `until_ms`, it looks only at the last
-    /// events that it remembers. Otherwise it waits for one, or for the engine's end.
+    /// Whether the engine has an event that matches these filters, after a Unix time. With `until_ms`, it looks only at
+    /// the past events that the engine remembers. Otherwise it waits for one. It returns false if the engine cannot be
+    /// reached, or ends.
     pub async fn has_event(&self, filters: &Value, since_ms: u64, until_ms: Option<u64>) -> bool {
         let seconds = |ms: u64| format!("{}.{:03}000000", ms / 1000, ms % 1000);
         let until = until_ms.map_or_default(|ms| format!("&until={}", seconds(ms)));
@@ -97,10 +106,12 @@ impl Docker {
         response.status().is_success() && matches!(response.frame().await, Some(Ok(_)))
     }
 
+    /// Removes an object. It is no error if that is missing.
     pub async fn delete(&self, path: &str) -> Result<(), GuardError> {
-        self.ask(Method::DELETE, path, &Value::Null).await.map(drop)
+        self.request(Method::DELETE, path, &Value::Null).await.map(drop)
     }
 
+    /// Sends a request, and returns as soon as the head of the response has come. A `body` of null is left out.
     async fn send(
         &self,
         method: Method,
@@ -114,9 +125,11 @@ impl Docker {
         Ok(sender.send_request(request.body(Full::new(Bytes::from(body)))?).await?)
     }
 
-    /// Returns `None` if the engine has no such object.
+    /// Fetches an object and parses its JSON. Returns `None` if the engine has no such object.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, GuardError> {
-        let Some(body) = self.ask(Method::GET, path, &Value::Null).await? else { return Ok(None) };
+        let Some(body) = self.request(Method::GET, path, &Value::Null).await? else {
+            return Ok(None);
+        };
         match serde_json::from_slice(&body) {
             Ok(answer) => Ok(Some(answer)),
             Err(error) => {
@@ -125,11 +138,13 @@ impl Docker {
         }
     }
 
+    /// Sends a command. It is no error if its object is missing.
     pub async fn post(&self, path: &str, body: &Value) -> Result<(), GuardError> {
-        self.ask(Method::POST, path, body).await.map(drop)
+        self.request(Method::POST, path, body).await.map(drop)
     }
 
-    async fn ask(
+    /// Makes a request within the timeout, and returns the body of the response, or `None` for the status 404.
+    async fn request(
         &self,
         method: Method,
         path: &str,

@@ -1,4 +1,5 @@
-//! Compares the files that a project's containers only read with the user's own, which may have been edited since.
+//! Finds edits of a project's files that its containers do not see. An added project runs from a copy of its directory,
+//! so the paths that the containers only read are *frozen* until the next `litefs-py app update`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,7 +12,8 @@ pub fn is_same(one: &Path, other: &Path) -> bool {
     fs::read(one).is_ok_and(|bytes| fs::read(other).is_ok_and(|its| bytes == its))
 }
 
-/// The first of the `frozen` paths that is not in `editable` as it is in the guard's `copy`.
+/// The first of the relative `frozen` paths that has a file which differs between the user's directory `editable` and
+/// the guard's `copy`.
 pub fn first_changed<'a>(
     frozen: &'a BTreeSet<PathBuf>,
     editable: &Path,

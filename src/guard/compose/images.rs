@@ -1,4 +1,8 @@
-//! The images of a project on this machine, and whether they may run on the application's data.
+//! The container images of a Compose project on this machine, and whether they may run on the application's data.
+//!
+//! A tag such as `latest` can mean another image on each machine, and an older version may damage data that a newer one
+//! has migrated. So before each start, the guard [`record`]s the images in the application's replicated directory. A
+//! machine whose images are older than the recorded ones fails [`check_age`], and does not take over.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
-use super::containers::Settings;
+use super::containers::ContainerConfig;
 use super::docker::Docker;
 use crate::error::GuardError;
 use crate::tool;
@@ -23,6 +27,7 @@ pub const RECORD_FILE: &str = "images.json";
 /// How many ids and digests of earlier images the record has for each service.
 const REPLACED_MAX: usize = 48;
 
+/// An image, as the engine describes it (`GET /images/{name}/json`), and as [`RECORD_FILE`] stores it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Image {
@@ -30,43 +35,49 @@ pub struct Image {
     /// The names under which a registry has it. They are the same for all architectures.
     #[serde(default)]
     pub repo_digests: Option<Vec<String>>,
-    /// In the format of RFC 3339.
+    /// When it was built, in the format of RFC 3339.
     #[serde(default)]
     created: String,
     #[serde(default)]
     pub size: u64,
     #[serde(default, skip_serializing)]
     architecture: String,
+    /// The defaults for its containers.
     #[serde(default, skip_serializing)]
-    pub(super) config: Option<Settings>,
+    pub(super) config: Option<ContainerConfig>,
     #[serde(default, rename = "RootFS", skip_serializing)]
     root: Root,
-    /// A hash of its layers, its time and its settings. Its id is the digest of its configuration in Docker's classic store,
-    /// and that of its manifest in containerd's (`daemon/containerd/image_inspect.go` in moby), but this is the same in both.
+    /// A hash of its layers, its time and its settings. Unlike the id, this is the same in both of Docker's image
+    /// stores. The id is the digest of its configuration in the classic store, and that of its manifest in containerd's
+    /// (`daemon/containerd/image_inspect.go` in moby).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     content: Option<String>,
-    /// In the record: the ids and the digests of the images that have run before this one.
+    /// The ids, hashes and digests of the images that have run before this one. Only an image from [`RECORD_FILE`] has
+    /// any.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     replaced: Vec<String>,
 }
 
+/// The digests of an image's layers.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct Root {
     layers: Vec<String>,
 }
 
-/// By the names of the services.
+/// The image of each service, by the service's name.
 pub type Images = BTreeMap<String, Image>;
 
 impl Image {
+    /// Inspects the image with this name or id. Returns `None` if this machine lacks it.
     pub async fn find(docker: &Docker, name: &str) -> Result<Option<Self>, GuardError> {
         let path = format!("/images/{}/json", percent_encode_path(name));
         Ok(docker.get(&path).await?.map(Self::with_content))
     }
 
+    /// Computes the field `content`.
     pub(super) fn with_content(self) -> Self {
-        let Settings { env, cmd, entrypoint, user, labels, .. } =
+        let ContainerConfig { env, cmd, entrypoint, user, labels, .. } =
             self.config.clone().unwrap_or_default();
         let lists = [env, cmd, entrypoint].map(Option::unwrap_or_default);
         let parts = json!([
@@ -83,27 +94,31 @@ impl Image {
         self.created.parse().ok().map(jiff::Timestamp::as_second)
     }
 
+    /// The paths that the image declares with `VOLUME`.
     pub fn volumes(&self) -> Vec<PathBuf> {
         let declared = self.config.iter().flat_map(|config| config.volumes.iter().flatten());
         declared.map(|(path, _)| Path::new("/").join(path).components().collect()).collect()
     }
 
+    /// All that identifies this image: its id, its content hash and its digests in registries.
     fn names(&self) -> impl Iterator<Item = &String> {
         std::iter::once(&self.id).chain(&self.content).chain(self.repo_digests.iter().flatten())
     }
 
+    /// Whether both have an identifier in common. So the builds of one release for two architectures are the same.
     pub fn is_same_as(&self, other: &Self) -> bool {
         self.names().any(|name| other.names().any(|it| it == name))
     }
 
-    /// Reproducible builds all have the same time, so an image is also older than one that has replaced it.
+    /// Whether this image was built before `other`, or has been replaced by it. The second test is needed because
+    /// reproducible builds all have the same time.
     pub fn is_older_than(&self, other: &Self) -> bool {
         let was_replaced = self.names().any(|name| other.replaced.contains(name));
         !self.is_same_as(other) && (was_replaced || self.created_second() < other.created_second())
     }
 
-    /// Fails unless this machine can make a container of it. With containerd's store, Docker lists images that lack their
-    /// layers (moby, issue 49473).
+    /// Fails unless this machine can make a container of the image, which is tried. The architecture may be wrong, and
+    /// with containerd's store, Docker lists images that lack their layers (moby, issue 49473).
     pub(super) async fn check_usable(
         &self,
         docker: &Docker,
@@ -133,7 +148,7 @@ impl Image {
     }
 }
 
-/// Fails if one is missing. `names` has the image of each service.
+/// Inspects the images that `names` has for each service. Fails if one is missing.
 pub async fn find_all(
     docker: &Docker,
     names: &BTreeMap<String, String>,
@@ -146,13 +161,14 @@ pub async fn find_all(
     Ok(images)
 }
 
+/// Reads [`RECORD_FILE`] in the application's directory `data`. One that is missing or damaged is empty.
 fn recorded(data: &Path) -> Images {
     let bytes = fs::read(data.join(RECORD_FILE)).unwrap_or_default();
     serde_json::from_slice(&bytes).unwrap_or_default()
 }
 
-/// Rule 125: a tag such as `latest` can differ between machines, and an older version may damage data that a newer one has
-/// migrated. Blocks.
+/// Fails if one of the images is older than the one that has last run on the application's directory `data`. This call
+/// blocks.
 pub fn check_age(images: &Images, data: &Path) -> Result<(), GuardError> {
     let Some(service) = first_older(images, data) else { return Ok(()) };
     Err(GuardError::Obstacle(format!(
@@ -161,7 +177,7 @@ pub fn check_age(images: &Images, data: &Path) -> Result<(), GuardError> {
     )))
 }
 
-/// The first service whose image is older than the one that has run last. Blocks.
+/// The first service whose image is older than the one that has run last. This call blocks.
 pub fn first_older<'a>(images: &'a Images, data: &Path) -> Option<&'a String> {
     let last = recorded(data);
     let is_older = |(service, image): &(&String, &Image)| {
@@ -170,14 +186,15 @@ pub fn first_older<'a>(images: &'a Images, data: &Path) -> Option<&'a String> {
     images.iter().find(is_older).map(|(service, _)| service)
 }
 
-/// Blocks.
+/// Records that these images run on the application's directory `data`, and remembers those that they replace. This
+/// call blocks.
 pub fn record(images: &Images, data: &Path) -> io::Result<()> {
     let mut all = recorded(data);
     for (service, image) in images {
         let mut new = image.clone();
         if let Some(last) = all.remove(service) {
             if last.is_same_as(image) {
-                // A record of version 0.5 has no content.
+                // A record that litefs-py 0.5 has written has no content hash.
                 new = Image { content: new.content, ..last };
             } else {
                 new.replaced =

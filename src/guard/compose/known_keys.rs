@@ -1,16 +1,21 @@
-//! The keys of a Compose file whose effects are known, from `schema/compose-spec.json` of compose-go in December 2026.
+//! Refuses a Compose project that has keys whose effects litefs-py does not know.
 //!
-//! A later key may start containers that the guard does not kill, or give a clone a way out. So it is refused.
+//! The *guard* that supervises a project has to be able to kill all of it, so that it never runs on two machines, and
+//! has to keep a test clone away from its original. A key of a later Compose may start containers that the guard does
+//! not kill, or give a clone a way out. The known keys are from `schema/compose-spec.json` of compose-go in December
+//! 2026.
 
 use serde_json::Value;
 
 use super::config::Config;
 use crate::error::GuardError;
 
+/// The keys of a lifecycle hook.
 const HOOK: &str = "command environment privileged user working_dir";
-const GRANT: &str = "gid mode source target uid";
+/// The keys of a service's use of a secret or a config.
+const FILE_REFERENCE: &str = "gid mode source target uid";
 
-/// The keys of the mapping at each path, in which `*` stands for any name or position.
+/// Each path of a mapping, with the keys that this may have. In a path, `*` stands for any name or position.
 const KEYS: [(&str, &str); 20] = [
     ("", "configs name networks secrets services version volumes"),
     (
@@ -25,7 +30,7 @@ const KEYS: [(&str, &str); 20] = [
          security_opt shm_size stdin_open stop_grace_period stop_signal storage_opt sysctls tmpfs tty ulimits umask \
          use_api_socket user userns_mode uts volumes volumes_from working_dir",
     ),
-    ("services.*.configs.*", GRANT),
+    ("services.*.configs.*", FILE_REFERENCE),
     ("services.*.depends_on.*", "condition required restart"),
     (
         "services.*.deploy",
@@ -41,7 +46,7 @@ const KEYS: [(&str, &str); 20] = [
     ("services.*.ports.*", "app_protocol host_ip mode name protocol published target"),
     ("services.*.post_start.*", HOOK),
     ("services.*.pre_stop.*", HOOK),
-    ("services.*.secrets.*", GRANT),
+    ("services.*.secrets.*", FILE_REFERENCE),
     ("services.*.volumes.*", "bind consistency image read_only source target tmpfs type volume"),
     ("services.*.volumes.*.bind", "create_host_path propagation recursive selinux"),
     ("services.*.volumes.*.image", "subpath"),
@@ -57,7 +62,7 @@ const KEYS: [(&str, &str); 20] = [
 
 const VOLUME_TYPES: [&str; 4] = ["bind", "image", "tmpfs", "volume"];
 
-/// The values at a path of [`KEYS`], each with its own path and a final dot.
+/// The values that a path of [`KEYS`] matches, each with its actual path followed by a dot, such as `services.web.`.
 fn values_at<'a>(top: &'a Value, path: &str) -> Vec<(String, &'a Value)> {
     path.split_terminator('.').fold(vec![(String::new(), top)], |found, step| {
         let children = found.into_iter().flat_map(|(above, value)| {
@@ -71,6 +76,7 @@ fn values_at<'a>(top: &'a Value, path: &str) -> Vec<(String, &'a Value)> {
     })
 }
 
+/// The path of the first unknown key or type of volume. Extensions (`x-`) and keys without a value do not count.
 fn first_unknown(config: &Value) -> Option<String> {
     let key = KEYS.iter().find_map(|(path, known)| {
         values_at(config, path).into_iter().find_map(|(above, mapping)| {
@@ -89,7 +95,7 @@ fn first_unknown(config: &Value) -> Option<String> {
 }
 
 impl Config {
-    /// Fails if it has a key whose effect is not known.
+    /// Fails if the project has a key whose effect is not known.
     pub fn check_keys(&self) -> Result<(), GuardError> {
         let unknown = first_unknown(&serde_json::to_value(self).unwrap_or_default());
         unknown.map_or(Ok(()), |key| {

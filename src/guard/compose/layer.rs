@@ -1,7 +1,10 @@
-//! Finds data in a container's own layer, which every new container begins without. All calls block.
+//! Finds data in a container's writable layer. That is not replicated, and every new container begins without it, so a
+//! failover would lose it.
 //!
-//! What a container writes as it starts, the next one writes again, and logs, caches and temporary files need no care.
-//! Anything else is data.
+//! `litefs-py app add` asks the user about such data, and the guard keeps looking for it while the project runs. Not
+//! every changed file is data. What a container writes as it starts, the next one writes again, and logs, caches and
+//! temporary files need no care. Anything else is data, and so is a database or a private key that was written at the
+//! start. All functions here block the calling thread.
 
 use std::collections::BTreeSet;
 use std::fs::{self, Metadata};
@@ -22,11 +25,12 @@ use litefs_py_base::procfs::parse_mounts;
 /// A container is taken to be starting for this long.
 pub const START_TIME: Duration = Duration::from_secs(8);
 
-/// The layer of one container. It can still be read when the container has stopped.
+/// The writable layer of one container. It can still be read when the container has stopped.
 pub struct Layer {
     container: Container,
     /// The upper directory of its overlay (`Documentation/filesystems/overlayfs.rst`). Other storage drivers have none.
     upper: Option<PathBuf>,
+    /// The paths in the container at which something else is mounted, and which so are not in the layer.
     mount_points: Vec<PathBuf>,
 }
 
@@ -34,7 +38,8 @@ pub struct Layer {
 pub struct ChangedFile {
     /// Its path in the container.
     pub path: PathBuf,
-    /// Where this machine can read it. Without that, it may also be an empty directory.
+    /// Where this machine can read it, and its metadata. It is `None` if only `docker diff` lists the path, which may
+    /// then also be an empty directory.
     seen: Option<(PathBuf, Metadata)>,
 }
 
@@ -54,12 +59,13 @@ fn leaves(diff: &str) -> Vec<PathBuf> {
     present.filter(|path| !above.contains(path)).map(Path::to_owned).collect()
 }
 
-/// The outermost directories with these files.
+/// The directories that the user would give to `--replicate` or `--local` for these files. None is inside another one.
 pub fn directories_of<'a>(files: impl Iterator<Item = &'a ChangedFile>) -> BTreeSet<PathBuf> {
     outermost(files.map(|file| directory_to_choose(&file.path).to_owned()).collect())
 }
 
 impl ChangedFile {
+    /// The size of the file, or 0 if it cannot be read.
     pub fn bytes(&self) -> u64 {
         self.seen.as_ref().map_or(0, |(_, found)| found.len())
     }
@@ -68,7 +74,8 @@ impl ChangedFile {
         self.seen.as_ref().is_some_and(|(path, _)| is_database(path))
     }
 
-    /// The path at or above it whose name says that it is a temporary file, a log or a cache, unless it is a database.
+    /// The outermost path at or above this file whose name says that it is temporary, a log or a cache. Returns `None`
+    /// if there is none, or if the file is a database.
     pub fn disposable_path(&self) -> Option<&Path> {
         let says_so = |path: &&Path| {
             let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
@@ -77,15 +84,18 @@ impl ChangedFile {
                 || name.contains("cache")
                 || ["tmp", "temp", "log", "logs"].contains(&name.as_str())
         };
-        self.path.ancestors().filter(says_so).last().filter(|_| !self.is_database())
+        let outermost = self.path.ancestors().filter(says_so).last()?;
+        if self.is_database() { None } else { Some(outermost) }
     }
 
-    /// Whether the user has to decide about it, unless it is written at each start.
+    /// Whether the file is neither disposable nor below a `decided` path. The user then has to decide about it, unless
+    /// it is written at each start.
     pub fn matters(&self, decided: &[PathBuf]) -> bool {
         !decided.iter().any(|it| self.path.starts_with(it)) && self.disposable_path().is_none()
     }
 
-    /// A new container would make another database or another key, and not the same again.
+    /// Whether it is a database, or looks like a secret because only its owner may read it. A new container would make
+    /// another database or another key, and not the same again. Files such as `/etc/shadow` do not count.
     fn is_unique(&self) -> bool {
         let is_secret =
             |(_, found): &(PathBuf, Metadata)| found.len() > 0 && found.mode() & 0o044 == 0;
@@ -93,7 +103,8 @@ impl ChangedFile {
         self.is_database() || (self.seen.as_ref().is_some_and(is_secret) && !is_of_accounts)
     }
 
-    /// When it came into the layer. An older file is one of the image with a new owner, or a copy that has kept its time.
+    /// When the file was written in a container that was `created` at this time. If its modification time is older, it
+    /// is a file of the image with a new owner, or a copy that has kept its time, so its ctime is taken.
     fn changed(&self, created: SystemTime) -> Option<SystemTime> {
         let (_, found) = self.seen.as_ref()?;
         let entered =
@@ -109,6 +120,8 @@ impl ChangedFile {
 }
 
 impl Layer {
+    /// Locates the layer of a container.
+    // RENAME of -> for_container
     pub fn of(container: &Container) -> Self {
         let table = format!("/proc/{}/mountinfo", container.state.pid);
         let table = fs::read_to_string(table).unwrap_or_default();
@@ -121,7 +134,7 @@ impl Layer {
         }
     }
 
-    /// The regular files that it has added or changed.
+    /// The regular files that the container has added or changed. Without an upper directory, it asks `docker diff`.
     pub fn files(&self) -> io::Result<Vec<ChangedFile>> {
         // The engine mounts its own init without listing that.
         let is_own = |path: &PathBuf| {
@@ -151,7 +164,8 @@ impl Layer {
         Ok(files)
     }
 
-    /// Whether the container has written a file during its last start, which lasted at least until it was `ready`.
+    /// Whether the container has written a file during its last start, and a new one would write it again. That start
+    /// lasted until [`START_TIME`] after it began, or after the container was `ready` if that is known.
     pub fn is_of_last_start(&self, file: &ChangedFile, ready: Option<SystemTime>) -> bool {
         let Container { created, state, .. } = &self.container;
         let end = state.started_at.0.max(ready.unwrap_or(SystemTime::UNIX_EPOCH)) + START_TIME;
@@ -161,12 +175,14 @@ impl Layer {
         !file.is_unique() && file.changed(created.0).is_some_and(|time| start.contains(&time))
     }
 
+    /// Like [`Self::is_of_last_start`], for the start right after the container's creation.
     pub fn is_of_first_start(&self, file: &ChangedFile) -> bool {
         let created = self.container.created.0;
         !file.is_unique() && file.changed(created).is_some_and(|time| time <= created + START_TIME)
     }
 
-    /// The directories with data in the container of an instance that has been `ready` since a time.
+    /// The directories with data that a failover would leave behind, apart from the `decided` paths. `ready` is the
+    /// time at which the application became ready.
     pub fn left_behind(
         &self,
         decided: &[PathBuf],

@@ -1,4 +1,10 @@
-//! Decides what becomes of each volume of a project, and writes that down as a Compose file that overrides the user's.
+//! Decides for each volume of a Compose project whether it moves to the replicated mount or stays on each machine.
+//!
+//! What the project owns moves by default: writable directories inside its own directory, plain named volumes and
+//! anonymous volumes. About other writable paths and volumes, the user has to decide with `--replicate` or `--local`
+//! (the [`Choices`]), and [`Layout::plan`] fails until then. Each moved volume becomes a [`Place`], a directory inside
+//! the application's directory on the mount. [`Layout::override_file`] writes the result down as a Compose file that
+//! overrides the user's.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -15,19 +21,18 @@ use crate::places::{
 };
 use litefs_py_base::hex;
 
-/// The replicated directories of the project's own directory are below this one.
+/// In the application's directory, the places that come from the project's own directory are below this one.
 pub const PROJECT_DIRECTORY: &str = "project";
 
 /// Where a replicated volume has its files without litefs-py.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Origin {
+    /// The source of a bind mount.
     Directory(PathBuf),
-    /// The name that Docker knows.
+    /// A named volume, by the name that Docker knows.
     Volume(String),
-    Anonymous {
-        service: String,
-        target: PathBuf,
-    },
+    /// An anonymous volume, by its service and its path in the container.
+    Anonymous { service: String, target: PathBuf },
 }
 
 /// One volume of one service that moves to the mount.
@@ -36,28 +41,33 @@ pub struct Moved {
     pub service: String,
     /// The entry in the service's `volumes`.
     pub entry: Volume,
+    /// Where its files are on the mount.
     pub place: Place,
     pub origin: Origin,
 }
 
+/// What becomes of each volume of a project.
 #[derive(Debug, Clone, Default)]
 pub struct Layout {
+    /// The volumes that move to the mount, once for each service that uses them.
     pub moved: Vec<Moved>,
     /// The paths and the names of volumes that stay on each machine.
     pub local: BTreeSet<PathBuf>,
     /// The anonymous volumes among them, by their paths in the containers.
     pub anonymous: BTreeSet<PathBuf>,
-    /// Where the containers see what the user has left local.
+    /// The paths in the containers at which they see what the user has given to `--local`.
     pub local_targets: Vec<PathBuf>,
     /// What the user should know about the project.
     pub notes: Vec<String>,
 }
 
+/// Builds a [`Layout`], one volume after the other.
 struct Planner<'a> {
     model: &'a Model,
     choices: &'a Choices,
-    /// The paths of the machine that are replicated.
+    /// The sources of the bind mounts that are replicated. None is inside another one.
     directories: BTreeSet<PathBuf>,
+    /// The writable paths and volumes about which the user still has to decide.
     undecided: BTreeSet<PathBuf>,
     layout: Layout,
 }
@@ -69,7 +79,8 @@ fn is_system_file(path: &Path) -> bool {
         || ["/etc/ssl", "/usr", "/bin", "/sbin", "/lib"].iter().any(|it| path.starts_with(it))
 }
 
-/// Chooses the single files that the containers can write, such as Traefik's `acme.json`.
+/// Adds to `--replicate` the single files that the containers can write, such as Traefik's `acme.json`, except for
+/// databases and files of the system. It also notes in `choices` which bind mounts are files.
 pub fn choose_written_files(model: &Model, choices: &mut Choices) {
     for (_, entry) in model.config.mounts() {
         let Some(source) = entry.bind_source() else { continue };
@@ -84,7 +95,7 @@ pub fn choose_written_files(model: &Model, choices: &mut Choices) {
     }
 }
 
-/// Gives the services a volume for each directory that the user has chosen in their containers.
+/// Gives the services an anonymous volume for each path inside their containers that the user has given to `--replicate`.
 pub(super) fn add_chosen_volumes(model: &mut Model, choices: &Choices) {
     for ContainerPath { service, path } in &choices.in_containers {
         if let Some(Service { volumes, .. }) = model.config.services.get_mut(service)
@@ -104,7 +115,8 @@ impl Moved {
 }
 
 impl Layout {
-    /// `image_volumes`: the paths that the image of each service declares as volumes.
+    /// Decides about all volumes. `image_volumes` has the paths that the image of each service declares as volumes, and
+    /// `mount` is the replicated mount. Fails if a decision of the user is missing or cannot be carried out.
     pub fn plan(
         model: &Model,
         image_volumes: &BTreeMap<String, Vec<PathBuf>>,
@@ -142,12 +154,13 @@ impl Layout {
         Ok(planner.layout)
     }
 
+    /// The places of the moved volumes, without those that are inside another one.
     pub fn places(&self) -> Vec<Place> {
         outermost(self.moved.iter().map(|one| one.place.clone()).collect())
     }
 
-    /// A Compose file that takes the moved volumes from these paths. Compose merges the volumes of a service by their
-    /// targets.
+    /// A Compose file that takes each moved volume from the path that `path_of` gives for its place. Compose merges the
+    /// volumes of a service by their targets, so these entries replace the user's.
     pub fn override_file(&self, path_of: impl Fn(&Place) -> PathBuf) -> Config {
         let mut file = Config::default();
         for Moved { service, entry, place, origin } in &self.moved {
@@ -191,6 +204,7 @@ fn check_confinable(name: &str, service: &Service) -> Result<(), GuardError> {
 }
 
 impl Planner<'_> {
+    /// Decides about the volumes of one service, including those that only its image declares, and adds notes about it.
     fn service(
         &mut self,
         name: &str,
@@ -198,6 +212,7 @@ impl Planner<'_> {
         image_volumes: &[PathBuf],
     ) -> Result<(), GuardError> {
         check_confinable(name, service)?;
+        // The paths in the container at which something is mounted, so that Docker makes no anonymous volume there.
         let mut covered: Vec<PathBuf> = Vec::new();
         for entry in &service.volumes {
             covered.push(entry.target.path());
@@ -238,10 +253,12 @@ impl Planner<'_> {
         Ok(())
     }
 
+    /// Notes that a volume moves to the mount.
     fn add(&mut self, service: &str, entry: Volume, place: Place, origin: Origin) {
         self.layout.moved.push(Moved { service: service.to_owned(), entry, place, origin });
     }
 
+    /// Notes that a volume stays on each machine. `source` is its path or its name.
     fn leave(&mut self, entry: &Volume, source: PathBuf) {
         if self.choices.is_local(&source) {
             self.layout.local_targets.push(entry.target.path());
@@ -249,11 +266,12 @@ impl Planner<'_> {
         self.layout.local.insert(source);
     }
 
+    /// Decides about a bind mount of the path `source`.
     fn bind(&mut self, service: &str, entry: &Volume, source: PathBuf) -> Result<(), GuardError> {
         let within = source.strip_prefix(self.model.directory()).ok();
         let is_inner = source.ancestors().skip(1).any(|above| self.directories.contains(above));
-        let is_open = !entry.read_only && !self.choices.is_local(&source);
-        if is_open && !is_inner && is_database(&source) {
+        let is_undecided = !entry.read_only && !self.choices.is_local(&source);
+        if is_undecided && !is_inner && is_database(&source) {
             return Err(GuardError::Input(format!(
                 "{} is a database that is bound by itself; bind its directory, or give --local to leave it on each machine",
                 source.display()
@@ -271,7 +289,7 @@ impl Planner<'_> {
             self.add(service, entry.clone(), place, Origin::Directory(source));
             return Ok(());
         }
-        if is_open {
+        if is_undecided {
             let is_directory = fs::metadata(&source).map_or(true, |found| found.is_dir());
             if within.is_none() && is_directory && !belongs_to_the_machine(&source) {
                 self.undecided.insert(source.clone());
@@ -286,6 +304,7 @@ impl Planner<'_> {
         Ok(())
     }
 
+    /// Decides about the named volume that the Compose file declares as `key`.
     fn volume(&mut self, service: &str, entry: &Volume, key: &str) -> Result<(), GuardError> {
         let volume = self.model.config.volumes.get(key).cloned().unwrap_or_default();
         let has_driver = volume.driver.as_ref().is_some_and(|driver| driver != "local");
@@ -315,6 +334,7 @@ impl Planner<'_> {
         Ok(())
     }
 
+    /// Decides about an anonymous volume of the service `name`.
     fn anonymous(
         &mut self,
         name: &str,
@@ -333,7 +353,7 @@ impl Planner<'_> {
                 target.display()
             )));
         }
-        // One volume can be mounted inside another, but their files are separate.
+        // One volume can be mounted inside another, but their files are separate. So the whole path becomes one name.
         let flat = target.to_string_lossy().replace('%', "%25").replace('/', "%2F");
         let directory = Path::new("anonymous").join(name).join(flat);
         let place = Place::new(format!("the volume {} of {name}", target.display()), directory);
@@ -341,7 +361,8 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// A choice that names nothing is a typing error. Only a path of `--local` may be one inside a container.
+    /// Fails for a value of `--replicate` or `--local` that matches no volume, because that is a typing error. An
+    /// absolute path of `--local` is exempt, because it may be one inside a container.
     fn check_choices(&self) -> Result<(), GuardError> {
         let is_used = |choice: &&PathBuf| {
             let volume = Path::new("volumes").join(choice);

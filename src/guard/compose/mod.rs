@@ -1,17 +1,24 @@
-//! Runs an unchanged Docker Compose project as the instance (docs/internals/decisions/compose-in-a-cgroup.md).
+//! Runs an unchanged Docker Compose project under a guard, with its volumes on the replicated mount
+//! (docs/internals/decisions/compose-in-a-cgroup.md).
 //!
-//! [`model`] is the project as Compose has resolved it into a [`config`], and [`layout`] decides which of its volumes move
-//! to the mount. The result is one more Compose file, with which [`project`] runs it. [`containers`] and [`images`] ask the
-//! [`docker`] engine what is on this machine, and [`requirements`] says what has to be there. [`started`] compares the
-//! containers with the model, [`condition`] judges them, and [`habits`] notices when somebody replaces them. Their own
-//! [`layer`] is watched for data.
+//! The guard never edits the user's files. It adds one more Compose file, the *override*, which moves the volumes, and
+//! which lets containers start only while this machine may run the application.
+//!
+//! - An [`Invocation`] names the project's files, and a [`Model`] is the [`config`] that Compose makes of them.
+//!   [`reader`] builds one without Docker, and [`known_keys`] refuses keys whose effects are unknown.
+//! - A [`Layout`] decides which volumes move to the mount, and [`requirements`] says what else each machine needs.
+//! - [`Project`] writes the override, and allows and kills the containers.
+//! - [`Docker`] is the client of the engine, which describes each [`Container`] and the [`images`].
+//! - [`ProjectContainers`] compares the containers with the model, [`condition`] judges their health, and
+//!   [`replacements`] notices when somebody else replaces them.
+//! - [`layer`] finds data that a container writes outside its volumes, and [`frozen`] finds edits of the user's files
+//!   that the containers do not see.
 
 mod condition;
 pub mod config;
 mod containers;
 mod docker;
 pub mod frozen;
-pub(crate) mod habits;
 pub mod images;
 mod known_keys;
 pub mod layer;
@@ -19,6 +26,7 @@ mod layout;
 mod model;
 mod project;
 pub mod reader;
+pub(crate) mod replacements;
 mod requirements;
 mod started;
 #[cfg(test)]
@@ -30,7 +38,7 @@ pub use layout::PROJECT_DIRECTORY;
 pub use layout::{Layout, choose_written_files};
 pub use model::override_link;
 pub use model::{Invocation, Model};
-pub use project::{Project, Retire, shows};
+pub use project::{Project, RetireScope, shows};
 pub use requirements::needs_of;
 pub use requirements::observe_needs;
 pub use started::Started;

@@ -1,4 +1,8 @@
-//! A project as `docker compose config` prints it: with all files merged, variables replaced and paths made absolute.
+//! Finds the files of a Compose project as Compose itself would, and reads the project with `docker compose config`.
+//!
+//! An [`Invocation`] says which project is meant, and the [`Model`] is the result: all files merged, variables replaced
+//! and paths made absolute. The *guard*, which supervises the project, adds an override file of its own. It links that
+//! into the project's directory ([`override_link`]), so that the user's own `docker compose` commands load it too.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -26,47 +30,55 @@ const OVERRIDE_NAMES: [&str; 4] = [
     "docker-compose.override.yaml",
 ];
 
-/// The guards' own override files. They survive a reboot, so that `docker compose up` fails until there is a grant.
+/// The directory of the guards' override files. They survive a reboot, so that `docker compose up` keeps failing until
+/// the cluster lets this machine run the project.
 pub const OVERRIDES: &str = "/var/lib/litefs-py-compose";
 
+/// Docker's default for `stop_grace_period`.
 const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// The options of `docker compose` that say which project it is.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Invocation {
-    /// The first one is in the project's directory.
+    /// The Compose files. The first one is in the project's directory.
     pub files: Vec<PathBuf>,
     pub env_files: Vec<PathBuf>,
     pub profiles: BTreeSet<String>,
     /// The services of these profiles that do not belong to the application, because nobody had started them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub left_out: BTreeSet<String>,
+    /// The name of the project. With `None`, Compose chooses it.
     pub name: Option<String>,
 }
 
+/// A project as Compose understands it.
 #[derive(Debug, Clone)]
 pub struct Model {
-    /// It has all files that Compose has read, and no directory.
+    /// How it was read. It names all Compose files that were read, and no directory.
     pub invocation: Invocation,
     pub config: Config,
-    /// Compose has replaced them by empty texts.
+    /// The variables that the files use, but that are not set. Compose has replaced them by empty strings.
     pub unset_variables: BTreeSet<String>,
 }
 
 impl Invocation {
+    /// An invocation without profiles, and with the default name.
+    // RENAME of -> from_files
     pub fn of(files: Vec<PathBuf>, env_files: Vec<PathBuf>) -> Self {
         Self { files, env_files, ..Self::default() }
     }
 
-    /// The same with the files that `--compose` stands for.
+    /// This invocation with its files completed by [`Model::files`].
     pub fn expanded(&self) -> Result<Self, GuardError> {
         Ok(Self { files: Model::files(&self.files)?, ..self.clone() })
     }
 
+    /// The project's directory.
     pub fn directory(&self) -> &Path {
         self.files.first().and_then(|file| file.parent()).unwrap_or(Path::new("/"))
     }
 
+    /// The command `docker compose` with these options, to which the caller adds a subcommand.
     pub fn command(&self) -> Command {
         let mut command = tool::command("docker");
         command.args(["compose", "--ansi=never"]);
@@ -82,6 +94,7 @@ impl Invocation {
     }
 }
 
+/// Whether Compose would find this file by itself.
 fn has_default_name(file: &Path) -> bool {
     DEFAULT_NAMES.iter().any(|name| file.ends_with(name))
 }
@@ -97,7 +110,7 @@ fn own_override(file: &Path) -> Option<PathBuf> {
     all.find(|one| has_default_name(file) && one.is_file() && !is_generated(one))
 }
 
-/// The value of `COMPOSE_FILE` in the `.env` beside a file.
+/// The files that `COMPOSE_FILE` lists in the `.env` beside a file. Returns `None` if that is not set.
 fn listed_files(file: &Path) -> Option<Vec<PathBuf>> {
     let variables = text::decode(&fs::read(file.with_file_name(".env")).ok()?).ok()?;
     let mut lines = variables.lines().map(|line| line.trim().trim_start_matches("export "));
@@ -106,15 +119,15 @@ fn listed_files(file: &Path) -> Option<Vec<PathBuf>> {
     Some(list.split(':').map(|name| normalize(&file.with_file_name("").join(name))).collect())
 }
 
-/// The file that makes the user's own `docker compose` commands use the guard's override. Returns `None` if Compose
-/// would not load it, or if the user has such a file.
+/// The path beside a Compose file at which a link makes the user's own `docker compose` commands load the guard's
+/// override. Returns `None` if Compose would not load it, or if the user has an override file.
 pub fn override_link(file: &Path) -> Option<PathBuf> {
     let is_free = has_default_name(file) && file.is_file() && own_override(file).is_none();
     is_free.then(|| file.with_file_name(OVERRIDE_NAMES[1]))
 }
 
-/// Compose warns: `The \"NAME\" variable is not set. Defaulting to a blank string.` It reports that in no other way,
-/// so the text is parsed here.
+/// The names of the unset variables, from Compose's warnings: `The \"NAME\" variable is not set. Defaulting to a blank
+/// string.` Compose reports them in no other way.
 fn unset_variables(warnings: &str) -> BTreeSet<String> {
     let name = |line: &str| {
         let before = line.split_once(" variable is not set")?.0;
@@ -123,7 +136,7 @@ fn unset_variables(warnings: &str) -> BTreeSet<String> {
     warnings.lines().filter_map(name).collect()
 }
 
-/// A duration as Go prints it, such as `1m30s`.
+/// Parses a duration as Go prints it, such as `1m30s`. Units below a second count as nothing.
 fn go_duration(text: &str) -> Option<Duration> {
     let mut seconds = 0.0;
     let units = text.split(|one: char| !one.is_alphabetic()).filter(|unit| !unit.is_empty());
@@ -135,7 +148,9 @@ fn go_duration(text: &str) -> Option<Duration> {
 }
 
 impl Model {
-    /// The files that `--compose` stands for. A directory stands for the file that Compose would find there.
+    /// The files that the values of `--compose` stand for. A directory stands for the file that Compose would find
+    /// there. A single file brings the others that Compose would load with it: those of `COMPOSE_FILE`, or the user's
+    /// override.
     pub fn files(given: &[PathBuf]) -> Result<Vec<PathBuf>, GuardError> {
         let find = |path: &PathBuf| {
             let inside = DEFAULT_NAMES.iter().map(|name| path.join(name));
@@ -153,6 +168,7 @@ impl Model {
         Ok(files)
     }
 
+    /// Reads a project with `docker compose config`, without the services that are left out.
     pub async fn read(given: &Invocation) -> Result<Self, GuardError> {
         let invocation = given.expanded()?;
         let first = invocation.files.first().cloned().unwrap_or_default();
@@ -163,7 +179,8 @@ impl Model {
         command.args(["config", "--format=json"]);
         let mut command = tokio::process::Command::from(command);
         let output = command.kill_on_drop(true).output().await;
-        let said = output.iter().map(|it| String::from_utf8_lossy(&it.stderr)).collect::<String>();
+        let stderr =
+            output.iter().map(|it| String::from_utf8_lossy(&it.stderr)).collect::<String>();
         let printed = match tool::judge(command.as_std(), output) {
             Ok(printed) => printed,
             Err(error) => {
@@ -181,14 +198,15 @@ impl Model {
         if config.services.is_empty() {
             return Err(invalid(&"it has no services"));
         }
-        Ok(Self { invocation, config, unset_variables: unset_variables(&said) })
+        Ok(Self { invocation, config, unset_variables: unset_variables(&stderr) })
     }
 
     pub fn directory(&self) -> &Path {
         self.invocation.directory()
     }
 
-    /// The published TCP port that most likely has a web page: none of the system ports other than 80 and 443.
+    /// The published TCP port that most likely has a web page. It prefers the container port 80, and takes the ports
+    /// below 1024 other than 80 and 443 last. Ports on localhost do not count.
     pub fn port(&self) -> Option<u16> {
         let all = self.config.services.values().flat_map(|service| &service.ports);
         let public = all.filter(|one| {

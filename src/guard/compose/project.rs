@@ -1,4 +1,16 @@
-//! A project under a guard: its containers start only with the permit, and all of them are in one control group.
+//! A Compose project under the control of a *guard*, the process that lets it run on only one machine at a time.
+//!
+//! Docker would start containers by itself, after a boot or a crash, and so would the user's `docker compose up`.
+//! [`Project`] therefore generates an *override*, a further Compose file that changes each service in three ways:
+//!
+//! - Its data comes from the replicated mount. Each such directory or volume is a [`Place`].
+//! - It bind-mounts the *permit*, a file that exists only while this machine may run the project. Without that file,
+//!   Docker refuses to start the container.
+//! - It runs in the project's control group, by which the guard can kill it without Docker.
+//!
+//! A container that was created without the override is *unguarded*, and the guard stops it. The guard
+//! [resolves](Project::resolve) and [installs](Project::install) the project once, and each run is framed by
+//! [`Project::open`] and [`Project::kill`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
@@ -27,45 +39,55 @@ use crate::places::Place;
 use crate::settings::Settings;
 use crate::tool::{self, docker};
 
-/// Docker's error names this file when it refuses a start.
+/// The name of the permit. Docker's error names this file when it refuses a start, so the name explains why.
 const PERMIT_FILE: &str = "only-litefs-py-starts-this-application";
+/// The permit of the services that run only on the active machine.
 const ONCE_PERMIT_FILE: &str = "only-the-active-machine-starts-this-service";
+/// Where the containers mount their permit.
 const PERMIT_TARGET: &str = "/.litefs-py-permit";
 
 /// Which unguarded containers are stopped, and lose their restart policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Retire {
+pub enum RetireScope {
+    /// Only those that are running.
     Running,
+    /// The stopped ones too, which Docker might otherwise start again.
     All,
 }
 
+/// A Compose project, with all that is needed to start and to kill it. It is serialized for the guard's watchdog process.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Project {
     pub docker: Docker,
     /// The name that Compose gives it.
     pub name: String,
+    /// The Compose files that the guard runs, without the override.
     files: Vec<PathBuf>,
     #[serde(default)]
     env_files: Vec<PathBuf>,
-    /// The user's file, if the guard runs a copy of the project.
+    /// The user's own Compose file, if the guard runs a copy of the project.
     original_file: Option<PathBuf>,
+    /// The directory that has the permits. It is emptied at a boot.
     guard_directory: PathBuf,
     pub(crate) cgroup: Cgroup,
-    /// The image of each service that has containers.
+    /// The name of the image of each service that has containers.
     pub(super) images: BTreeMap<String, String>,
     /// The services whose containers should never exit.
     pub(super) lasting: Vec<String>,
-    /// The services that run only on the active machine. They have a permit of their own.
+    /// The services of `--once`. In a project that runs on every machine, these run only on the one *active* machine.
     #[serde(default)]
     pub(crate) once: Vec<String>,
-    /// If it runs on every machine, these are the ports inside each service's container that `--to` leads to.
+    /// If the project runs on every machine, these are the ports inside each service's container that `--to` leads to.
     #[serde(skip)]
     pub(super) client_ports: BTreeMap<String, BTreeSet<u16>>,
+    /// How long `docker compose stop` may take.
     pub stop_timeout: Duration,
+    /// The content of the override.
     #[serde(skip)]
     override_file: Config,
 }
 
+/// A volume, as the engine describes it (`GET /volumes/{name}`).
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct DockerVolume {
@@ -75,17 +97,18 @@ struct DockerVolume {
 }
 
 impl Project {
-    /// Reads the project, and changes nothing.
+    /// Reads and checks the project, and builds its override. It changes nothing on the machine. Also returns the
+    /// project's configuration, and what becomes of each of its volumes.
     pub async fn resolve(
         settings: &Settings,
         invocation: &Invocation,
         original_file: Option<&Path>,
     ) -> Result<(Self, Model, Layout), GuardError> {
-        // An engine that is refused may not even be able to read the files.
+        // This comes first, because an engine that is refused may not even be able to read the files.
         let docker = Docker::find().await?;
         let cgroup = Cgroup::new(&settings.name, docker.has_systemd_driver().await?);
         let mut model = Model::read(invocation).await?;
-        // An added project has been checked, and one that an earlier release has added keeps running.
+        // `app add` has checked an added project, and one that an earlier release of litefs-py has added keeps running.
         if settings.installation.is_none() {
             model.config.check_keys()?;
         }
@@ -117,7 +140,7 @@ impl Project {
             command.service_in(&project)?;
         }
         project.confine(&model, settings);
-        if let Some(tree) = SealedTree::of(settings) {
+        if let Some(tree) = SealedTree::from_settings(settings) {
             project.seal(&model, &layout, &tree);
         }
         project.find_originals(&mut layout, settings).await?;
@@ -162,7 +185,8 @@ impl Project {
         format!("com.docker.compose.project={}", self.name)
     }
 
-    /// The restart policies stay, so Docker restarts a container that crashes. Without the permit, each start fails.
+    /// Adds the permit, the control group, the guard's label and the observed host name to each service in the
+    /// override. The restart policies stay, so Docker restarts a container that crashes, as long as the permit exists.
     fn confine(&mut self, model: &Model, settings: &Settings) {
         for name in model.config.services.keys() {
             let file = if self.once.contains(name) { ONCE_PERMIT_FILE } else { PERMIT_FILE };
@@ -177,14 +201,15 @@ impl Project {
         }
     }
 
-    /// Rule 165: a clone gets the machine's files from a sealed copy, so that it reaches no socket among them.
+    /// For a test clone, makes the override take the machine's files from a *sealed* copy: a read-only one in which no
+    /// Unix socket can be connected. So the clone cannot reach what its original uses.
     fn seal(&mut self, model: &Model, layout: &Layout, tree: &SealedTree) {
         let own = tree.source_for(model.directory());
         let sealed =
             |path: PathBuf| Some(tree.source_for(&path)).filter(|it| !it.starts_with(&own));
         for (name, entry) in model.config.mounts() {
             let is_moved = layout.moved.iter().any(|it| it.service == *name && it.entry == *entry);
-            if let Some(source) = entry.bind_source().filter(|_| !is_moved).and_then(sealed) {
+            if !is_moved && let Some(source) = entry.bind_source().and_then(sealed) {
                 let bind = Volume::strict_bind(&source, entry.target.clone());
                 let service = self.override_file.services.entry(name.clone()).or_default();
                 service.volumes.push(Volume { read_only: true, ..bind });
@@ -199,6 +224,8 @@ impl Project {
         }
     }
 
+    /// Fills in for each place where this machine has its files without litefs-py: in the user's own directory, or in
+    /// the directory of a Docker volume.
     async fn find_originals(
         &self,
         layout: &mut Layout,
@@ -206,11 +233,10 @@ impl Project {
     ) -> Result<(), GuardError> {
         let unguarded = self.unguarded().await?;
         let copy = self.directories().next().unwrap_or(Path::new("/"));
-        let usual = self
-            .directories()
-            .last()
-            .filter(|_| settings.mode.policy().replaces_original)
-            .unwrap_or(copy);
+        let usual = match self.directories().last() {
+            Some(own) if settings.mode.policy().replaces_original => own,
+            _ => copy,
+        };
         for moved in &mut layout.moved {
             let place = &mut moved.place;
             match &moved.origin {
@@ -237,6 +263,8 @@ impl Project {
         Ok(())
     }
 
+    /// Sets the original path of a place to the directory of the Docker volume `name`, if that exists. Fails if its
+    /// files are not on the local disk.
     async fn locate_volume(&self, name: &str, place: &mut Place) -> Result<(), GuardError> {
         let Some(found) = self.docker.get::<DockerVolume>(&format!("/volumes/{name}")).await?
         else {
@@ -259,8 +287,8 @@ impl Project {
         Ok(())
     }
 
-    /// Gives this machine the volume of a place under its usual name. Docker would otherwise make an empty one for whoever
-    /// names it.
+    /// Creates the Docker volume of a place under its usual name, unless it exists. Docker would otherwise make an
+    /// empty one for whoever names it.
     pub async fn create_volume(&self, place: &mut Place) -> Result<(), GuardError> {
         let Some(name) = place.volume.clone() else { return Ok(()) };
         let key = place.directory.file_name().unwrap_or_default().to_string_lossy();
@@ -270,11 +298,12 @@ impl Project {
         self.locate_volume(&name, place).await
     }
 
+    /// The first Compose file that the guard runs, and then the user's own if the guard runs a copy.
     fn user_files(&self) -> impl Iterator<Item = &PathBuf> {
         self.files.first().into_iter().chain(&self.original_file)
     }
 
-    /// The directory of the files that the guard runs comes first, and the user's own last.
+    /// The project's directories. That of the files which the guard runs comes first, and the user's own last.
     pub fn directories(&self) -> impl Iterator<Item = &Path> {
         self.user_files().filter_map(|file| file.parent())
     }
@@ -293,13 +322,13 @@ impl Project {
         .command()
     }
 
-    /// Whether the guard has made this container, and not the user.
+    /// Whether the guard has created this container, and not the user. That shows in the first Compose file of its label.
     pub(super) fn has_made(&self, container: &Container) -> bool {
         container.listed_paths("project.config_files").next()
             == self.files.first().map(PathBuf::as_path)
     }
 
-    /// Blocks.
+    /// Creates the control group, and writes and links the override. This call blocks.
     pub fn install(&self) -> io::Result<()> {
         self.cgroup.create()?;
         DirBuilder::new().recursive(true).mode(0o755).create(OVERRIDES)?;
@@ -310,7 +339,8 @@ impl Project {
         Ok(())
     }
 
-    /// Blocks.
+    /// Links the override into the project's directories, so that the user's own `docker compose` commands load it.
+    /// This call blocks.
     pub fn link_override(&self) {
         let links = self.user_files().filter_map(|file| override_link(file));
         for link in links.filter(|link| fs::read_link(link).ok() != Some(self.override_path())) {
@@ -320,7 +350,8 @@ impl Project {
         }
     }
 
-    /// Removes what the guards of a project have left. The volumes on the mount keep their files. Blocks.
+    /// Removes the override, and the containers and volumes that the guards have made for the project `name`. The
+    /// volumes on the mount keep their files. This call blocks.
     pub fn uninstall(name: &str, user_file: &Path) -> io::Result<()> {
         // They may be missing.
         let _ = override_link(user_file).map(fs::remove_file);
@@ -342,7 +373,7 @@ impl Project {
         Ok(())
     }
 
-    /// Removes the networks and the volumes of a project that has no containers any more. Blocks.
+    /// Removes the networks and the volumes of a project that has no containers any more. This call blocks.
     pub fn remove_resources(name: &str) -> io::Result<()> {
         let project = format!("--filter=label=com.docker.compose.project={name}");
         for kind in ["network", "volume"] {
@@ -355,19 +386,19 @@ impl Project {
         Ok(())
     }
 
-    /// Lets containers start. Blocks.
+    /// Lets containers start, by opening the control group and creating the permit. This call blocks.
     pub fn open(&self) -> io::Result<()> {
         self.cgroup.open()?;
         fs::write(self.guard_directory.join(PERMIT_FILE), "")
     }
 
-    /// Lets the containers of the services that run once start too. Blocks.
+    /// Lets the containers of the services that run once start too. This call blocks.
     pub fn permit_once(&self) -> io::Result<()> {
         fs::write(self.guard_directory.join(ONCE_PERMIT_FILE), "")
     }
 
-    /// Rule 81: takes the permit away first, so that no container starts after the kill and runs beside its successor.
-    /// Blocks.
+    /// Kills all containers. It takes the permits away first, so that no container starts after the kill and runs
+    /// beside its successor on another machine. This call blocks.
     pub fn kill(&self) {
         for file in [PERMIT_FILE, ONCE_PERMIT_FILE] {
             // It may be missing.
@@ -376,11 +407,12 @@ impl Project {
         self.cgroup.kill();
     }
 
+    /// The processes of all guarded containers.
     pub fn processes(&self) -> Vec<u32> {
         cgroup::processes(&self.cgroup.path())
     }
 
-    /// Fails if one is missing.
+    /// Inspects the image of each service. Fails if one is missing.
     pub async fn images(&self) -> Result<Images, GuardError> {
         images::find_all(&self.docker, &self.images).await
     }
@@ -424,16 +456,18 @@ impl Project {
         }
     }
 
+    /// Whether a container of the project is running without the override.
     pub async fn runs_unguarded(&self) -> Result<bool, GuardError> {
         Ok(self.unguarded().await?.iter().any(Container::is_running))
     }
 
     /// Stops the unguarded containers, and returns the services of those that ran.
-    /// Where the usual paths are taken, other containers than those of the guard's own
-    /// services cannot reach old data, so they may run.
+    ///
+    /// `has_taken_paths` says that the guard has moved this machine's old data away from its usual paths. Containers
+    /// that are not of the guard's own services then cannot reach old data, so they may run.
     pub async fn retire_unguarded(
         &self,
-        which: Retire,
+        which: RetireScope,
         has_taken_paths: bool,
     ) -> Result<Vec<String>, GuardError> {
         let is_harmless = |one: &Container| {
@@ -441,7 +475,7 @@ impl Project {
         };
         let mut ran = Vec::new();
         for container in self.unguarded().await?.iter().filter(|one| !is_harmless(one)) {
-            if container.is_running() || which == Retire::All {
+            if container.is_running() || which == RetireScope::All {
                 container.retire(&self.docker).await?;
             }
             ran.extend(container.is_running().then(|| container.service().to_owned()));
@@ -449,7 +483,7 @@ impl Project {
         Ok(ran)
     }
 
-    /// The running containers that are none of its services.
+    /// The machine's running containers that do not belong to one of the project's services.
     pub async fn neighbours(&self) -> Result<Vec<Container>, GuardError> {
         let mut all = containers::running(&self.docker).await?;
         all.retain(|one| {
@@ -460,8 +494,9 @@ impl Project {
         Ok(all)
     }
 
-    /// Restarts the lasting containers of others that use the places, such as that of a backup. A container keeps seeing
-    /// what was at a path when it started.
+    /// Restarts the always-running containers of others that mount one of the places, such as that of a backup. A
+    /// container keeps seeing what was at a path when it started, so it would miss the data that the guard has mounted
+    /// there since.
     pub async fn restart_readers(&self, places: &[Place]) -> Result<(), GuardError> {
         for reader in self.neighbours().await?.iter().filter(|one| one.is_lasting()) {
             if reader.mounts.iter().any(|mount| places.iter().any(|place| shows(mount, place))) {
@@ -479,6 +514,7 @@ impl Project {
         Ok(())
     }
 
+    /// The project's containers, whether they are guarded and running or not.
     pub async fn started(&self) -> Result<Started, GuardError> {
         Started::find(&self.docker, &self.name).await
     }
@@ -501,6 +537,7 @@ fn client_ports(model: &Model, settings: &Settings) -> BTreeMap<String, BTreeSet
 }
 
 /// Whether a container's mount is a place, or lies in it.
+// RENAME shows -> is_mount_of_place
 pub fn shows(mount: &Mount, place: &Place) -> bool {
     let is_its_volume = mount.name.is_some() && mount.name == place.volume;
     is_its_volume || place.original.as_ref().is_some_and(|path| mount.source.starts_with(path))

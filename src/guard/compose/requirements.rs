@@ -1,4 +1,9 @@
-//! What a project needs of each machine, as its files say and as this machine shows.
+//! Lists what a Compose project needs of each machine that may run it, such as devices, ports and external networks.
+//!
+//! Each item is a [`Need`], and a machine that does not meet one is not chosen for a failover. [`needs_of`] derives
+//! them from the project's files, on every machine. [`observe_needs`] adds what only the machine shows on which
+//! `litefs-py app add` runs. The [`Model`] is the project's configuration, and the [`Layout`] says which of its volumes
+//! stay on each machine instead of being replicated.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -16,7 +21,8 @@ use crate::observation::FileId;
 use crate::places::{belongs_to_the_machine, has_files};
 use litefs_py_mesh::http::percent_encode_path;
 
-/// The paths outside the project that its containers get from each machine.
+/// The paths outside the project's `own` directories that its containers get from each machine: unreplicated bind
+/// mounts, and the files of secrets and configs.
 fn foreign_paths(model: &Model, layout: &Layout, own: &[&Path]) -> BTreeSet<PathBuf> {
     let binds =
         layout.local.difference(&layout.anonymous).filter(|path| path.is_absolute()).cloned();
@@ -28,7 +34,8 @@ fn foreign_paths(model: &Model, layout: &Layout, own: &[&Path]) -> BTreeSet<Path
         .collect()
 }
 
-/// `own` has the project's directories, and `floating` is the address that comes with the application.
+/// The needs that follow from the project's files. `own` has the project's directories. `floating` is the IP address
+/// that moves with the application, which no machine needs to have beforehand.
 pub fn needs_of(
     model: &Model,
     layout: &Layout,
@@ -77,13 +84,15 @@ pub fn needs_of(
     needs
 }
 
-/// The interface that a macvlan or an ipvlan network is on. Docker makes that of a VLAN by itself.
+/// The interface that a macvlan or an ipvlan network is on, without the number of a VLAN, whose interface Docker makes
+/// by itself.
 fn parent_of(network: &Resource) -> Option<String> {
     Some(network.driver_opts.get("parent")?.plain().split('.').next()?.to_owned())
 }
 
-/// The request that makes a network like this one. Addresses that Docker has chosen may be taken on another machine, so
-/// they are kept only if something depends on them.
+/// The body of the request that creates a network like `found`. Addresses that Docker has chosen may be taken on
+/// another machine, so they are kept only if something depends on them: with `keeps_addresses`, with another driver
+/// than `bridge`, or with IPv6.
 fn creation_of(name: &str, found: &Value, keeps_addresses: bool) -> Value {
     let mut body = json!({"Name": name, "CheckDuplicate": true});
     for key in ["Driver", "Internal", "Attachable", "EnableIPv6", "Options", "Labels"] {
@@ -98,7 +107,8 @@ fn creation_of(name: &str, found: &Value, keeps_addresses: bool) -> Value {
     body
 }
 
-/// What only this machine can tell: how its external networks were made, and which directories must not be empty.
+/// The needs that only this machine can tell: how the project's external networks were made, and which directories must
+/// not be empty.
 pub async fn observe_needs(
     docker: &Docker,
     model: &Model,
@@ -114,7 +124,8 @@ pub async fn observe_needs(
         let parent =
             found["Options"]["parent"].as_str().and_then(|parent| parent.split('.').next());
         needs.extend(parent.map(|name| Need::Interface(name.to_owned())));
-        // A fixed address, or a setting such as a trusted proxy, begins like the subnet.
+        // The project depends on the subnet if its configuration has an address that begins like it, such as a fixed
+        // one or that of a trusted proxy.
         let subnet =
             found["IPAM"]["Config"][0]["Subnet"].as_str().and_then(|it| it.rsplit_once('.'));
         let is_named = subnet
@@ -125,6 +136,8 @@ pub async fn observe_needs(
         });
     }
     let root = FileId::at("/".as_ref());
+    // A directory that is only read, or that is on another disk or a share, is expected to have its files on each
+    // machine.
     for path in foreign_paths(model, layout, &[model.directory()]) {
         let mut uses =
             model.config.mounts().filter(|(_, entry)| entry.bind_source().as_ref() == Some(&path));

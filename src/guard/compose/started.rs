@@ -1,4 +1,9 @@
-//! A project as somebody has started it, and how that differs from its files or from a later instance.
+//! The existing containers of a Compose project, and how they differ from its files or from their successors.
+//!
+//! `litefs-py app add` takes over a project that the user has started, and replaces its containers by ones that a
+//! *guard* supervises. Those have to behave as the originals did. [`ProjectContainers`] finds the options with which
+//! the project was started, checks that the files still describe what runs, and later checks that the new containers
+//! have the same settings. The guard also uses it to find the containers' processes and ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -14,12 +19,13 @@ use crate::observation::{Port, list, listening_ports};
 use crate::places::normalize;
 use crate::processes::families;
 
-/// The containers of a project's services.
+/// The containers of a project's services, running or not, without those of `docker compose run`.
 #[derive(Debug, Clone, Default)]
+// RENAME Started -> ProjectContainers
 pub struct Started(pub Vec<Container>);
 
-/// The values of a container's settings, by their descriptions.
-fn aspects(container: &Container) -> BTreeMap<String, String> {
+/// The settings that a successor of the container has to share, each under its description for the user.
+fn comparable_settings(container: &Container) -> BTreeMap<String, String> {
     let settings = &container.config;
     let mut all = BTreeMap::from([
         ("the image".to_owned(), container.image.clone()),
@@ -49,7 +55,8 @@ fn aspects(container: &Container) -> BTreeMap<String, String> {
     all
 }
 
-/// The first setting in which a container differs from what Compose would make of the service now.
+/// Describes the first setting in which a container differs from what Compose would make of the service now. Returns
+/// `None` if there is none.
 fn difference(container: &Container, service: &Service, image: &Image) -> Option<String> {
     let actual = &container.config;
     let defaults = image.config.clone().unwrap_or_default();
@@ -105,8 +112,9 @@ fn difference(container: &Container, service: &Service, image: &Image) -> Option
     bound.symmetric_difference(&published).next().map(|port| format!("the port {port}"))
 }
 
-/// The profiles that enable the `running` services, and their other services that have never been `created`. Any profile
-/// of a service may have started it, or its name alone (Compose specification, "Profiles").
+/// Guesses the profiles with which the `running` services were started, by taking for each the one with the fewest
+/// services that are not running. Returns these profiles, and their services that have never been `created`, which have
+/// to be left out. Any profile of a service may have started it, or its name alone (Compose specification, "Profiles").
 fn profiles_for(
     config: &Config,
     running: &BTreeSet<&str>,
@@ -127,7 +135,8 @@ fn profiles_for(
 }
 
 impl Started {
-    /// Completes what the user has given by the options with which the project was started.
+    /// Completes the invocation that the user has `given` by the files, profiles and name with which the project was
+    /// started. Those are in the labels of its containers.
     pub async fn invocation(docker: &Docker, given: &Invocation) -> Result<Invocation, GuardError> {
         let expanded = given.expanded()?;
         let mut all = containers::list(
@@ -181,6 +190,7 @@ impl Started {
         Ok(started)
     }
 
+    /// Asks the engine for the containers of the project with this name.
     pub async fn find(docker: &Docker, project: &str) -> Result<Self, GuardError> {
         let mut all = containers::list(docker, "project", project).await?;
         all.retain(|one| !one.is_one_off());
@@ -191,16 +201,18 @@ impl Started {
         self.0.iter().filter(|one| one.is_running())
     }
 
+    /// A container of this service, and a running one if there is any.
     pub fn container_of(&self, service: &str) -> Option<&Container> {
         self.0.iter().filter(|one| one.serves(service)).max_by_key(|one| one.is_running())
     }
 
-    /// The processes of each running container, in the order of [`Self::running`]. Blocks.
+    /// The processes of each running container, in the order of [`Self::running`]. This call blocks.
     pub fn processes(&self) -> Vec<Vec<u32>> {
         families(&self.running().map(|one| one.state.pid).collect::<Vec<_>>())
     }
 
-    /// The ports on which each running service listens. `known` are numbers that are not ephemeral. Blocks.
+    /// The ports on which each running service listens. `known` are numbers that count even in the range of ephemeral
+    /// ports. This call blocks.
     pub fn ports(&self, known: &BTreeSet<u16>) -> BTreeMap<String, BTreeSet<Port>> {
         let ports = self.running().zip(self.processes()).map(|(one, pids)| {
             listening_ports(&pids, &one.named_numbers().chain(known.iter().copied()).collect())
@@ -208,7 +220,8 @@ impl Started {
         self.running().map(|one| one.service().to_owned()).zip(ports).collect()
     }
 
-    /// Fails unless the running containers are what the model describes.
+    /// Fails unless the running containers are what the `model` describes, with the data that the `layout` would
+    /// replicate.
     pub async fn check(
         &self,
         docker: &Docker,
@@ -249,16 +262,18 @@ impl Started {
         Ok(())
     }
 
-    /// The first setting of a running container that its successor does not have. `hostnames` are those to be kept.
+    /// Describes the first setting of a running container that its successor in `now` does not have. `hostnames` are
+    /// the host names that the services have to keep.
     pub fn first_change(&self, now: &Self, hostnames: &BTreeMap<String, String>) -> Option<String> {
         self.running().find_map(|before| {
             let service = before.service();
             let Some(after) = now.container_of(service) else {
                 return Some(format!("{service} has no container"));
             };
-            let present = aspects(after);
-            let changed =
-                aspects(before).into_iter().find(|(name, value)| present.get(name) != Some(value));
+            let present = comparable_settings(after);
+            let changed = comparable_settings(before)
+                .into_iter()
+                .find(|(name, value)| present.get(name) != Some(value));
             let is_renamed =
                 hostnames.get(service).is_some_and(|kept| *kept != after.config.hostname);
             let what =
@@ -267,8 +282,8 @@ impl Started {
         })
     }
 
-    /// A Compose file that gives new containers what these have, and what their own files do not say: their very images,
-    /// their anonymous volumes and their host names.
+    /// A Compose file that gives new containers what these have, and what the project's files do not say: their
+    /// anonymous volumes, their host names, and for the services in `replaced_images` the ids of their images.
     pub fn override_file(
         &self,
         model: &Model,

@@ -1,3 +1,5 @@
+//! Tests of how a project's files become its layout, its override and its needs, and of the order of images.
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -190,7 +192,7 @@ fn what_compose_cannot_read_again_is_corrected_and_the_rest_is_kept() {
     );
 }
 
-/// Rule 125: otherwise an older image starts on data that a newer one has migrated.
+/// Otherwise an older image starts on data that a newer one has migrated.
 #[test]
 fn an_image_that_was_replaced_is_older_whatever_its_time() {
     let data = tempfile::tempdir().unwrap();

@@ -1,8 +1,14 @@
-//! Takes from a thread, and from all that it starts, the right to change files outside some paths (`landlock(7)`). That
-//! needs no privileges.
+//! Starts a command so that it can change files only below some paths, with Landlock (`landlock(7)`). That needs no
+//! privileges.
+//!
+//! The *guard* that supervises an application passes the [`Writable`] paths to its *watchdog* process as a [`Launch`],
+//! and the watchdog starts the command with that. Landlock's rules cannot be changed afterwards. So the guard watches
+//! the [`RuleTargets`], and restarts the command when a path comes to lead to another file.
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::thread;
 use std::time::Duration;
 
 use landlock::{
@@ -11,10 +17,12 @@ use landlock::{
 };
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use rustix::thread::{CapabilitySet, capabilities};
+use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::Writable;
+use crate::accounts::User;
 
 /// A program may open its output again, as `/dev/stdout`.
 const OUTPUTS: [&str; 2] = ["/proc/self/fd/1", "/proc/self/fd/2"];
@@ -22,18 +30,21 @@ const OUTPUTS: [&str; 2] = ["/proc/self/fd/1", "/proc/self/fd/2"];
 /// `STATX_MNT_ID_UNIQUE` of `linux/stat.h`. Before Linux 6.8, a mount has only a number that is used again.
 const UNIQUE_MOUNT_ID: StatxFlags = StatxFlags::from_bits_retain(0x4000);
 
+/// How often the targets of the rules are compared.
 const TARGETS_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The first version of Landlock refuses every move of a file to another directory, which would break applications.
-/// Linux 5.19 has the second.
+/// Whether the kernel has the second version of Landlock, which came with Linux 5.19. The first one refuses every move
+/// of a file to another directory, which would break applications.
 pub fn is_available() -> bool {
     let required = Ruleset::default().set_compatibility(CompatLevel::HardRequirement);
     required.handle_access(AccessFs::from_write(ABI::V2)).and_then(Ruleset::create).is_ok()
 }
 
-/// Confines the calling thread and all that it starts for good. A path that this process cannot reach is skipped.
+/// Limits the writes of the calling thread, and of all that it starts, for good. A path that this process cannot reach
+/// is skipped.
 pub fn confine_thread(writable: &[PathBuf]) -> io::Result<()> {
-    // With the capability, set-user-ID programs keep working.
+    // Without `CAP_SYS_ADMIN`, Landlock needs `no_new_privs`. With it, that stays off, so set-user-ID programs keep
+    // working.
     let is_privileged = capabilities(None)?.effective.contains(CapabilitySet::SYS_ADMIN);
     // A pipe or a socket has no path, and Landlock takes no rule for it (`landlock_add_rule(2)`).
     let outputs = OUTPUTS.iter().filter_map(|link| Path::new(link).canonicalize().ok());
@@ -47,21 +58,30 @@ pub fn confine_thread(writable: &[PathBuf]) -> io::Result<()> {
     restrict().map(drop).map_err(|why| io::Error::other(format!("it cannot be confined: {why}")))
 }
 
-/// What some paths lead to when a command starts. A rule belongs to a file and not to its path, so it does not hold for
-/// a share that is mounted there later, or for a replacement (`is_access_to_paths_allowed` in `security/landlock/fs.c`).
+/// The files that some writable paths lead to when a command starts. A rule belongs to a file and not to its path, so
+/// it does not hold for a share that is mounted there later, or for a replacement (`is_access_to_paths_allowed` in
+/// `security/landlock/fs.c`). A path that leads nowhere has `None`.
 #[derive(Default)]
-pub struct RuleTargets(Vec<(PathBuf, Option<(u64, u64)>)>);
+pub struct RuleTargets(Vec<(PathBuf, Option<Target>)>);
 
-/// The numbers of the mount and of the inode. It triggers an automount, but asks no server.
-fn target_of(path: &Path) -> Option<(u64, u64)> {
+/// Identifies a file together with the mount through which it is reached.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Target {
+    mount_id: u64,
+    inode: u64,
+}
+
+/// The file that a path leads to, if there is one. It triggers an automount, but asks no server.
+fn target_of(path: &Path) -> Option<Target> {
     let wanted = StatxFlags::INO | StatxFlags::MNT_ID | UNIQUE_MOUNT_ID;
     let found = statx(CWD, path, AtFlags::STATX_DONT_SYNC, wanted).ok()?;
-    Some((found.stx_mnt_id, found.stx_ino))
+    Some(Target { mount_id: found.stx_mnt_id, inode: found.stx_ino })
 }
 
 impl RuleTargets {
-    /// Takes the `--local` paths. One that is within another writable path needs no rule of its own. Blocks.
-    pub fn of(writable: &Writable) -> Self {
+    /// Notes the targets of the `--local` paths. One that is within another writable path needs no rule of its own, and
+    /// is left out. This call blocks.
+    pub fn from_writable(writable: &Writable) -> Self {
         let needs_rule = |path: &&PathBuf| {
             let real = path.canonicalize().unwrap_or_else(|_| (*path).clone());
             !real.parent().is_some_and(|parent| writable.includes(parent))
@@ -70,7 +90,7 @@ impl RuleTargets {
         Self(paths.map(|path| (path.clone(), target_of(path))).collect())
     }
 
-    /// Returns the first path that comes to lead to something else.
+    /// Waits until one of the paths leads to another file, and returns that path.
     pub async fn until_replaced(&self) -> PathBuf {
         while !self.0.is_empty() {
             sleep(TARGETS_INTERVAL).await;
@@ -86,6 +106,44 @@ impl RuleTargets {
     }
 }
 
+/// How a guard tells its watchdog to start an instance.
+#[derive(Debug, Clone, Default, clap::Args)]
+pub struct Launch {
+    #[arg(long)]
+    pub user: Option<String>,
+    /// Without any, the instance is not confined.
+    #[arg(long)]
+    pub writable: Vec<PathBuf>,
+}
+
+impl Launch {
+    /// Starts the command as its user and under its confinement, and returns its process id. Landlock applies to one
+    /// thread and its children, so this uses a thread that then stays idle.
+    pub async fn start(&self, command: Command) -> io::Result<u32> {
+        let (started, outcome) = oneshot::channel();
+        let launch = self.clone();
+        thread::Builder::new().spawn(move || {
+            let _ = started.send(launch.spawn(command));
+            // The command is killed when the thread that has started it ends (`PR_SET_PDEATHSIG(2const)`).
+            loop {
+                thread::park();
+            }
+        })?;
+        outcome.await.map_err(io::Error::other)?
+    }
+
+    /// Confines the calling thread for good, and starts the command from it.
+    fn spawn(&self, mut command: Command) -> io::Result<u32> {
+        if let Some(name) = &self.user {
+            User::named(name)?.run(&mut command);
+        }
+        if !self.writable.is_empty() {
+            confine_thread(&self.writable)?;
+        }
+        Ok(command.spawn()?.id())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -95,7 +153,8 @@ mod tests {
     fn a_local_path_within_a_writable_one_is_not_watched() {
         let local = ["/srv/share", "/srv/share/a", "/var/cache/a"].map(PathBuf::from).into();
         let writable = Writable { local, common: vec!["/var/cache".into()], ..Writable::default() };
-        let watched: Vec<_> = RuleTargets::of(&writable).0.into_iter().map(|it| it.0).collect();
+        let watched: Vec<_> =
+            RuleTargets::from_writable(&writable).0.into_iter().map(|it| it.0).collect();
         assert_eq!(watched, [Path::new("/srv/share")]);
     }
 }

@@ -1,4 +1,5 @@
-//! Where the machine's `sendmail` writes. It runs within the confinement of its caller, and hands the mail over in files.
+//! Finds the directories that a confined service needs for sending mail. The machine's `sendmail` runs within the
+//! confinement of its caller, and hands the mail over in files.
 
 use litefs_py_base::accounts::Accounts;
 use std::path::{Path, PathBuf};
@@ -20,7 +21,7 @@ const MAILBOXES: &str = "/var/mail";
 const IN_HOME: [&str; 2] = ["mail", "Maildir"];
 const MAILBOX_SERVERS: [&str; 3] = ["dovecot", "courier", "cyrus"];
 
-/// Whether a name such as `exim4` or `courier-imap` is of this system.
+/// Whether a name such as `exim4` or `courier-imap` belongs to this mail system.
 fn is_of(name: &str, system: &str) -> bool {
     name.strip_prefix(system).is_some_and(|rest| !rest.starts_with(char::is_alphabetic))
 }
@@ -30,7 +31,7 @@ fn is_mail_server(service: &str) -> bool {
 }
 
 /// The existing mailboxes, if this service is a mail server. It writes them as their owners, so none of its lasting
-/// processes shows that. Blocks.
+/// processes shows that. This call blocks.
 pub fn mailboxes_of(service: &str) -> Vec<PathBuf> {
     if !is_mail_server(service) {
         return Vec::new();
@@ -40,13 +41,14 @@ pub fn mailboxes_of(service: &str) -> Vec<PathBuf> {
     in_homes.chain([MAILBOXES.into()]).filter(|it| it.is_dir()).collect()
 }
 
-/// The directories for a service with this name. A mail server does not get those that have its own data. Blocks.
+/// The directories that a service with this name may write for sending mail. A mail server does not get those that have
+/// its own data, which has to be replicated. This call blocks.
 pub fn directories_for(service: &str) -> Vec<PathBuf> {
     let sendmail = Path::new(SENDMAIL).canonicalize().unwrap_or_default();
     choose(service, &sendmail.file_name().unwrap_or_default().to_string_lossy())
 }
 
-/// `sendmail` is the name of the program to which that link leads.
+/// Like [`directories_for`]. `sendmail` is the name of the program to which [`SENDMAIL`] leads.
 fn choose(service: &str, sendmail: &str) -> Vec<PathBuf> {
     let others = QUEUES.iter().filter(|it| !is_of(service, it.0));
     let has_mailboxes = is_mail_server(service);

@@ -1,14 +1,17 @@
-//! Rule 167: a command or a service writes only where a failover loses nothing, or where the user has accepted the loss.
+//! Limits where a command or a service can write, so that it cannot keep data that a failover would lose.
 //!
-//! [`Writable`] lists those paths. The watchdog [`launch`]es a command under [`landlock`], and a service gets a
-//! [drop-in](super::systemd::sandbox). For both, the watchdog learns the [`refusals`] from the [`kernel`].
-//! Containers are not confined: their own [layer](super::compose::layer) is watched instead.
+//! An application may write to the replicated mount, to the paths that the user has left unreplicated with `--local`,
+//! and to the machine's directories for temporary files, logs, caches and outgoing mail. [`Confinement`] derives that
+//! list, [`Writable`], from the guard's settings. The guard's watchdog process starts a command under [`landlock`], and
+//! a service gets a [drop-in](super::systemd::sandbox).
+//!
+//! A refused write would only show as an obscure error of the application. So the watchdog learns of failed writes from
+//! the [`kernel`], [`refusals`] picks those that the confinement has caused, and [`LastRefusal`] reports the path to
+//! the user. Containers are not confined: their writable [layer](super::compose::layer) is watched instead.
 
 mod kernel;
 mod landlock;
-pub mod launch;
 mod mail;
-mod policy;
 mod refusals;
 
 use std::fs;
@@ -21,21 +24,23 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::accounts::User;
-use super::places::is_of_the_system;
+use super::places::{DIRECTORIES_OF_THE_MACHINE, Place, is_system_directory};
+use super::settings::{Settings, Workload};
+use ::{kernel, landlock, mail};
 
+pub use self::landlock::Launch;
 pub(crate) use self::landlock::{RuleTargets, confine_thread};
 pub(crate) use kernel::IGNORED_ANCESTOR;
 pub use mail::mailboxes_of;
-pub use policy::Confinement;
 pub(crate) use refusals::Refusals;
 
 /// A refused write is reported for this long, so that an alert fires.
 const REPORT_TIME: Duration = Duration::from_mins(20);
 
-/// The paths at and below which an instance can write.
+/// The paths at and below which an application can write.
 #[derive(Debug, Clone, Default)]
 pub struct Writable {
-    /// The application's directory, and the usual paths of its places.
+    /// The application's directory on the mount, and the paths at which its replicated directories are bind-mounted.
     pub replicated: Vec<PathBuf>,
     /// The values of `--local`.
     pub local: Vec<PathBuf>,
@@ -48,13 +53,13 @@ impl Writable {
         self.replicated.iter().chain(&self.local).chain(&self.common)
     }
 
-    /// It goes by the names alone, and asks no disk.
+    /// Whether the path is at or below a writable one. It goes by the names alone, and asks no disk.
     pub fn includes(&self, path: &Path) -> bool {
         self.all().any(|writable| path.starts_with(writable))
     }
 
-    /// Creates the local directories and the cache that this machine lacks, because the instance could not. A name with
-    /// an extension is taken for that of a file. Blocks.
+    /// Creates the local directories and the user's cache that this machine lacks, because the confined application
+    /// could not. A name with an extension is taken for that of a file, and is skipped. This call blocks.
     pub fn create_missing(&self, user: Option<&User>) -> io::Result<()> {
         let has_home = |user: &&User| {
             user.home
@@ -80,16 +85,18 @@ impl Writable {
     }
 }
 
-/// What to give to `--replicate` or `--local` for a file. Programs also create files beside theirs.
+/// The path that the user should give to `--replicate` or `--local` for a file. That is its directory, because programs
+/// also create files beside theirs, unless that directory belongs to the system.
 pub fn directory_to_choose(file: &Path) -> &Path {
-    file.parent().filter(|parent| !is_of_the_system(parent)).unwrap_or(file)
+    file.parent().filter(|parent| !is_system_directory(parent)).unwrap_or(file)
 }
 
-/// The last refused write of one instance, as it is reported.
+/// The message about the last refused write of one run of the application, with its time. Clones of this share it.
 #[derive(Clone, Default)]
 pub struct LastRefusal(watch::Sender<Option<(String, Instant)>>);
 
 impl LastRefusal {
+    /// Stores a refusal, and logs it unless it repeats the recent one.
     pub fn set(&self, refusal: String) {
         if self.recent().as_ref() != Some(&refusal) {
             tracing::warn!("a write of the application has failed: {refusal}");
@@ -97,6 +104,7 @@ impl LastRefusal {
         self.0.send_replace(Some((refusal, Instant::now())));
     }
 
+    /// The last refusal, unless that is older than [`REPORT_TIME`].
     pub fn recent(&self) -> Option<String> {
         self.0
             .borrow()
@@ -113,7 +121,7 @@ impl LastRefusal {
         }
     }
 
-    /// Calls `on_refusal` after each one.
+    /// Calls `on_refusal` after each refusal, for ever.
     pub async fn follow(&self, mut on_refusal: impl FnMut()) -> std::convert::Infallible {
         let mut refusals = self.0.subscribe();
         loop {
@@ -121,6 +129,82 @@ impl LastRefusal {
             let _ = refusals.changed().await;
             on_refusal();
         }
+    }
+}
+
+/// Whether an application is confined, and to which paths.
+#[derive(Debug, Clone, Default)]
+pub enum Confinement {
+    /// It is a Compose project, or the user has given `--local /`.
+    #[default]
+    Unwanted,
+    /// It is a command, and the kernel cannot confine it.
+    Unavailable,
+    /// It can write only to these paths.
+    To(Writable),
+}
+
+impl Confinement {
+    /// The confinement of systemd units. `places` are the application's replicated directories, and `user` is the one
+    /// that the main service runs as. This call blocks.
+    pub fn of_units(settings: &Settings, places: &[Place], user: Option<&User>) -> Self {
+        if settings.choices.is_local(Path::new("/")) {
+            return Self::Unwanted;
+        }
+        let originals = places.iter().filter_map(|place| place.original.clone());
+        let of_machine = DIRECTORIES_OF_THE_MACHINE.iter().map(PathBuf::from);
+        let service = match &settings.workload {
+            Workload::Units { units, .. } => units.main.stem(),
+            _ => "",
+        };
+        Self::To(Writable {
+            replicated: originals.chain([settings.data()]).collect(),
+            local: settings.choices.local.clone(),
+            common: of_machine
+                .chain([settings.mount.clone()])
+                .chain(user.and_then(User::cache))
+                .chain(mail::directories_for(service))
+                .chain(settings.mode.adopted().into_iter().flat_map(|it| it.watched.clone()))
+                .collect(),
+        })
+    }
+
+    /// The confinement of a command. That inherits the guard's variables, so it can also write to the temporary and
+    /// cache directories that those name. This call blocks.
+    pub fn of_command(settings: &Settings, places: &[Place], user: Option<&User>) -> Self {
+        match Self::of_units(settings, places, user) {
+            Self::To(_) if !landlock::is_available() => Self::Unavailable,
+            Self::To(mut writable) => {
+                let named = ["TMPDIR", "XDG_CACHE_HOME"].into_iter().filter_map(std::env::var_os);
+                writable.common.extend(named.map(PathBuf::from).filter(|path| path.is_absolute()));
+                Self::To(writable)
+            }
+            other => other,
+        }
+    }
+
+    /// The writable paths. Returns `None` if the application is not confined.
+    pub fn writable(&self) -> Option<&Writable> {
+        if let Self::To(writable) = self { Some(writable) } else { None }
+    }
+
+    /// A note for the user if this machine cannot find out which writes it refuses.
+    pub fn note(&self) -> Option<String> {
+        self.writable().and_then(|_| kernel::check().err()).map(|why| Self::unnamed(&why))
+    }
+
+    /// The text of that note, for this reason.
+    pub(crate) fn unnamed(why: &std::io::Error) -> String {
+        format!("only its own errors will name a write that is refused, because {why}")
+    }
+
+    /// A warning for the user if the application can write anywhere, although nobody has asked for that.
+    pub fn gap(&self) -> Option<String> {
+        matches!(self, Self::Unavailable).then(|| {
+            "nothing keeps it from writing outside its directory, because this kernel lacks Landlock; \
+             use Linux 5.19 or later with Landlock, or accept that with --local /"
+                .to_owned()
+        })
     }
 }
 

@@ -1,4 +1,9 @@
-//! Tells which of an instance's failed writes its confinement has refused. That asks the disks, so it has a thread.
+//! Finds the writes that an application's *confinement* has refused, so that the user learns which path to allow.
+//!
+//! The confinement lets a command or a service write only to some paths, because all else would be lost in a failover.
+//! A BPF program reports each write that has failed with a matching error ([`FailedWrites`]). Many of those would have
+//! failed anyway, for example for lack of permission. [`Refusals`], which the application's watchdog process runs,
+//! sorts those out, and passes on each [`RefusedWrite`]. That asks the disks, so it has a thread of its own.
 
 use std::collections::HashSet;
 use std::io;
@@ -19,22 +24,24 @@ use super::directory_to_choose;
 use super::kernel::{Callers, Change, FailedWrite, FailedWrites};
 use crate::systemd::Units;
 
-/// A write is not judged again within this time, unless there have been more than `REMEMBERED_MAX` others.
+/// The same write is not classified again within this time, unless there have been more than `REMEMBERED_MAX` others.
 const MEMORY_TIME: Duration = Duration::from_mins(1);
 const REMEMBERED_MAX: usize = 4096;
 
-/// How long the end of an instance waits for the verdicts on its last writes.
+/// After the application has ended, its last failed writes get this long to be classified.
 const SETTLE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A write that the confinement has refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RefusedWrite {
+    /// The real path that the application has tried to change.
     path: PathBuf,
-    /// What would have to be writable.
+    /// The path that the user would have to make writable.
     directory: PathBuf,
 }
 
-/// Whether the permissions or a read-only disk keep a user from changing a file or a directory. In doubt, they do not.
+/// Whether the permissions or a read-only disk keep a user from changing a file or a directory. In doubt, it returns
+/// false.
 fn is_closed_to(path: &Path, uid: u32) -> bool {
     let is_read_only = statvfs(path).is_ok_and(|it| it.f_flag.contains(StatVfsMountFlags::RDONLY));
     // The bits of the group also limit what an ACL allows.
@@ -43,9 +50,11 @@ fn is_closed_to(path: &Path, uid: u32) -> bool {
 }
 
 impl RefusedWrite {
-    /// Returns `None` if the path is `writable`, or if the write would have failed anyway. Blocks.
-    fn of(write: &FailedWrite, writable: &[PathBuf]) -> Option<Self> {
+    /// Decides whether the confinement has caused a failed write. Returns `None` if the path is `writable`, or if the
+    /// write would have failed anyway. This call blocks.
+    fn from_failed(write: &FailedWrite, writable: &[PathBuf]) -> Option<Self> {
         let FailedWrite { path, change, uid, .. } = write;
+        // The path with the links above it resolved, but not one that it is itself.
         let entry = || Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?));
         let path = match (path.canonicalize(), change) {
             (Ok(_), Change::MakeDirectory) | (Err(_), Change::Write) => return None,
@@ -77,26 +86,29 @@ impl std::fmt::Display for RefusedWrite {
     }
 }
 
-/// Python does without its compiled modules if it cannot store them (PEP 3147). The links in `/proc` and `/dev` mean
-/// something else in this process.
+/// Whether a failed write to this path is never reported. Python does without its compiled modules if it cannot store
+/// them (PEP 3147), and the links in `/proc` and `/dev` mean something else in this process.
 fn is_ignored(path: &Path) -> bool {
     path.iter().any(|name| name == "__pycache__")
         || path.starts_with("/proc")
         || path.starts_with("/dev")
 }
 
-struct Judge {
+/// Takes the failed writes from the kernel, and reports those that the confinement has refused.
+struct Classifier {
     failed: FailedWrites,
-    /// It is `None` for a command.
+    /// The application's systemd units. It is `None` for a command.
     units: Option<Units>,
     writable: Vec<PathBuf>,
+    /// The writes that have been classified since `remembered_since`.
     remembered: HashSet<FailedWrite>,
     remembered_since: Instant,
-    tell: Box<dyn Fn(RefusedWrite) + Send>,
+    on_refusal: Box<dyn Fn(RefusedWrite) + Send>,
 }
 
-impl Judge {
-    fn judge_all(&mut self) {
+impl Classifier {
+    /// Handles all failed writes that are waiting.
+    fn classify_all(&mut self) {
         while let Some(write) = self.failed.take() {
             if self.remembered_since.elapsed() > MEMORY_TIME
                 || self.remembered.len() > REMEMBERED_MAX
@@ -105,57 +117,63 @@ impl Judge {
                 self.remembered_since = Instant::now();
             }
             if !is_ignored(&write.path) && self.remembered.insert(write.clone()) {
-                self.verdict(&write).into_iter().for_each(&self.tell);
+                self.classify(&write).into_iter().for_each(&self.on_refusal);
             }
         }
     }
 
-    fn verdict(&self, write: &FailedWrite) -> Option<RefusedWrite> {
-        let Some(units) = &self.units else { return RefusedWrite::of(write, &self.writable) };
+    /// Returns `None` unless the write is the application's, and only the confinement has stopped it. For units, the
+    /// kernel reports the writes of all control groups.
+    fn classify(&self, write: &FailedWrite) -> Option<RefusedWrite> {
+        let Some(units) = &self.units else {
+            return RefusedWrite::from_failed(write, &self.writable);
+        };
         let unit = units.all().find(|unit| unit.has_control_group(&write.control_group))?;
-        RefusedWrite::of(write, &self.writable).filter(|it| !unit.closes_by_itself(&it.path))
+        RefusedWrite::from_failed(write, &self.writable)
+            .filter(|it| !unit.closes_by_itself(&it.path))
     }
 }
 
-/// Watches the writes of one instance until this process ends.
-pub struct Refusals(Arc<Mutex<Judge>>);
+/// Watches the writes of one application until this process ends.
+pub struct Refusals(Arc<Mutex<Classifier>>);
 
 impl Refusals {
-    /// Without `units`, the instance is the descendants of this process. Blocks.
+    /// Starts the thread that calls `on_refusal` for each refused write. Without `units`, the application is the
+    /// descendants of this process. This call blocks.
     pub fn watch(
         units: Option<&Units>,
         writable: &[PathBuf],
-        tell: impl Fn(RefusedWrite) + Send + 'static,
+        on_refusal: impl Fn(RefusedWrite) + Send + 'static,
     ) -> io::Result<Self> {
         let callers = if units.is_some() { Callers::ControlGroups } else { Callers::Descendants };
         let failed = FailedWrites::watch(callers)?;
         let readable = failed.as_fd().try_clone_to_owned()?;
-        let judge = Arc::new(Mutex::new(Judge {
+        let classifier = Arc::new(Mutex::new(Classifier {
             failed,
             units: units.cloned(),
             writable: writable.to_vec(),
             remembered: HashSet::new(),
             remembered_since: Instant::now(),
-            tell: Box::new(tell),
+            on_refusal: Box::new(on_refusal),
         }));
-        let of_thread = Arc::clone(&judge);
+        let of_thread = Arc::clone(&classifier);
         thread::Builder::new().spawn(move || {
             loop {
                 // It fails if a signal interrupts it.
                 let _ = poll(&mut [PollFd::new(&readable, PollFlags::IN)], None);
-                of_thread.lock().judge_all();
+                of_thread.lock().classify_all();
             }
         })?;
-        Ok(Self(judge))
+        Ok(Self(classifier))
     }
 
-    /// Returns when the writes that have been refused so far have been told.
+    /// Returns when the writes that have been refused so far have been reported, or after [`SETTLE_TIMEOUT`].
     pub async fn settle(&self) {
         let (confirm, confirmed) = oneshot::channel();
-        let judge = Arc::clone(&self.0);
+        let classifier = Arc::clone(&self.0);
         // A disk may be stuck, so neither this function nor the end of the process waits for the thread.
         let _ = thread::Builder::new().spawn(move || {
-            judge.lock().judge_all();
+            classifier.lock().classify_all();
             confirm.send(())
         });
         let _ = timeout(SETTLE_TIMEOUT, confirmed).await;
@@ -171,7 +189,7 @@ mod tests {
 
     fn advice(top: &Path, path: &str, change: Change, uid: u32) -> Option<PathBuf> {
         let write = FailedWrite { path: top.join(path), change, uid, control_group: "".into() };
-        RefusedWrite::of(&write, &[top.join("data")]).map(|it| it.directory)
+        RefusedWrite::from_failed(&write, &[top.join("data")]).map(|it| it.directory)
     }
 
     #[test]

@@ -1,11 +1,11 @@
-//! Runs the commands of `litefs-py app exec` inside an instance.
+//! Runs the commands of `litefs-py app exec` inside a running application, as `docker exec` does for a container.
 //!
-//! The instance's watchdog listens on a socket, and starts a process for each connection. That [`session`] exchanges
-//! [`frame`]s with the client. It has Docker run the command, or gives it the [`likeness`] of the main process. So a command
-//! ends with its instance, like any of that one's processes.
+//! The application's *watchdog*, the process that has started it, listens on a Unix socket, and starts a [`session`]
+//! process for each connection. That exchanges [`Frame`]s with the client. It lets Docker run the command, or gives it
+//! the [`process_context`] of the application's main process. So a command ends with the application, like any of that
+//! one's own processes.
 
-mod frame;
-mod likeness;
+mod process_context;
 mod session;
 
 use std::convert::Infallible;
@@ -13,24 +13,26 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixListener;
 use tokio::process::Command;
 use tokio::time::sleep;
 
-use crate::clock::CHECK_INTERVAL;
-use crate::running::Running;
-use crate::tool::OWN_PROGRAM;
+use super::clock::CHECK_INTERVAL;
+use super::running::Running;
+use super::tool::OWN_PROGRAM;
 use litefs_py_base::ShortPath;
 
-pub use frame::{ExecRequest, Frame, PIECE_BYTES};
 pub use session::run as run_session;
 
-/// The socket's directory has to be private. The socket of an earlier instance is replaced.
+/// Opens the socket, and replaces that of an earlier watchdog. The socket's directory has to be private.
 pub(crate) fn listen(path: &Path) -> io::Result<UnixListener> {
     crate::tree::unless_removed(std::fs::remove_file(path))?;
     UnixListener::bind(ShortPath::of(path)?.as_path())
 }
 
+/// Accepts one connection, and starts a session with that as its standard input.
 async fn start_session(listener: &UnixListener, running: impl Fn() -> Running) -> io::Result<()> {
     let connection = OwnedFd::from(listener.accept().await?.0.into_std()?);
     let mut session = Command::new(OWN_PROGRAM);
@@ -38,15 +40,85 @@ async fn start_session(listener: &UnixListener, running: impl Fn() -> Running) -
     session.stdin(connection).spawn().map(drop)
 }
 
+/// Starts a session for each connection, for ever. `running` describes the application at that moment.
 pub(crate) async fn serve(
     listener: Option<UnixListener>,
     running: impl Fn() -> Running,
 ) -> Infallible {
     let Some(listener) = listener else { match std::future::pending::<Infallible>().await {} };
     loop {
-        // The client sees its connection end.
+        // After a failure, the client sees its connection end.
         if start_session(&listener, &running).await.is_err() {
             sleep(CHECK_INTERVAL).await;
         }
+    }
+}
+
+/// How much of a stream is read at a time.
+pub const PIECE_BYTES: usize = 64 << 10;
+
+/// The limit on the content of a frame. It is above the kernel's usual limit on a command line.
+const CONTENT_BYTES_MAX: u32 = 16 << 20;
+
+/// What the client wants to run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExecRequest {
+    /// The program and its arguments.
+    pub command: Vec<String>,
+    /// The service of a Compose project.
+    pub service: Option<String>,
+}
+
+/// One message between the client and its session. It is sent as a kind (1 byte), a length (4 bytes, big-endian), and
+/// the content.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Frame {
+    /// The client's first frame.
+    Request(ExecRequest),
+    /// The session is ready for the next input. So no input waits in the connection, where it would hide the client's
+    /// end.
+    WantsInput,
+    /// A piece of the standard input. An empty one ends the input.
+    Input(Vec<u8>),
+    /// A piece of the standard output.
+    Output(Vec<u8>),
+    /// A piece of the standard error.
+    Errors(Vec<u8>),
+    /// The session's last frame, with the exit code as a shell reports it.
+    Exit(u8),
+}
+
+impl Frame {
+    pub async fn write(&self, to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+        let (kind, content): (u8, &[u8]) = match self {
+            Self::Request(request) => (0, &serde_json::to_vec(request)?),
+            Self::WantsInput => (1, &[]),
+            Self::Input(bytes) => (2, bytes),
+            Self::Output(bytes) => (3, bytes),
+            Self::Errors(bytes) => (4, bytes),
+            Self::Exit(code) => (5, &[*code]),
+        };
+        let len = u32::try_from(content.len()).map_err(io::Error::other)?;
+        to.write_all(&[&[kind][..], &len.to_be_bytes(), content].concat()).await?;
+        to.flush().await
+    }
+
+    pub async fn read(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Self> {
+        let kind = from.read_u8().await?;
+        let len = from.read_u32().await?;
+        if len > CONTENT_BYTES_MAX {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        let mut content = vec![0; len as usize];
+        from.read_exact(&mut content).await?;
+        Ok(match (kind, &content[..]) {
+            (0, _) => Self::Request(serde_json::from_slice(&content)?),
+            (1, []) => Self::WantsInput,
+            (2, _) => Self::Input(content),
+            (3, _) => Self::Output(content),
+            (4, _) => Self::Errors(content),
+            (5, [code]) => Self::Exit(*code),
+            _ => return Err(io::ErrorKind::InvalidData.into()),
+        })
     }
 }

@@ -1,4 +1,9 @@
-//! Runs one command, and passes on its streams and its exit code. The standard input of this process is the connection.
+//! The process that serves one `litefs-py app exec`: it runs the command inside the application, and relays its streams
+//! and its exit code.
+//!
+//! The application's watchdog starts this process (`litefs-py run-exec`) for each connection, with that connection as
+//! its standard input. The client sends a [`Frame::Request`], and then input whenever the session asks for it. The
+//! session sends the output, and finally [`Frame::Exit`]. If the client goes away first, the command is stopped.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -14,8 +19,8 @@ use tokio::process::{Child, ChildStdin};
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::frame::{ExecRequest, Frame, PIECE_BYTES};
-use super::likeness::Likeness;
+use super::process_context::ProcessContext;
+use super::{ExecRequest, Frame, PIECE_BYTES};
 use crate::clock::CHECK_INTERVAL;
 use crate::confinement::{IGNORED_ANCESTOR, confine_thread};
 use crate::error::GuardError;
@@ -24,17 +29,20 @@ use crate::running::{Running, container_of};
 use crate::signals::Signals;
 use crate::tool;
 
-/// The processes of one command have a random value in this variable. Docker passes no signal on to them.
+/// The processes of one command have a random value in this variable, by which they are found for a stop. Docker passes
+/// no signal on to them.
 const MARKER_VARIABLE: &str = "LITEFS_PY_EXEC";
 
 /// A command whose client is gone gets SIGTERM, and SIGKILL after this time.
 const STOP_TIME: Duration = Duration::from_secs(10);
 
-/// The exit codes of a shell for a command that it cannot run, that it cannot find, and that a signal has ended.
+/// The exit codes of a shell for a command that it cannot run or cannot find, and what it adds to the number of a fatal
+/// signal.
 const CANNOT_RUN: u8 = 126;
 const NOT_FOUND: u8 = 127;
 const SIGNALLED: i32 = 128;
 
+/// The sending half of the connection to the client. The lock keeps concurrent frames whole.
 struct Client(Mutex<OwnedWriteHalf>);
 
 impl Client {
@@ -42,11 +50,13 @@ impl Client {
         frame.write(&mut *self.0.lock().await).await
     }
 
+    /// Tells the client why its command was not run, with an exit code.
     async fn refuse(&self, why: &str, code: u8) -> io::Result<()> {
         self.send(Frame::Errors(format!("litefs-py: {why}\n").into_bytes())).await?;
         self.send(Frame::Exit(code)).await
     }
 
+    /// Sends an output stream of the command to the client, in frames of one kind, until it ends.
     async fn pass_on(
         &self,
         stream: Option<impl AsyncRead + Unpin>,
@@ -60,7 +70,8 @@ impl Client {
         Ok(())
     }
 
-    /// Returns when the input has ended, or the command has closed it.
+    /// Asks the client for one piece of input after the other, and writes each to the command. Returns `None` when the
+    /// input has ended, or the command has closed it.
     async fn feed(&self, mut pieces: mpsc::Receiver<Vec<u8>>, mut to: ChildStdin) -> Option<()> {
         loop {
             self.send(Frame::WantsInput).await.ok()?;
@@ -70,6 +81,8 @@ impl Client {
     }
 }
 
+/// Builds the command of a request: `docker exec` for a Compose project, and otherwise the program itself in the
+/// context of the application's main process.
 async fn prepare(
     running: &Running,
     request: &ExecRequest,
@@ -87,7 +100,8 @@ async fn prepare(
         return Ok(docker);
     }
     let cannot_look = GuardError::system("look at the application's main process");
-    let likeness = Likeness::of(running.main_process(service).await?).map_err(&cannot_look)?;
+    let context =
+        ProcessContext::from_pid(running.main_process(service).await?).map_err(&cannot_look)?;
     let mut command = tool::command(program);
     command.args(arguments);
     match running {
@@ -100,13 +114,14 @@ async fn prepare(
         }
         _ => {}
     }
-    likeness.apply(&mut command);
+    context.apply(&mut command);
     command.env(MARKER_VARIABLE, marker);
     Ok(command)
 }
 
-/// Returns the exit code, or `None` if the client is gone.
-async fn attend(child: &mut Child, from: &mut OwnedReadHalf, client: &Client) -> Option<u8> {
+/// Relays the streams of the command until it has ended, and sends its exit code. Returns that, or `None` if the client
+/// is gone.
+async fn relay_streams(child: &mut Child, from: &mut OwnedReadHalf, client: &Client) -> Option<u8> {
     let (stdin, stdout, stderr) = (child.stdin.take()?, child.stdout.take(), child.stderr.take());
     let (pass_on, pieces) = mpsc::channel(1);
     let until_gone = async {
@@ -135,15 +150,16 @@ async fn attend(child: &mut Child, from: &mut OwnedReadHalf, client: &Client) ->
     }
 }
 
-/// Docker may not have started the command yet, so this goes on until its client has ended too.
+/// Stops all processes with the marker. Docker may not have started the command yet, so this goes on until `child`,
+/// which may be `docker exec`, has ended too.
 async fn stop(child: &mut Child, marker: &str) {
     let signal = |signal| signal_marked(MARKER_VARIABLE, marker, signal);
     let began = Instant::now();
-    let mut is_told = false;
+    let mut has_sent_term = false;
     while began.elapsed() < STOP_TIME {
         // A stopped process needs SIGCONT to act on SIGTERM, and it does nothing to the others.
-        let is_left = signal(if is_told { Signal::CONT } else { Signal::TERM });
-        is_told |= is_left;
+        let is_left = signal(if has_sent_term { Signal::CONT } else { Signal::TERM });
+        has_sent_term |= is_left;
         if !is_left && !matches!(child.try_wait(), Ok(None)) {
             return;
         }
@@ -154,10 +170,13 @@ async fn stop(child: &mut Child, marker: &str) {
     let _ = child.start_kill();
 }
 
+/// The main function of a session, for this running application.
 pub async fn run(running: &Running) -> io::Result<()> {
-    // At the end of the instance, the command gets the signal, and its last output is still passed on.
+    // When the application is stopped, the command gets the signal too. This process ignores it, to pass on the last
+    // output.
     let _ignored = Signals::new()?;
-    // Whoever runs a command sees its errors, which say nothing about the application.
+    // With this name, the guard does not report the command's refused writes. Whoever runs a command sees its errors,
+    // which say nothing about the application.
     rustix::thread::set_name(IGNORED_ANCESTOR)?;
     let connection =
         std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
@@ -171,6 +190,7 @@ pub async fn run(running: &Running) -> io::Result<()> {
     Ok(())
 }
 
+/// Reads the request, and runs its command to the end.
 async fn serve(running: &Running, from: &mut OwnedReadHalf, client: &Client) -> io::Result<()> {
     let Frame::Request(request) = Frame::read(from).await? else {
         return Err(io::ErrorKind::InvalidData.into());
@@ -189,7 +209,7 @@ async fn serve(running: &Running, from: &mut OwnedReadHalf, client: &Client) -> 
             return client.refuse(&format!("cannot run {program}: {error}"), code).await;
         }
     };
-    if attend(&mut child, from, client).await.is_none() {
+    if relay_streams(&mut child, from, client).await.is_none() {
         stop(&mut child, &marker).await;
     }
     Ok(())

@@ -1,4 +1,6 @@
-//! Control groups, by which a rule of the firewall tells whose socket a packet belongs to (`cgroups(7)`). All calls block.
+//! Finds the control groups by which a rule of the firewall tells whose socket a packet belongs to (`cgroups(7)`). So
+//! the guard and the application can still connect while the ports are closed to all others. All functions here block
+//! the calling thread.
 
 use std::fs;
 use std::io;
@@ -22,7 +24,8 @@ pub struct ControlGroup {
     pub path: String,
     /// Its depth in the hierarchy.
     pub level: usize,
-    /// A rule holds this number, which is another one if the group is made again.
+    /// The kernel's number of the group. A loaded rule holds this number, which is another one if the group is made
+    /// again.
     pub id: u64,
 }
 
@@ -32,13 +35,14 @@ fn hierarchy() -> PathBuf {
     if beside.join("cgroup.procs").exists() { beside } else { ROOT.into() }
 }
 
+/// The path of a process's group in the hierarchy of version 2.
 fn group_of(pid: u32) -> Option<String> {
     let groups = Process::new(pid.cast_signed()).ok()?.cgroups().ok()?;
     groups.into_iter().find(|group| group.hierarchy == 0).map(|group| group.pathname)
 }
 
 impl ControlGroup {
-    /// Returns `None` for a missing group, and for the top one, which has all processes.
+    /// Looks up a group by its path. Returns `None` for a missing group, and for the top one, which has all processes.
     pub fn named(name: &str) -> Option<Self> {
         let within = Path::new(name.trim_start_matches('/'));
         let directory = hierarchy().join(within);
@@ -63,6 +67,8 @@ pub struct OwnGroup {
 }
 
 impl OwnGroup {
+    /// Returns the group of the guard's service. A guard that is no service makes a group, and moves there with its
+    /// descendants.
     pub fn enter() -> io::Result<Self> {
         let unknown = || io::Error::other("the guard is in no control group of version 2");
         let present = group_of(std::process::id()).ok_or_else(unknown)?;

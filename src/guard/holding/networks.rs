@@ -1,4 +1,8 @@
-//! The networks of a Compose project, on which a proxy or the machine itself can reach a container by its address.
+//! Finds the addresses of a Compose project's containers, for the firewall that keeps clients from a new release.
+//!
+//! Closing the published ports is not enough, because a proxy or the machine itself can reach a container by its
+//! address in a Docker network. The firewall has to block those connections, but not the project's internal ones, nor
+//! those to other containers in a shared network. [`Addresses`] tells these apart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -16,12 +20,13 @@ use litefs_py_mesh::http::percent_encode_path;
 /// project's, unless it is known to be another container's.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Addresses {
+    /// The subnets of all the project's networks.
     pub subnets: BTreeSet<String>,
-    /// The gateways, and the containers of others.
+    /// The gateways, and the containers of other projects.
     pub others: BTreeSet<String>,
     /// The project's containers, and the subnets that it has for itself.
     pub own: BTreeSet<String>,
-    /// Containers of others can be in one of these networks.
+    /// Containers of other projects can be in one of these networks.
     pub is_shared: bool,
     /// One of the networks does not exist yet.
     pub lacks_network: bool,
@@ -34,16 +39,18 @@ struct Network {
     driver: String,
     #[serde(rename = "IPAM")]
     ipam: Ipam,
-    /// By their ids.
+    /// The attached containers, by their ids.
     containers: Option<BTreeMap<String, Member>>,
 }
 
+/// The address management of a network.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct Ipam {
     config: Option<Vec<Pool>>,
 }
 
+/// One subnet of a network.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct Pool {
@@ -51,6 +58,7 @@ struct Pool {
     gateway: String,
 }
 
+/// The addresses of an attached container, each with its prefix length, or empty.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Member {
@@ -62,7 +70,7 @@ struct Member {
 
 const NO_BRIDGE: &str = "it is in a network whose packets do not pass the machine's firewall";
 
-/// Why a firewall on the machine cannot cover this project.
+/// Why a firewall on the machine cannot cover this project. Returns `None` if it can.
 pub fn obstacle(config: &Config) -> Option<&'static str> {
     let services = || config.services.values();
     let joins_other = |mode: &String| mode.starts_with("container:");
@@ -83,7 +91,8 @@ fn address_in(text: &str) -> Option<String> {
 }
 
 impl Addresses {
-    pub async fn of(project: &Project, config: &Config) -> io::Result<Self> {
+    /// Asks Docker about the project's networks and containers. Fails for a network that is no bridge.
+    pub async fn for_project(project: &Project, config: &Config) -> io::Result<Self> {
         let mut names: BTreeMap<_, _> =
             config.named_networks().map(|(name, it)| (name.as_str(), it.external)).collect();
         if config.services.values().any(|it| it.network_mode.as_deref() == Some("bridge")) {
@@ -97,7 +106,7 @@ impl Addresses {
             all.lacks_network |= found.is_none();
             networks.extend(found.map(|network| (network, is_external)));
         }
-        // This comes second, so that it knows each container of the project that a network has listed.
+        // The containers are listed after the networks, so that each one of the project that a network names is known.
         let started = project.started().await.map_err(io::Error::other)?;
         let is_own = |id: &String| started.0.iter().any(|container| container.id == *id);
         for (network, is_external) in networks {
@@ -114,7 +123,10 @@ impl Addresses {
                 }
                 all.subnets.insert(subnet);
             }
-            for (id, Member { ipv4, ipv6 }) in members.iter().filter(|_| is_shared) {
+            if !is_shared {
+                continue;
+            }
+            for (id, Member { ipv4, ipv6 }) in &members {
                 let set = if is_own(id) { &mut all.own } else { &mut all.others };
                 set.extend([ipv4, ipv6].into_iter().filter_map(|it| address_in(it)));
             }

@@ -1,10 +1,14 @@
-//! The rules that close an instance's ports, as a script for `nft(8)`.
+//! Writes the script for `nft(8)` that closes an application's ports to all but itself and its *guard*, the process
+//! that supervises it.
 //!
-//! They drop the first packet of a connection, so a client repeats it until the ports open. They need no tracking of TCP
-//! connections, which would take those that are already open for new ones.
+//! That is needed while a new release is *on trial* (has not passed its first health check), and before a planned stop.
+//! The rules drop the first packet of a connection, so a client repeats it until the ports open. They need no tracking
+//! of TCP connections, which would take those that are already open for new ones. Programs are *admitted* by their
+//! control groups, and containers by their addresses.
 //!
-//! During a trial, further rules drop and count the first answer to each connection that the instance opens to anything
-//! but itself and a name server. They drop the answer and not the request, because `sendto(2)` would fail for a dropped request.
+//! During a trial, the application must not fetch work by itself either. So further rules drop and count the first
+//! *answer* to each connection that it opens to anything but itself and a name server. They drop the answer and not the
+//! request, because `sendto(2)` would fail for a dropped request.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -13,7 +17,9 @@ use super::control_groups::ControlGroup;
 use super::networks::Addresses;
 use crate::observation::{Port, Protocol, list};
 
+/// Matches the packet that opens a TCP connection.
 const FIRST_PACKET: &str = "tcp flags & (syn | ack) == syn";
+/// These match the answer that accepts a TCP connection, and any UDP packet, except from a name server.
 const FIRST_ANSWERS: [&str; 2] =
     ["tcp flags & (syn | ack) == syn | ack tcp sport != 53", "udp sport != 53"];
 
@@ -39,16 +45,19 @@ pub struct Rules {
     pub listen: Vec<SocketAddr>,
     /// The ports of the machine that are closed, whoever has them.
     pub ports: BTreeSet<Port>,
-    /// The groups of the guard and of the instance. Their programs are admitted, and all their ports are closed.
+    /// The control groups of the guard and of the application. Their programs are admitted, and all their ports are
+    /// closed.
     pub groups: Vec<ControlGroup>,
-    /// Docker's proxy may reach the containers, because the published ports in front of it are closed.
+    /// The control group of Docker. Its proxy may reach the containers, because the published ports in front of it are
+    /// closed.
     pub docker: Option<ControlGroup>,
+    /// The addresses in a Compose project's networks. They are empty for other applications.
     pub containers: Addresses,
     /// The UDP ports inside the containers.
     pub container_udp_ports: BTreeSet<u16>,
-    /// The answers to the instance's own connections are dropped too.
+    /// The answers to the application's own connections are dropped too.
     pub holds_answers: bool,
-    /// The highest index of an interface before the instance's start.
+    /// The highest index of an interface before the application's start. A bridge with a higher one may be the project's.
     pub last_interface: u32,
 }
 
@@ -62,15 +71,17 @@ pub fn removal(family: &str, table: &str) -> String {
     format!("table {family} {table}\ndelete table {family} {table}\n")
 }
 
+/// Matches the packets to an address.
 fn destination(ip: IpAddr) -> String {
     format!("{} daddr {ip}", if ip.is_ipv4() { "ip" } else { "ip6" })
 }
 
+/// Matches the packets whose local socket is in a control group.
 fn sockets_of(ControlGroup { path, level, .. }: &ControlGroup) -> String {
     format!("socket cgroupv2 level {level} \"{path}\"")
 }
 
-/// One rule for each family that has some of these addresses.
+/// One rule for each IP version that has some of these addresses. `direction` is `saddr` or `daddr`.
 fn for_addresses(direction: &str, addresses: &BTreeSet<String>, verdict: &str) -> Vec<String> {
     let rule = |(family, is_ipv6): (&str, bool)| {
         let its = list(addresses.iter().filter(|it| it.contains(':') == is_ipv6));
@@ -83,27 +94,30 @@ fn chain(name: &str, rules: &[String]) -> String {
     format!("chain {name} {{\n{}\n}}\n", rules.join("\n"))
 }
 
+/// A base chain for the hook with this name.
 fn hook(name: &str, rules: &[String]) -> String {
     let head = format!("type filter hook {name} priority {PRIORITY}; policy accept;");
     chain(name, &[&[head], rules].concat())
 }
 
+/// A base chain for the answers at the hook with this name.
 fn answers_hook(name: &str, rules: &[String]) -> String {
     let head = format!("type filter hook {name} priority {ANSWERS_PRIORITY}; policy accept;");
     chain(&format!("answers_{name}"), &[&[head], rules].concat())
 }
 
-/// One rule for each kind of answer.
+/// One rule for each of the [`FIRST_ANSWERS`], which goes on with `rest`.
 fn for_answers(rest: &str) -> Vec<String> {
     FIRST_ANSWERS.iter().map(|answer| format!("{answer} {rest}")).collect()
 }
 
 impl Rules {
-    /// The families in which these rules have a table.
+    /// The families in which these rules have a table. A shared network also needs one for its bridge.
     pub fn families(&self) -> Families {
         if self.containers.is_shared { &["inet", "bridge"] } else { &["inet"] }
     }
 
+    /// The rules that accept connections to the guard's own ports.
     fn open_ports(&self) -> Vec<String> {
         let rule = |at: &SocketAddr| {
             let only = if at.ip().is_unspecified() { String::new() } else { destination(at.ip()) };
@@ -112,9 +126,11 @@ impl Rules {
         self.listen.iter().map(rule).collect()
     }
 
+    /// The rules that drop connections to the closed ports of the machine, after those of [`Self::open_ports`].
     fn closed_ports(&self) -> Vec<String> {
         let rule = |Port { number, protocol, ip }: &Port| {
-            // Any other address is that of the machine on which the port was seen.
+            // A port on an address other than localhost is closed on all local ones, because that address is of the
+            // machine on which the port was seen.
             let to = ip
                 .filter(IpAddr::is_loopback)
                 .map_or("fib daddr type local".to_owned(), destination);
@@ -133,7 +149,8 @@ impl Rules {
         udp.chain([FIRST_PACKET.to_owned()]).map(|it| format!("{it} jump containers")).collect()
     }
 
-    /// The chains for the answers to containers. `from_instance` accepts those of the instance's other parts.
+    /// The chains for the answers to containers. `from_instance` has the rules that accept answers from the
+    /// application's other parts, and `to_unknown` those for a destination outside the known subnets.
     fn answers_to_containers(&self, from_instance: Vec<String>, to_unknown: &[String]) -> String {
         let Addresses { subnets, others, own, .. } = &self.containers;
         let count = || "counter drop".to_owned();
@@ -156,7 +173,7 @@ impl Rules {
             + &answers_hook("forward", &for_answers("jump answers_to_containers"))
     }
 
-    /// The chains for the answers that the instance gets through the machine.
+    /// The chains for the answers that the application gets through the machine's IP stack.
     fn answers(&self) -> String {
         let mut from_instance = vec![format!("ct mark & {ADMITTED_MARK} != 0 accept")];
         from_instance.extend(self.ports.iter().map(|Port { number, protocol, .. }| {
@@ -188,6 +205,7 @@ impl Rules {
     /// The script that replaces the tables in one transaction.
     pub fn script(&self, table: &str) -> String {
         let Addresses { subnets, others, own, is_shared, .. } = &self.containers;
+        // New connections into the project's networks are dropped, unless they go to a container of somebody else.
         let containers = chain(
             "containers",
             &[for_addresses("daddr", others, "accept"), for_addresses("daddr", subnets, "drop")]
@@ -198,6 +216,8 @@ impl Rules {
         let mut output = Vec::new();
         let mut input = self.open_ports();
         input.push(format!("meta mark & {ADMITTED_MARK} != 0 accept"));
+        // What an admitted program sends to this machine is marked on the way out, and accepted by that mark on the way
+        // in.
         for sockets in self.groups.iter().map(sockets_of) {
             output.push(format!("oif lo {sockets} meta mark set meta mark | {ADMITTED_MARK}"));
             output.push(format!("{sockets} accept"));
@@ -211,6 +231,7 @@ impl Rules {
         let hooks =
             [hook("output", &output), hook("prerouting", &prerouting), hook("input", &input)]
                 .concat();
+        // The chain with the counter always exists, because the guard lists it to check that the table is still there.
         let if_held = |chains| if self.holds_answers { chains } else { chain(ANSWERS_CHAIN, &[]) };
         let answers = if_held(self.answers());
         let inet = format!(

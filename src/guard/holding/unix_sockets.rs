@@ -1,4 +1,9 @@
-//! Finds the Unix sockets through which an instance can get work. No firewall covers those. All calls block.
+//! Finds the Unix sockets through which an application can get work from other programs. All functions here block the
+//! calling thread.
+//!
+//! While a new release has not passed its first health check, a firewall keeps all clients from it, so that its data
+//! can be rolled back safely. No firewall covers Unix sockets. So the guard keeps looking for them during that time,
+//! and if it finds one, a failure no longer rolls the data back.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -19,7 +24,7 @@ use crate::systemd::PERMITS;
 use litefs_py_base::applications::EXEC_SOCKET;
 
 /// These sockets bring no work: those of the journal, the system bus, the lookup of names, the node and the guard.
-const OF_THE_MACHINE: [&str; 7] = [
+const SYSTEM_SOCKETS: [&str; 7] = [
     "/run/systemd",
     "/run/dbus",
     "/var/run/dbus",
@@ -29,7 +34,7 @@ const OF_THE_MACHINE: [&str; 7] = [
     PERMITS,
 ];
 
-/// A Unix socket on which the instance takes connections of other users.
+/// The path of a Unix socket on which the application listens, and to which other users may connect, if there is one.
 pub fn shared_socket(payload: &Payload) -> Option<PathBuf> {
     // The sockets of a container are in its own file system.
     if payload.project().is_some() {
@@ -68,7 +73,8 @@ fn name_of(address: SocketAddrAny) -> Option<PathBuf> {
     Some(OsStr::from_bytes(name).into())
 }
 
-/// The Unix socket of another program to which these processes have a connection, such as that of a queue.
+/// The name of another program's Unix socket to which these processes have a connection, such as that of a queue, if
+/// there is one.
 pub fn outside_socket(pids: &[u32]) -> Option<PathBuf> {
     let (mut listening, mut connected) = (BTreeSet::new(), BTreeSet::new());
     for socket in pids.iter().copied().filter_map(copy_sockets).flatten() {
@@ -76,7 +82,7 @@ pub fn outside_socket(pids: &[u32]) -> Option<PathBuf> {
             listening.extend(getsockname(&socket).ok().and_then(name_of));
         } else if socket_type(&socket) != Ok(SocketType::DGRAM)
             && let Some(name) = getpeername(&socket).ok().flatten().and_then(name_of)
-            && !OF_THE_MACHINE.iter().any(|directory| name.starts_with(directory))
+            && !SYSTEM_SOCKETS.iter().any(|directory| name.starts_with(directory))
         {
             connected.insert(name);
         }

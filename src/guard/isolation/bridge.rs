@@ -10,7 +10,7 @@ use rustix::thread::move_into_link_name_space;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::sleep;
 
-use super::origin::InnerPort;
+use super::InnerPort;
 use crate::address::add_to_loopback;
 use crate::blocking;
 use crate::running::Running;
@@ -20,19 +20,21 @@ use litefs_py_mesh::relay::{Side, relay};
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 const BACKLOG: u32 = 1024;
 
-/// For each family, where the clone listens, and where a client of another machine seems to come from (Rule 168).
+/// For each IP version, where the clone listens, and where a client of another machine seems to come from. That must
+/// not be localhost, which many programs trust.
 const FAMILIES: [(IpAddr, IpAddr); 2] = [
     (IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V4(DUMMY_IPV4)),
     (IpAddr::V6(Ipv6Addr::LOCALHOST), IpAddr::V6(DUMMY_IPV6)),
 ];
 
+/// One port of the machine that leads to a port inside a clone.
 pub struct Bridge {
     socket: TcpSocket,
     port: InnerPort,
 }
 
-/// A socket with this address in the network of a process.
-fn socket_beside(pid: u32, source: IpAddr) -> io::Result<TcpSocket> {
+/// A socket that is bound to `source` in the network namespace of a process.
+fn socket_in_network_of(pid: u32, source: IpAddr) -> io::Result<TcpSocket> {
     let network = format!("/proc/{pid}/ns/net");
     let make = || {
         if fs::read_link(&network)? != fs::read_link("/proc/thread-self/ns/net")? {
@@ -49,11 +51,12 @@ fn socket_beside(pid: u32, source: IpAddr) -> io::Result<TcpSocket> {
     made.map_err(|_| io::Error::other("a thread has failed"))?
 }
 
+/// Connects to a port of the clone in the name of `client`, over IPv4 or IPv6. Returns `None` if nothing listens there.
 async fn connect(running: &Running, port: &InnerPort, client: IpAddr) -> Option<TcpStream> {
     let pid = running.main_process(port.service.as_deref()).await.ok()?;
     for (localhost, stranger) in FAMILIES {
         let source = if client.is_loopback() { localhost } else { stranger };
-        if let Ok(socket) = blocking::run(move || socket_beside(pid, source)).await
+        if let Ok(socket) = blocking::run(move || socket_in_network_of(pid, source)).await
             && let Ok(stream) = socket.connect((localhost, port.number).into()).await
         {
             return Some(stream);
@@ -63,6 +66,7 @@ async fn connect(running: &Running, port: &InnerPort, client: IpAddr) -> Option<
 }
 
 impl Bridge {
+    /// Reserves the machine's port, without listening yet.
     pub fn bind(address: SocketAddr, port: InnerPort) -> io::Result<Self> {
         let socket = TcpSocket::new_v4()?;
         socket.set_reuseaddr(true)?;
@@ -70,7 +74,8 @@ impl Bridge {
         Ok(Self { socket, port })
     }
 
-    /// It listens only once the clone does, because the guard takes an open port for readiness.
+    /// Relays the connections for ever. It listens only once the clone does, because the guard takes an open port for
+    /// readiness.
     pub async fn serve(self, running: impl Fn() -> Running) -> io::Result<()> {
         let Self { socket, port } = self;
         while connect(&running(), &port, Ipv4Addr::LOCALHOST.into()).await.is_none() {

@@ -1,12 +1,19 @@
-//! Rule 165: keeps a clone away from all that its original has, although it runs with the same settings.
+//! Keeps a *clone* away from all that its original has. A clone (`litefs-py app clone`) is a copy of an application for
+//! tests, which runs beside the original with the same settings.
 //!
-//! Its definition names its [`Origin`]. A project's own file isolates it. A command or a service gets a network that has
-//! only itself, and a [`view`] of the files in which the original's paths lead to the clone's data. The watchdog sets that
-//! up for a command, and generated [`units`] for a service. All three see the machine's other files only in a [`sealed`]
-//! copy, so they reach no Unix socket. Clients get in over a [`bridge`].
+//! A clone's stored definition names its [`Origin`]. A cloned Compose project is isolated by its own Compose file. A
+//! command or a service gets a network that has only itself, and a [`view`] of the files in which the original's paths
+//! lead to the clone's data. For a command, the guard passes an [`Isolation`] to its watchdog process, which sets that
+//! up. A service gets generated [`units`]. All three kinds see the machine's other files only in a [`sealed`] copy, so
+//! they reach no Unix socket. Clients get in over a [`bridge`].
+//!
+//! # Rules
+//!
+//! - **A clone shares nothing with its original.** A clone has no address, port, name, network or writable path of its
+//!   original, and by default no connection outwards, not even by a Unix socket. Without this, a rehearsal changes
+//!   production's files, or mails its customers.
 
 mod bridge;
-mod origin;
 mod sealed;
 pub mod units;
 mod view;
@@ -15,38 +22,93 @@ use std::convert::Infallible;
 use std::fs;
 use std::io;
 use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::str::FromStr;
 
 use futures::future::join_all;
 use rustix::process::{getegid, geteuid};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 use serde::{Deserialize, Serialize};
 
-use crate::address::raise_loopback;
-use crate::running::Running;
-use crate::settings::{Settings, Workload};
+use super::address::raise_loopback;
+use super::running::Running;
+use super::settings::{Settings, Workload};
+use super::systemd::Unit;
 use bridge::Bridge;
-pub use origin::{InnerPort, Origin, Outbound};
-pub(crate) use sealed::SealedTree;
 use view::View;
+
+pub(crate) use sealed::SealedTree;
+
+/// The part of a definition that makes it a clone.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Origin {
+    /// The name of the original.
+    pub name: String,
+    /// The original's directory, relative to the mount.
+    pub directory: PathBuf,
+    /// The original's services, in the order of the clone's own.
+    pub units: Vec<Unit>,
+    /// Where each `--to` leads inside the clone.
+    pub ports: Vec<InnerPort>,
+    pub outbound: Outbound,
+}
+
+/// Whether a clone can open connections to anything but itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Outbound {
+    Blocked,
+    Allowed,
+}
+
+/// A TCP port in the clone's own network, written as `PORT` or `SERVICE:PORT`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct InnerPort {
+    /// The service of a Compose project. Other applications have none.
+    pub service: Option<String>,
+    pub number: u16,
+}
+
+impl FromStr for InnerPort {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (service, number) = text.rsplit_once(':').unwrap_or(("", text));
+        let number = number.parse().ok().filter(|number| *number != 0);
+        Ok(Self {
+            service: (!service.is_empty()).then(|| service.to_owned()),
+            number: number.ok_or("write it as 8080, or as web:8080 for a project")?,
+        })
+    }
+}
+
+impl std::fmt::Display for InnerPort {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.service.iter().try_for_each(|service| write!(f, "{service}:"))?;
+        write!(f, "{}", self.number)
+    }
+}
 
 /// What a guard tells its watchdog to do for a clone. The default does nothing.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Isolation {
     /// Each port of the machine, with the clone's port that it leads to.
     bridges: Vec<(SocketAddr, InnerPort)>,
-    /// What a command gets.
+    /// The view of the files that a cloned command gets, and whether it gets a network of its own. It is `None` for
+    /// other kinds.
     namespaces: Option<(View, Outbound)>,
 }
 
-/// The bridges of a watchdog that has entered the isolation.
+/// The ports that lead into a clone. They are bound before the watchdog enters the isolation.
 pub struct Bridges(Vec<Bridge>);
 
-/// Creates what the view of a clone needs on this machine. Blocks.
+/// Creates the mounts and directories that a clone needs before its start. It does nothing for other applications. This
+/// call blocks.
 pub fn prepare(settings: &Settings) -> io::Result<()> {
     // A project sees only what it binds, which may be on the mount.
     let hidden = matches!(settings.workload, Workload::Units { .. }).then_some(&*settings.mount);
-    SealedTree::of(settings).iter().try_for_each(|tree| tree.mount(hidden, &[]))?;
-    let Some((origin, view)) = settings.mode.origin().zip(View::of(settings)) else {
+    SealedTree::from_settings(settings).iter().try_for_each(|tree| tree.mount(hidden, &[]))?;
+    let Some((origin, view)) = settings.mode.origin().zip(View::from_settings(settings)) else {
         return Ok(());
     };
     view.prepare()?;
@@ -72,16 +134,21 @@ fn unshare(outbound: Outbound) -> io::Result<()> {
 }
 
 impl Isolation {
-    pub(crate) fn of(settings: &Settings) -> Option<Self> {
+    /// Returns `None` unless the application is a clone.
+    pub(crate) fn from_settings(settings: &Settings) -> Option<Self> {
         let origin = settings.mode.origin()?;
         let is_command = matches!(settings.workload, Workload::Command(_));
         Some(Self {
             bridges: settings.to.iter().copied().zip(origin.ports.iter().cloned()).collect(),
-            namespaces: View::of(settings).filter(|_| is_command).map(|it| (it, origin.outbound)),
+            namespaces: match View::from_settings(settings) {
+                Some(view) if is_command => Some((view, origin.outbound)),
+                _ => None,
+            },
         })
     }
 
-    /// The process must not have a second thread yet.
+    /// Binds the bridges' ports, and then moves this process into the namespaces of a cloned command. The process must
+    /// not have a second thread yet.
     pub(crate) fn enter(&self) -> io::Result<Bridges> {
         // A socket stays in the network in which it was made.
         let bind = |(address, port): &(SocketAddr, InnerPort)| Bridge::bind(*address, port.clone());
@@ -95,6 +162,7 @@ impl Isolation {
 }
 
 impl Bridges {
+    /// Relays the connections of all bridges for ever. `running` describes the clone's processes at each moment.
     pub(crate) async fn serve(self, running: impl Fn() -> Running) -> Infallible {
         // A bridge that fails leaves its port closed, which the health check reports.
         join_all(self.0.into_iter().map(|bridge| bridge.serve(&running))).await;

@@ -1,5 +1,9 @@
-//! The services of a clone: each has the section `[Service]` of one of the original's on this machine, in a sandbox
-//! (`systemd.exec(5)`). Timers and sockets are not cloned. All calls block.
+//! Generates the systemd units of a *clone*, a copy of an application for tests that runs beside its original.
+//!
+//! Each unit has the section `[Service]` of one of the original's services on this machine, without the settings that
+//! would reach the original's files. It runs in a sandbox (`systemd.exec(5)`) with a private network. Its root is a
+//! [`SealedTree`], a read-only copy of the machine's files in which no Unix socket works, and the binds of the [`View`]
+//! put the clone's own data on top. Timers and sockets are not cloned. All functions here block the calling thread.
 
 use std::fs;
 use std::io;
@@ -13,9 +17,10 @@ use crate::error::GuardError;
 use crate::settings::{Settings, Workload};
 use crate::systemd::{Unit, systemctl, word, words, write_unit_file};
 
+/// The directory of the generated units, which is emptied at a reboot.
 const UNITS: &str = "/run/systemd/system";
 
-/// These reach the machine's own files or names. systemd would also remove the original's runtime directory at a stop.
+/// The settings that a clone does not get, because they reach the machine's own files or names.
 const DROPPED: [&str; 12] = [
     "PIDFile",
     "Sockets",
@@ -31,7 +36,8 @@ const DROPPED: [&str; 12] = [
     "PrivateTmp",
 ];
 
-/// The settings for directories that systemd makes, which are dropped too, with their parents and their variables.
+/// The settings for directories that systemd makes, each with the parent directory and the variable that names them.
+/// They are dropped too, because systemd would make the original's, and remove its runtime directory at a stop.
 const DIRECTORIES: [(&str, &str, &str); 4] = [
     ("StateDirectory", "/var/lib", "STATE_DIRECTORY"),
     ("RuntimeDirectory", "/run", "RUNTIME_DIRECTORY"),
@@ -39,7 +45,8 @@ const DIRECTORIES: [(&str, &str, &str); 4] = [
     ("CacheDirectory", "/var/cache", "CACHE_DIRECTORY"),
 ];
 
-/// It keeps the instance of a template, which the unit's specifiers stand for.
+/// The name of the unit that clones `original`. It keeps the instance of a template, which the unit's specifiers stand
+/// for.
 pub fn name_of_clone(application: &str, original: &Unit) -> Unit {
     Unit(format!("litefs-py-clone-{application}-{}", original.0))
 }
@@ -60,7 +67,7 @@ pub fn check(original: &Unit) -> Result<(), GuardError> {
     Err(original.failure(why.to_owned()))
 }
 
-/// An entry of `BindPaths`, such as `-/srv/a:/a:rbind`, with its source in the sealed copy.
+/// Rewrites an entry of `BindPaths`, such as `-/srv/a:/a:rbind`, so that its source is in the sealed copy.
 fn sealed_bind(entry: &str, tree: &SealedTree) -> String {
     let (minus, entry) = entry.split_at(usize::from(entry.starts_with('-')));
     let mut parts = entry.splitn(3, ':');
@@ -76,7 +83,8 @@ fn sealed_bind(entry: &str, tree: &SealedTree) -> String {
     )
 }
 
-/// The settings in the output of `systemctl cat` that a clone keeps. That begins each file with its path in a comment.
+/// The settings in the output of `systemctl cat` that a clone keeps. That output begins each file with its path in a
+/// comment, by which the drop-ins of litefs-py itself are left out.
 fn kept_settings(printed: &str, tree: &SealedTree) -> String {
     let mut kept = String::new();
     let (mut is_of_guard, mut is_service) = (false, false);
@@ -86,10 +94,10 @@ fn kept_settings(printed: &str, tree: &SealedTree) -> String {
         } else if line.starts_with('[') {
             is_service = line == "[Service]";
         }
-        let Some((key, value)) = line.split_once('=').filter(|_| !line.starts_with(['#', ';']))
-        else {
+        if line.starts_with(['#', ';']) {
             continue;
-        };
+        }
+        let Some((key, value)) = line.split_once('=') else { continue };
         let (key, value) = (key.trim(), value.trim());
         let is_dropped = DROPPED.contains(&key) || DIRECTORIES.iter().any(|it| it.0 == key);
         if is_of_guard || !is_service || is_dropped {
@@ -111,7 +119,7 @@ fn kept_settings(printed: &str, tree: &SealedTree) -> String {
     kept
 }
 
-/// Each variable with the directories that it names.
+/// Each variable of [`DIRECTORIES`] that the original has, with the directories that it names.
 fn directories(original: &Unit) -> io::Result<Vec<(&'static str, Vec<PathBuf>)>> {
     let shown = original.show(&DIRECTORIES.map(|(setting, ..)| setting).join(","))?;
     let paths = |(setting, parent, variable): (&str, &str, &'static str)| {
@@ -122,6 +130,7 @@ fn directories(original: &Unit) -> io::Result<Vec<(&'static str, Vec<PathBuf>)>>
     Ok(DIRECTORIES.map(paths).into_iter().filter(|(_, paths)| !paths.is_empty()).collect())
 }
 
+/// The unit file that clones `original`. It shares the network of `main`, the clone's main unit.
 fn text_of(original: &Unit, main: &Unit, view: &View, tree: &SealedTree) -> io::Result<String> {
     let mut lines = vec![
         format!("[Unit]\nDescription=A clone of {}\nJoinsNamespaceOf={}\n", original.0, main.0),
@@ -151,7 +160,7 @@ fn text_of(original: &Unit, main: &Unit, view: &View, tree: &SealedTree) -> io::
 /// Writes the units of a cloned service. It does nothing for any other application.
 pub fn install(settings: &Settings) -> Result<(), GuardError> {
     let (Some(origin), Workload::Units { units, .. }, Some(view)) =
-        (settings.mode.origin(), &settings.workload, View::of(settings))
+        (settings.mode.origin(), &settings.workload, View::from_settings(settings))
     else {
         return Ok(());
     };
@@ -174,6 +183,7 @@ pub fn install(settings: &Settings) -> Result<(), GuardError> {
     Ok(())
 }
 
+/// Removes the unit files of a clone.
 pub fn uninstall(units: &[Unit]) {
     for unit in units {
         // It is missing if no guard has run since the boot.
@@ -181,7 +191,7 @@ pub fn uninstall(units: &[Unit]) {
     }
 }
 
-/// Makes the directories that systemd would make for the original, among the clone's own.
+/// Makes the directories that systemd would make for the original, inside the clone's private ones.
 pub(super) fn make_directories(original: &Unit, view: &View) -> io::Result<()> {
     let shown = original.show("User")?;
     let owner =

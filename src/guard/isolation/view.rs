@@ -1,6 +1,15 @@
-//! The files as a cloned command or service sees them. The mount has only its own data, under both names, and so have the
-//! original's usual paths. The directories for sockets, temporary files, logs and caches are its own too. All else is
-//! read-only, and unless the clone may connect outwards, it is a [sealed copy](super::sealed).
+//! The file system as a cloned command or service sees it.
+//!
+//! A *clone* is a copy of an application for tests, and runs beside its original with the same settings. So the paths
+//! in those settings have to lead to the clone's data. [`View`] is the list of bind mounts that does this:
+//!
+//! - The replicated mount has only the clone's directory, under its own name and under the original's.
+//! - Each path at which the original has replicated data shows the clone's.
+//! - The directories for sockets, temporary files, logs and caches are private to the clone.
+//!
+//! All else is read-only, and unless the clone may connect outwards, it is a [sealed copy](super::sealed), in which no
+//! Unix socket works. A command [enters](View::enter) the view in a mount namespace, and a service gets the binds in
+//! its unit file.
 
 use std::collections::BTreeMap;
 use std::env::set_current_dir;
@@ -19,7 +28,7 @@ use rustix::mount::{
 use rustix::process::pivot_root;
 use serde::{Deserialize, Serialize};
 
-use super::origin::Outbound;
+use super::Outbound;
 use super::sealed::{SealedTree, read_only_flags};
 use crate::places::Place;
 use crate::settings::{Settings, Workload};
@@ -29,26 +38,30 @@ use litefs_py_base::procfs::mounts;
 
 const RUN: &str = "/run";
 
-/// Each with the number of levels of directories that are made in it, because programs expect theirs to be there.
+/// The directories that are private to a clone. Each has the number of levels of the machine's subdirectories that are
+/// made in it, because programs expect theirs to be there.
 const PRIVATE: [(&str, usize); 6] =
     [(RUN, 2), ("/tmp", 0), ("/var/tmp", 0), ("/dev/shm", 0), ("/var/log", 2), ("/var/cache", 2)];
 
-const OF_THE_KERNEL: [&str; 3] = ["/dev", "/proc", "/sys"];
+/// The mounts below these stay writable.
+const KERNEL_DIRECTORIES: [&str; 3] = ["/dev", "/proc", "/sys"];
 
 /// What a service needs of the machine's `/run` and `/dev`. A missing one is skipped.
 const SHARED: [&str; 4] = [PERMITS, "/run/systemd/notify", "/run/systemd/journal", "/dev/pts"];
 
+/// The bind mounts of one clone.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct View {
-    /// The clone's own directories are below this one, at the paths that they replace.
+    /// The clone's private directories are below this one, at the paths that they replace.
     private: PathBuf,
-    /// What is shown at each path. A path comes before those below it.
+    /// The source that is shown at each path. A path comes before those below it.
     binds: BTreeMap<PathBuf, PathBuf>,
+    /// The mount point of the replicated file system.
     node_mount: PathBuf,
 }
 
-/// Makes empty directories with the owners and the modes of those at and below `original`.
-fn make_like(original: &Path, copy: &Path, levels: usize) -> io::Result<()> {
+/// Makes empty directories with the owners and the modes of `original` and of those up to `levels` below it.
+fn copy_skeleton(original: &Path, copy: &Path, levels: usize) -> io::Result<()> {
     // The machine's own may be removed at any time.
     let Ok(found) = original.metadata() else { return Ok(()) };
     if !copy.exists() {
@@ -60,10 +73,10 @@ fn make_like(original: &Path, copy: &Path, levels: usize) -> io::Result<()> {
     let Some(levels) = levels.checked_sub(1) else { return Ok(()) };
     let entries = fs::read_dir(original).into_iter().flatten().flatten();
     let mut below = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-    below.try_for_each(|entry| make_like(&entry.path(), &copy.join(entry.file_name()), levels))
+    below.try_for_each(|entry| copy_skeleton(&entry.path(), &copy.join(entry.file_name()), levels))
 }
 
-/// It changes only this namespace's mount.
+/// Remounts a mount point read-only, in this mount namespace only.
 fn make_read_only(point: &Path) -> rustix::io::Result<()> {
     match mount_remount(point, MountFlags::BIND | read_only_flags(point), "") {
         // Another mount hides it, or it is another user's FUSE mount, so the clone cannot reach it either.
@@ -72,20 +85,22 @@ fn make_read_only(point: &Path) -> rustix::io::Result<()> {
     }
 }
 
+/// Returns a function for `map_err` that adds the path to an error.
 fn about(path: &Path) -> impl FnOnce(Errno) -> io::Error {
     move |error| io::Error::other(format!("{}: {}", path.display(), io::Error::from(error)))
 }
 
 impl View {
-    /// Returns `None` unless it is the guard of a cloned command or service.
-    pub fn of(settings: &Settings) -> Option<Self> {
+    /// The view for these settings. Returns `None` unless they are those of a cloned command or service.
+    pub fn from_settings(settings: &Settings) -> Option<Self> {
         let origin = settings.mode.origin()?;
         if matches!(settings.workload, Workload::Compose { .. }) {
             return None;
         }
         let private = settings.installation.as_ref()?.directory.join("private");
         let mut view = Self { private, binds: BTreeMap::new(), node_mount: settings.mount.clone() };
-        // The nodes of a `dev` cluster and the user's programs may well be in /tmp, and the name servers are named in /run.
+        // Two exceptions: on a `dev` cluster, the nodes and the user's programs may well be in /tmp, and a clone that
+        // may connect outwards needs the name servers that are named in /run.
         let is_private = |path: &&str| {
             !settings.shares_machine && (*path != RUN || origin.outbound == Outbound::Blocked)
         };
@@ -105,11 +120,12 @@ impl View {
         Some(view)
     }
 
-    /// Where the clone has what it sees at a path of one of its own directories.
+    /// Where a path in one of the clone's private directories really is on the machine.
     pub fn own(&self, path: &Path) -> PathBuf {
         self.private.join(path.strip_prefix("/").unwrap_or(path))
     }
 
+    /// Whether the path is one of the clone's private directories.
     fn is_own(&self, path: &Path) -> bool {
         self.binds.get(path) == Some(&self.own(path))
     }
@@ -121,7 +137,7 @@ impl View {
         })
     }
 
-    /// Creates the clone's own directories, and the mount points in them. Blocks.
+    /// Creates the clone's private directories, and the mount points in them. This call blocks.
     pub fn prepare(&self) -> io::Result<()> {
         // As after a boot, no socket and no process id of an earlier instance is left.
         remove_directory(&self.own(RUN.as_ref()))?;
@@ -129,7 +145,7 @@ impl View {
             let own = self.own(path);
             if self.is_own(path) {
                 let levels = PRIVATE.iter().find(|(its, _)| path == Path::new(its));
-                make_like(path, &own, levels.map_or(0, |(_, levels)| *levels))?;
+                copy_skeleton(path, &own, levels.map_or(0, |(_, levels)| *levels))?;
             } else if path.ancestors().any(|above| self.is_own(above)) && source.exists() {
                 if source.is_dir() {
                     fs::create_dir_all(own)?;
@@ -142,11 +158,11 @@ impl View {
         Ok(())
     }
 
-    /// This process has to have a mount namespace of its own.
+    /// Mounts the view for this process, which has to have a mount namespace of its own.
     pub fn enter(&self, outbound: Outbound) -> io::Result<()> {
         mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
         let directory = std::env::current_dir();
-        // The first binds hide the sources of later ones.
+        // All sources are opened beforehand, because the first binds hide the sources of later ones.
         let opened = self.binds.values().map(|source| {
             open(source, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).map_err(about(source))
         });
@@ -169,7 +185,8 @@ impl View {
     /// new root, where no path leads to them (`pivot_root(2)`).
     fn change_root(&self, bind_all: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let tree = SealedTree::within(&self.private);
-        // On a `dev` cluster, the clone sees the machine's files in these.
+        // On a `dev` cluster, these are not private. The clone sees the machine's files there, and its changes stay in
+        // memory.
         let shared = PRIVATE.iter().map(|(path, _)| PathBuf::from(path));
         tree.mount(Some(&self.node_mount), &Vec::from_iter(shared.filter(|it| !self.is_own(it))))?;
         tree.mount_kernel_directories()?;
@@ -187,7 +204,7 @@ impl View {
         }
         let is_open = |point: &Path| {
             self.binds.keys().any(|path| point.starts_with(path))
-                || OF_THE_KERNEL.iter().any(|path| point.starts_with(path))
+                || KERNEL_DIRECTORIES.iter().any(|path| point.starts_with(path))
         };
         let points = mounts()?.into_iter().map(|mount| mount.point);
         points

@@ -1,4 +1,8 @@
-//! The TCP connections of a network namespace, as the kernel describes them (`sock_diag(7)`, `linux/tcp.h`).
+//! Lists the TCP connections of a network namespace, as the kernel describes them (`sock_diag(7)`, `linux/tcp.h`).
+//!
+//! Before a planned stop, the guard uses this to wait until the application has answered its clients. It knows no
+//! protocol, so a request counts as open while the server has received data more recently than it has sent any. On a
+//! cluster for development, the guard also uses the list to notice clients that have bypassed it.
 
 use std::fs::File;
 use std::io;
@@ -19,7 +23,8 @@ const INET_DIAG_INFO: u8 = 2;
 const ID_BYTES: usize = 48;
 const MESSAGE_BYTES: usize = 72;
 
-/// The states of a socket that listens, or whose connection has not been made: `SYN_SENT`, `SYN_RECV`, `CLOSE` and `LISTEN`.
+/// The bit mask of the states in which a socket listens or has no connection: `SYN_SENT`, `SYN_RECV`, `CLOSE` and
+/// `LISTEN`.
 const UNCONNECTED_STATES: u32 = 1 << 2 | 1 << 3 | 1 << 7 | 1 << 10;
 const ESTABLISHED: u8 = 1;
 const CLOSE_WAIT: u8 = 8;
@@ -29,6 +34,7 @@ const CLOSE_WAIT: u8 = 8;
 pub struct Connection {
     pub local: SocketAddr,
     pub peer: SocketAddr,
+    /// The inode number of the socket. It is 0 if no process has the socket, as before `accept`.
     pub inode: u64,
     /// How long ago data last passed, in either direction.
     pub silence: Duration,
@@ -40,6 +46,7 @@ fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
     parse_u32(bytes.get(at..at + 4)?).ok()
 }
 
+/// Parses an `inet_diag_msg` with its attributes. Returns `None` if it is malformed.
 fn parse(message: &[u8]) -> Option<Connection> {
     let ip_bytes = if i32::from(*message.first()?) == libc::AF_INET { 4 } else { 16 };
     let address = |port_at: usize, ip_at: usize| {
@@ -50,11 +57,14 @@ fn parse(message: &[u8]) -> Option<Connection> {
         ))
     };
     let is_open = matches!(*message.get(1)?, ESTABLISHED | CLOSE_WAIT);
+    // These are `idiag_rqueue` and `idiag_wqueue`.
     let (unread_bytes, unsent_bytes) = (u32_at(message, 56)?, u32_at(message, 60)?);
     // A connection that has ended has no `tcp_info`.
     let mut attributes = NlasIterator::new(message.get(MESSAGE_BYTES..)?).ok()?;
     let info = attributes.find(|attribute| attribute.kind() == u16::from(INET_DIAG_INFO));
     let info = info.map_or_default(|attribute| attribute.value());
+    // The offsets are those of `tcpi_last_data_sent`, `tcpi_last_data_recv`, `tcpi_data_segs_in` and
+    // `tcpi_data_segs_out`.
     let [sent_ago_ms, received_ago_ms, segments_in, segments_out] =
         [44, 52, 152, 156].map(|at| u32_at(info, at).unwrap_or(0));
     let is_asked = segments_in > 0 && (segments_out == 0 || received_ago_ms < sent_ago_ms);
@@ -71,6 +81,7 @@ fn parse(message: &[u8]) -> Option<Connection> {
 pub fn of_machine() -> io::Result<Vec<Connection>> {
     let mut all = Vec::new();
     for family in [libc::AF_INET, libc::AF_INET6] {
+        // The request is an `inet_diag_req_v2` that asks for `tcp_info` too.
         let wanted =
             [family.cast_unsigned() as u8, libc::IPPROTO_TCP as u8, 1 << (INET_DIAG_INFO - 1), 0];
         let body = [&wanted[..], &(!UNCONNECTED_STATES).to_ne_bytes(), &[0; ID_BYTES]].concat();
@@ -81,8 +92,8 @@ pub fn of_machine() -> io::Result<Vec<Connection>> {
     Ok(all)
 }
 
-/// The connections in the network namespace of a process. It needs root.
-pub fn beside(pid: u32) -> io::Result<Vec<Connection>> {
+/// The connections in the network namespace of a process, which a new thread enters. It needs root.
+pub fn in_namespace_of(pid: u32) -> io::Result<Vec<Connection>> {
     let namespace = File::open(format!("/proc/{pid}/ns/net"))?;
     let list = move || {
         move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;

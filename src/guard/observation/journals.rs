@@ -1,7 +1,8 @@
 //! Finds the databases that a program writes with `journal_mode` OFF or MEMORY, which the mount refuses.
 //!
-//! The mode is not stored in the file. But in the other modes of a rollback journal, a commit either leaves the journal, or
-//! removes it after its last write to the database, which changes the directory (`pager_end_transaction` in SQLite's `pager.c`).
+//! The mode is not stored in the file. But in the other modes of a rollback journal, a commit either leaves the
+//! journal, or removes it after its last write to the database, which changes the directory (`pager_end_transaction` in
+//! SQLite's `pager.c`).
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -15,7 +16,8 @@ use litefs_py_base::SQLITE_MAGIC;
 /// The byte of a database's header that is 1 with a rollback journal, and 2 in WAL mode.
 const WRITE_VERSION_AT: usize = 18;
 
-/// Returns `None` for any other file, and if it has not been written after `since`.
+/// When a database with a rollback journal was last written. Returns `None` for any other file, and if that was not
+/// after `since`.
 fn last_rollback_write(database: &Path, since: SystemTime) -> Option<SystemTime> {
     let found = database.metadata().ok().filter(std::fs::Metadata::is_file)?;
     let written = found.modified().ok().filter(|written| *written > since)?;
@@ -24,7 +26,8 @@ fn last_rollback_write(database: &Path, since: SystemTime) -> Option<SystemTime>
     (header.starts_with(SQLITE_MAGIC) && header[WRITE_VERSION_AT] == 1).then_some(written)
 }
 
-/// The order of the three looks keeps a commit that is under way from being taken for one without a journal.
+/// Whether the last write after `since` has used no journal file. The order of the three checks keeps a commit that is
+/// under way from being taken for one without a journal.
 fn is_written_without_journal(database: &Path, since: SystemTime) -> bool {
     let Some(written) = last_rollback_write(database, since) else { return false };
     let mut journal = database.as_os_str().to_owned();
@@ -33,7 +36,8 @@ fn is_written_without_journal(database: &Path, since: SystemTime) -> bool {
     !Path::new(&journal).exists() && directory_changed().is_some_and(|changed| changed < written)
 }
 
-/// Of the `candidates`, those that one of these processes has open, and that were written in that way while it ran. Blocks.
+/// The databases that pass `is_candidate`, that one of these processes has open, and that were written without a
+/// journal file while it ran. This call blocks.
 pub fn unjournaled_databases(
     pids: &[u32],
     is_candidate: impl Fn(FileId) -> bool,

@@ -1,4 +1,7 @@
-//! The ports on which processes listen (`proc_pid_net(5)`).
+//! Finds the ports on which processes listen (`proc_pid_net(5)`).
+//!
+//! `litefs-py app add` records an application's ports, and the guard later compares them with those of each run to
+//! judge its health. It also checks that those ports are free on the machines that could take over.
 //!
 //! Nothing here connects to a port. Servers log a connection that says nothing, and some ban its address.
 
@@ -13,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use litefs_py_base::procfs::Stat;
 
+/// The transport protocol of a port.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Protocol {
@@ -22,6 +26,7 @@ pub enum Protocol {
     Sctp,
 }
 
+/// A listening port, with the local address that it is bound to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Port {
     pub number: u16,
@@ -45,18 +50,20 @@ impl std::fmt::Display for Port {
 }
 
 impl Port {
+    /// An unspecified `ip` becomes `None`, and an IPv4 address that is mapped into IPv6 becomes a plain one.
     pub fn new(ip: IpAddr, number: u16, protocol: Protocol) -> Self {
         Self { number, protocol, ip: Some(ip.to_canonical()).filter(|ip| !ip.is_unspecified()) }
     }
 
-    /// Whether two programs cannot have both.
+    /// Whether two programs could not listen on these two ports at the same time.
     pub fn overlaps(&self, other: &Self) -> bool {
         (self.number, self.protocol) == (other.number, other.protocol)
-            && self.ip.zip(other.ip).is_none_or(|(own, its)| own == its)
+            && (self.ip.is_none() || other.ip.is_none() || self.ip == other.ip)
     }
 
-    /// Whether it serves the clients that `earlier` has served. Machines differ in their own addresses, and in whether
-    /// they have IPv6.
+    /// Whether this port serves the clients that `earlier` has served. The addresses need not be equal, because
+    /// machines differ in their own ones, and in whether they have IPv6. Only a port on loopback does not replace a
+    /// public one.
     pub fn replaces(&self, earlier: &Self) -> bool {
         let is_private = |port: &Self| port.ip.is_some_and(|ip| ip.is_loopback());
         (self.number, self.protocol) == (earlier.number, earlier.protocol)
@@ -79,7 +86,7 @@ fn listeners(process: &Process) -> Vec<(u64, Port)> {
     all.map(|(inode, at, protocol)| (inode, Port::new(at.ip(), at.port(), protocol))).collect()
 }
 
-/// The kernel takes a number from this range for a program that names none, so it differs at each start.
+/// The range from which the kernel takes a port for a program that names none. Such a port differs at each start.
 fn ephemeral_ports() -> RangeInclusive<u16> {
     let text = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
     let mut numbers = text.split_whitespace().filter_map(|number| number.parse().ok());
@@ -94,8 +101,9 @@ pub fn sockets_of(process: &Process) -> impl Iterator<Item = u64> {
     })
 }
 
-/// The ports of those processes that are not stopped, except ephemeral ones. A number that is `named` somewhere is not
-/// ephemeral, although it may be in the kernel's range, as the 51820 of `WireGuard` is.
+/// The ports on which these processes listen, except ephemeral ones and those of stopped processes. A number that is
+/// `named`, for example in the application's settings, is not ephemeral even in the kernel's range, as with the 51820
+/// of `WireGuard`.
 pub fn listening_ports(pids: &[u32], named: &BTreeSet<u16>) -> BTreeSet<Port> {
     let mut namespaces = BTreeSet::new();
     let mut all = Vec::new();
@@ -117,6 +125,7 @@ pub fn numbers_in(text: &str) -> impl Iterator<Item = u16> {
     text.split(|one: char| !one.is_ascii_alphanumeric()).filter_map(|word| word.parse().ok())
 }
 
+/// All listening ports in this process's network namespace, whoever has them.
 pub fn ports_of_machine() -> Vec<Port> {
     Process::myself().iter().flat_map(listeners).map(|(_, port)| port).collect()
 }

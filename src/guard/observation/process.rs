@@ -1,4 +1,7 @@
-//! One process, and the files that it uses (proc(5)). Nothing here asks a FUSE mount, which may be stuck.
+//! Reads from `/proc` who a process is and which files it uses (`proc(5)`).
+//!
+//! `litefs-py app add` infers from this where an application keeps its data and which programs it runs, and the guard
+//! finds data that it writes outside the replicated mount. Nothing here asks a FUSE mount, which may be stuck.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -12,7 +15,8 @@ use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, makedev, statx};
 use litefs_py_base::clock::since_boot;
 use litefs_py_base::procfs::{Stat, pids, program_of, status_of};
 
-/// Such a program says nothing about the format of an application's data.
+/// The names of interpreters and shells. The version of such a program says nothing about the format of an
+/// application's data.
 const INTERPRETERS: [&str; 14] = [
     "python", "node", "nodejs", "perl", "ruby", "java", "php", "php-cgi", "php-fpm", "bash",
     "dash", "sh", "busybox", "sleep",
@@ -27,6 +31,7 @@ pub fn is_interpreter(program: &Path) -> bool {
     INTERPRETERS.contains(&stem) && (matches!(suffix, "" | "t" | "d") || suffix.contains("-linux-"))
 }
 
+/// When a process was started. Returns `None` if it has ended.
 pub(super) fn start_time(pid: u32) -> Option<SystemTime> {
     let after_boot =
         Duration::from_millis(Stat::of(pid)?.start_ticks() * 1000 / procfs::ticks_per_second());
@@ -42,7 +47,7 @@ pub fn mapped_code(pid: u32) -> Vec<PathBuf> {
     code.filter_map(|line| Some(line[line.find('/')?..].into())).collect()
 }
 
-/// A file has another path in each container, but the same numbers.
+/// The identity of a file. A file has another path in each container, but the same device and inode numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FileId {
     device: u64,
@@ -50,11 +55,13 @@ pub struct FileId {
 }
 
 impl FileId {
+    // RENAME of -> from_metadata
     pub fn of(metadata: &fs::Metadata) -> Self {
         Self { device: metadata.dev(), inode: metadata.ino() }
     }
 
-    /// It follows links, including those in `/proc`. A file that has been removed has none.
+    /// The file at a path. It follows links, including those in `/proc`. Returns `None` if the file is missing or has
+    /// been removed.
     pub fn at(path: &Path) -> Option<Self> {
         let found =
             statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::INO | StatxFlags::NLINK).ok()?;
@@ -62,24 +69,30 @@ impl FileId {
         (found.stx_nlink > 0).then_some(Self { device, inode: found.stx_ino })
     }
 
+    /// Whether both files are on the same file system.
     pub fn is_on_device_of(self, other: Self) -> bool {
         self.device == other.device
     }
 }
 
+/// A snapshot of one process.
 #[derive(Debug, Clone, Default)]
 pub struct Process {
     pub pid: u32,
+    /// The user and the group with which it accesses files.
     pub uid: u32,
     pub gid: u32,
+    /// Its supplementary groups.
     pub groups: Vec<u32>,
     pub started: Option<SystemTime>,
+    /// The path of its executable, even if that has been replaced since.
     pub program: PathBuf,
     /// The first file among the arguments of an interpreter.
     pub script: Option<PathBuf>,
     pub working_directory: PathBuf,
     /// The absolute paths in its arguments and its environment.
     pub named_paths: Vec<PathBuf>,
+    /// The existing files that it has open for writing.
     pub written: Vec<PathBuf>,
 }
 
@@ -90,11 +103,14 @@ fn open_files(pid: u32) -> impl Iterator<Item = (PathBuf, bool)> {
     let open = links.filter_map(|link| {
         Some((link.path(), link.metadata().ok()?.permissions().mode() & 0o200 != 0))
     });
-    // A shared mapping needs no descriptor (`proc_pid_maps(5)`, `proc_pid_map_files(5)`).
+    // A writable shared mapping counts too, and needs no descriptor (`proc_pid_maps(5)`, `proc_pid_map_files(5)`).
     let maps = fs::read(format!("/proc/{pid}/maps")).unwrap_or_default();
     let mapped = |line: &str| {
         let (range, rest) = line.split_once(' ')?;
-        let (start, end) = range.split_once('-').filter(|_| rest.starts_with("rw-s"))?;
+        if !rest.starts_with("rw-s") {
+            return None;
+        }
+        let (start, end) = range.split_once('-')?;
         let [start, end] = [start, end].map(|address| address.trim_start_matches('0'));
         Some((format!("/proc/{pid}/map_files/{start}-{end}").into(), true))
     };
@@ -109,8 +125,8 @@ pub fn written_files(pid: u32) -> impl Iterator<Item = (PathBuf, PathBuf)> {
     })
 }
 
-/// Describes a process, other than this one and those in `except`, that has a file open for which `is_wanted` holds. That
-/// gets the file, and whether the process can write to it.
+/// Looks for a process, other than this one and those in `except`, that has a file open for which `is_wanted` holds.
+/// That function gets the file, and whether the process can write to it. Returns a sentence about the first match.
 pub fn find_user_of(except: &[u32], is_wanted: impl Fn(FileId, bool) -> bool) -> Option<String> {
     let others = pids().filter(|pid| *pid != std::process::id() && !except.contains(pid));
     others.into_iter().find_map(|pid| {
@@ -123,14 +139,15 @@ pub fn find_user_of(except: &[u32], is_wanted: impl Fn(FileId, bool) -> bool) ->
     })
 }
 
-/// A word such as `/srv/a` or `--data=/srv/a`.
+/// The absolute path in a word such as `/srv/a` or `--data=/srv/a`, if it has one.
 pub fn path_in(word: &[u8]) -> Option<PathBuf> {
     let value = word.rsplit(|byte| *byte == b'=').next()?;
     value.starts_with(b"/").then(|| OsStr::from_bytes(value).into())
 }
 
 impl Process {
-    /// Returns `None` if it has ended.
+    /// Reads the process with this id. Returns `None` if it has ended.
+    // RENAME of -> from_pid
     pub fn of(pid: u32) -> Option<Self> {
         let directory = PathBuf::from(format!("/proc/{pid}"));
         let status = status_of(pid)?;
@@ -140,15 +157,16 @@ impl Process {
         let replaced = program.to_str().and_then(|path| path.strip_suffix(" (deleted)"));
         let existing = written_files(pid).filter(|(link, _)| FileId::at(link).is_some());
         let working_directory = fs::read_link(directory.join("cwd")).ok()?;
-        let arguments =
-            words[0].split(|byte| *byte == 0).skip(1).filter(|_| is_interpreter(&program));
+        let has_script = is_interpreter(&program);
+        let arguments = words[0].split(|byte| *byte == 0).skip(1);
         let mut paths = arguments.map(|word| working_directory.join(OsStr::from_bytes(word)));
-        let script = paths.find(|path| {
+        let is_file = |path: &PathBuf| {
             let found = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE);
             found.is_ok_and(|it| {
                 FileType::from_raw_mode(it.stx_mode.into()) == FileType::RegularFile
             })
-        });
+        };
+        let script = if has_script { paths.find(is_file) } else { None };
         Some(Self {
             pid,
             uid: status.fuid,

@@ -1,4 +1,11 @@
-//! The options of a guard. `litefs-py run`, `litefs-py app add`, a seed and a stored definition all have this one type.
+//! The options of a *guard*, the process that supervises an application on one machine, as the user has given them.
+//!
+//! [`Options`] is both a set of command-line arguments and a stored format. `litefs-py run`, `litefs-py app add`, a
+//! *seed* (the description of a whole cluster) and a *definition* (the stored description of one application) all use
+//! it. It has only what was given, so that an update can change single options. [`values`] converts each value to and
+//! from its text, and [`to_settings`] checks the options and fills in the defaults.
+//!
+//! The comments on the fields of [`Options`] are the help of the command line.
 
 mod to_settings;
 mod values;
@@ -23,6 +30,8 @@ use values::{Value, many, one, switch, write_behind};
 /// The stored form of [`Options`]: the texts of each option that was given, by its long name. A switch has none.
 pub type OptionTexts = BTreeMap<String, Vec<String>>;
 
+// The options that say what a guard runs, and how. This is no doc comment, because clap would show that as a command's
+// help.
 #[derive(Debug, Clone, Default, PartialEq, clap::Args, Serialize, Deserialize)]
 #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a switch of the command line")]
@@ -170,21 +179,23 @@ pub struct Options {
 /// How many values an option takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Arity {
+    /// It takes none.
     Switch,
     /// A switch that may have a value.
     Optional,
     One,
+    /// It can be repeated.
     Many,
 }
 
 impl Options {
-    /// Only `litefs-py run` takes these.
+    /// The options that only `litefs-py run` takes.
     pub const OF_RUN: [&str; 1] = ["data-at"];
 
-    /// Only an added application has releases.
+    /// The options that only an added application takes, because only that has releases.
     pub const OF_DEFINITION: [&str; 2] = ["release-command", "release-service"];
 
-    /// The long names of all options.
+    /// The long names of all options, each with the number of values that it takes.
     pub fn arities() -> BTreeMap<String, Arity> {
         let command = <Self as clap::Args>::augment_args(clap::Command::new("run"));
         let describe = |argument: &clap::Arg| {
@@ -199,11 +210,13 @@ impl Options {
         command.get_arguments().filter_map(describe).collect()
     }
 
+    /// Converts the options to their stored form. Fails if a value is not UTF-8.
     pub fn texts(&self) -> Result<OptionTexts, GuardError> {
         let texts = serde_json::to_value(self).and_then(serde_json::from_value);
         texts.map_err(|error| GuardError::Usage(error.to_string()))
     }
 
+    /// Parses the stored form. Fails for an unknown option or a bad value.
     pub fn of_texts(texts: &OptionTexts) -> Result<Self, GuardError> {
         let options = serde_json::to_value(texts).and_then(serde_json::from_value);
         options.map_err(|error| GuardError::Usage(error.to_string()))
@@ -218,8 +231,8 @@ impl Options {
         self.texts().unwrap_or_default().into_iter().flat_map(words).collect()
     }
 
-    /// These options without those that `unset` names, and with those of `changes` in the place of their own. An earlier
-    /// choice about a path stays, unless there is a new one about the same path.
+    /// Applies an update: it removes the options that `unset` names, and replaces those that `changes` has. The paths
+    /// of `--replicate` and `--local` are merged instead, so an earlier one stays unless `changes` names the same path.
     pub fn changed(&self, unset: &[String], changes: &Self) -> Result<Self, GuardError> {
         let mut texts = self.texts()?;
         for name in unset {

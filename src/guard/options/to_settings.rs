@@ -1,4 +1,9 @@
-//! Turns options into the settings of a guard on this machine.
+//! Checks the [`Options`] that the user has given, and turns them into the [`Settings`] of a *guard*, the process that
+//! supervises an application on this machine.
+//!
+//! [`Options::settings`] does that when a guard starts or an application is added. It makes paths absolute, resolves
+//! addresses, finds the application's directory on the replicated mount, and fills in the defaults. [`Options::check`]
+//! makes only the checks that do not need the mount, so that options can be validated on any computer.
 
 use std::ffi::OsString;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -18,7 +23,7 @@ use crate::systemd::Units;
 use litefs_py_base::applications::{ApplicationOptions, OptionFault, check_guard, is_valid_name};
 use litefs_py_config::Config;
 
-// The help of the options states these too.
+// These are the defaults. The help of the options states them too.
 const HEALTH_INTERVAL: Duration = Duration::from_secs(10);
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(30);
 const HEALTH_FAILURES: u32 = 3;
@@ -35,7 +40,7 @@ pub struct OptionsError {
     pub message: String,
 }
 
-/// The mount, and the application's directory relative to it.
+/// Resolves the path of `--data`. Returns the real path of the mount, and the application's directory relative to that.
 fn locate(data: &Path, config: &Config) -> Result<(PathBuf, String), GuardError> {
     let refuse = |why: String| GuardError::Usage(format!("--data {}: {why}", data.display()));
     let shown = config.mount.path.display();
@@ -84,7 +89,8 @@ impl Options {
         }
     }
 
-    /// The options for a project whose relative paths are in `root`. A word without a slash is the name of a volume.
+    /// These options with their relative paths resolved against `root`. A word without a slash stays, as the name of a
+    /// volume.
     #[must_use]
     pub fn within(&self, root: &Path) -> Self {
         let mut options = self.clone();
@@ -99,6 +105,8 @@ impl Options {
         options
     }
 
+    /// The settings for the application `name` on this machine. `command` is its program with the arguments, if it is
+    /// neither units nor a project, and `config` is the node's configuration.
     pub fn settings(
         &self,
         name: &str,
@@ -124,6 +132,7 @@ impl Options {
         Ok(())
     }
 
+    /// The application's directory: that of `--data`, or by default the one on the mount that has its name.
     fn data(&self, name: &str, config: &Config) -> PathBuf {
         // The name is checked later, and has its own message.
         let named = || config.mount.path.join(if is_valid_name(name) { name } else { "unnamed" });
@@ -192,6 +201,7 @@ impl Options {
         }
     }
 
+    /// What is run: a Compose project, systemd units, or else `command`.
     fn workload(&self, command: &[OsString]) -> Result<Workload, OptionFault> {
         if !self.compose.is_empty() {
             let invocation = Invocation::of(self.compose.clone(), self.env_file.clone());
@@ -206,7 +216,7 @@ impl Options {
         Ok(Workload::Units { units, is_derived: self.data.is_none() })
     }
 
-    /// The addresses of `--listen` and of `--to`.
+    /// Resolves the addresses of `--listen` and of `--to`. Fails if the guard would forward a port to itself.
     fn addresses(&self) -> Result<(Vec<SocketAddr>, Vec<SocketAddr>), OptionFault> {
         let listen = self.listen.iter().map(|one| one.resolve(Ipv6Addr::UNSPECIFIED.into()));
         let listen = listen
@@ -225,6 +235,8 @@ impl Options {
         Ok((listen, to))
     }
 
+    /// Checks the options, and builds the settings for an application whose `directory` is relative to `mount`. They
+    /// are those of a guard that was started by hand, and the caller adapts them for an added application.
     pub(crate) fn settings_at(
         &self,
         name: &str,

@@ -1,4 +1,8 @@
-//! The values of options, and their texts on the command line and in a stored definition.
+//! Converts the values of a guard's options to and from text.
+//!
+//! An option has the same text on the command line and in a stored *definition*, the description of an application that
+//! all machines share. There, each option that was given is a list of texts, such as `"lease": ["4s"]`. [`Value`]
+//! converts one text, and the modules at the end tell serde how to store each kind of option.
 
 use std::ffi::OsString;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
@@ -13,35 +17,40 @@ use litefs_py_config::{parse_duration, show_duration};
 
 const ENDPOINT_ADVICE: &str = "write it as :3000 or 127.0.0.1:3000";
 
+/// The type of an option's value.
 pub trait Value: Sized {
+    /// Parses a text. The error tells the user how to write it.
     fn parse(text: &str) -> Result<Self, String>;
 
-    /// Returns `None` if it is not UTF-8.
+    /// The text that parses to this value. Returns `None` if it is not UTF-8.
     fn text(&self) -> Option<String>;
 }
 
-/// `PORT`, `:PORT` or `HOST:PORT`. Each machine resolves the host for itself.
+/// The value of `--listen` or `--to`: `PORT`, `:PORT` or `HOST:PORT`. Each machine resolves the host for itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
+    /// It is empty if the default applies.
     host: String,
     pub port: u16,
 }
 
 impl Endpoint {
+    /// An endpoint with the default host.
     pub fn of_port(port: u16) -> Self {
         Self { host: String::new(), port }
     }
 
+    /// Parses an endpoint, for callers that do not see [`Value`].
     pub fn of_text(text: &str) -> Result<Self, String> {
         Self::parse(text)
     }
 
-    /// Returns `None` unless it is one particular address.
+    /// The host as an IP address. Returns `None` for a name, for the default, and for all addresses.
     pub fn ip(&self) -> Option<IpAddr> {
         self.host.trim_matches(['[', ']']).parse().ok().filter(|ip: &IpAddr| !ip.is_unspecified())
     }
 
-    /// Without an address, it stands for the default.
+    /// Sets the host to an IP address, or with `None` to the default.
     pub fn set_ip(&mut self, ip: Option<IpAddr>) {
         self.host = match ip {
             Some(IpAddr::V4(ip)) => ip.to_string(),
@@ -50,6 +59,7 @@ impl Endpoint {
         };
     }
 
+    /// Looks up the host. The error tells the user how to write an endpoint.
     pub(super) fn resolve(&self, default_host: IpAddr) -> Result<SocketAddr, &'static str> {
         if self.host.is_empty() {
             return Ok(SocketAddr::new(default_host, self.port));
@@ -112,6 +122,7 @@ impl Value for Duration {
     }
 }
 
+/// A count, which has to be above 0.
 impl Value for u32 {
     fn parse(text: &str) -> Result<Self, String> {
         let count = text.parse().ok().filter(|count| *count > 0);
@@ -158,7 +169,7 @@ pub(super) mod many {
     }
 }
 
-/// For `#[serde(with)]`: any other option is a list of one text.
+/// For `#[serde(with)]`: an option with one value is a list of one text.
 pub(super) mod one {
     use super::{Deserializer, Serializer, Value, many};
 
@@ -174,8 +185,8 @@ pub(super) mod one {
     }
 }
 
-/// For `#[serde(with)]`: a switch that is on is an empty list, and one that is off is left out.
-/// The bare flag has no value.
+/// For `#[serde(with)]`: the bare `--write-behind`, which means `files`, is an empty list, and `=all` is a list of that
+/// word.
 pub(super) mod write_behind {
     use clap::ValueEnum;
     use serde::de::Error;
@@ -204,6 +215,7 @@ pub(super) mod write_behind {
     }
 }
 
+/// For `#[serde(with)]`: a switch that is on is an empty list, and one that is off is left out.
 pub(super) mod switch {
     use super::{Deserialize, Deserializer, Serialize, Serializer};
 

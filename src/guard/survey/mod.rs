@@ -1,10 +1,14 @@
-//! Rule 167: finds the directories of this machine in which a service or a command keeps something, or could.
+//! Finds the directories of this machine in which a service or a command keeps files, or could, and that a failover
+//! would leave behind.
 //!
-//! For a user other than root, those are the directories that its [`identity`] can write. Root can write everywhere, so
-//! there the evidence is what the processes name. `app add` surveys the whole machine, and the guard then watches the few
-//! directories that the instance can still write. All calls block.
+//! The user has to decide about each such directory: `--replicate` makes it a *place*, which is kept on the replicated
+//! mount, and `--local` leaves it on each machine. `litefs-py app add` surveys the whole machine to ask for those
+//! decisions. Later, the guard watches only the few directories that the confined application can still write.
+//!
+//! For a user other than root, the candidates are the directories that the application's [`Identity`] can write. Root
+//! can write everywhere, so there the candidates are the paths that its processes name. All functions here block the
+//! calling thread.
 
-pub(crate) mod identity;
 #[cfg(test)]
 mod tests;
 
@@ -20,49 +24,53 @@ use super::accounts::User;
 use super::gaps::is_database;
 use super::observation::Process;
 use super::payload::Payload;
-use super::places::{belongs_to_the_machine, is_of_a_run, is_of_the_system};
+use super::places::{belongs_to_the_machine, is_of_a_run, is_system_directory};
 use super::settings::Settings;
 use super::usual_paths::ASIDE_SUFFIX;
-use identity::{Identity, SEARCH, WRITE};
 use litefs_py_base::accounts::{Accounts, FIRST_PERSON};
 use litefs_py_base::procfs::mounts;
 
-/// Each instance can write to these, and their files outlast a boot (`file-hierarchy(7)`). So programs keep data there.
+/// Every application can write to these, and their files outlast a boot (`file-hierarchy(7)`). So programs keep data
+/// there.
 const LASTING: [&str; 2] = ["/var/cache", "/var/tmp"];
 
 /// Other units of a package keep copies of the data here, under the same user, as PostgreSQL's `pg_dump@.service` does.
 const BACKUPS: &str = "/var/backups";
 
-/// How far below its top the search goes for directories that the users can write. It reads all that is in those.
+/// How many levels deep the search goes for directories that the users can write. It reads all that is in those.
 const DEPTH_MAX: usize = 8;
 
 /// What is written to a program's directory within this time of its creation is taken for a part of the program.
 const INSTALLATION_TIME: Duration = Duration::from_mins(10);
 
-/// The directories that are neither replicated nor local. No path with data is inside another one.
+/// The result of a survey: the paths that are neither replicated nor local.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Undecided {
+    /// The directories and single files with the application's data. None is inside another one.
     pub with_data: BTreeSet<PathBuf>,
-    /// The application has no file there yet.
+    /// The directories that the application can write, but where it has no file yet.
     pub empty: BTreeSet<PathBuf>,
-    /// A failover needs nothing of them: they have backups, or its program and nothing newer.
+    /// The directories of which a failover needs nothing: they have backups, or the program and nothing newer.
     pub unneeded: BTreeSet<PathBuf>,
 }
 
+/// One search of the machine's directories, for the data of one application.
 pub struct Survey<'a> {
+    /// The application's running processes.
     processes: &'a [Process],
     identity: Identity,
     /// What needs no decision: the mount, the places, the local paths, the declared caches and other mounts of FUSE.
     settled: Vec<PathBuf>,
-    /// The places that were derived. `--local` for a directory above one would take it off the mount.
+    /// The places that follow from the units' settings. No directory above one is offered, because `--local` for that
+    /// would take the place off the mount.
     derived: Vec<PathBuf>,
-    /// The homes of persons, which have the files of many programs.
+    /// The home directories of those of its users who are persons. They have the files of many programs.
     homes: Vec<PathBuf>,
     /// When the oldest process was started.
     started: SystemTime,
 }
 
-/// Whether the machine empties it at a boot, or keeps its logs there.
+/// Whether the machine empties the path at a boot, or keeps its logs there.
 fn is_transient(path: &Path) -> bool {
     belongs_to_the_machine(path) && !is_lasting(path)
 }
@@ -71,7 +79,7 @@ fn is_lasting(path: &Path) -> bool {
     LASTING.iter().any(|top| path.starts_with(top))
 }
 
-/// It follows no link, and what cannot be read counts as empty.
+/// The entries of a directory. It follows no link, and what cannot be read counts as empty.
 fn entries(directory: &Path) -> impl Iterator<Item = (PathBuf, fs::FileType)> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     entries.filter_map(|entry| Some((entry.path(), entry.file_type().ok()?)))
@@ -82,7 +90,8 @@ fn is_changed_after(found: &Metadata, time: SystemTime) -> bool {
 }
 
 impl<'a> Survey<'a> {
-    /// `users` are those that the units or the options name, and `caches` the directories that the units call so.
+    /// Prepares a survey. `users` are those that the units or the options name, and `caches` the directories that the
+    /// units declare as caches.
     pub fn new(
         settings: &Settings,
         payload: &Payload,
@@ -104,8 +113,9 @@ impl<'a> Survey<'a> {
         Self::within(processes, users, settled)
     }
 
+    /// Prepares a survey that skips the `settled` paths.
     fn within(processes: &'a [Process], users: &[User], settled: Vec<PathBuf>) -> Self {
-        let identity = Identity::of(processes, users);
+        let identity = Identity::new(processes, users);
         let accounts = Accounts::users();
         let persons = identity.uids.range(FIRST_PERSON..).filter_map(|uid| accounts.numbered(*uid));
         let started = processes.iter().filter_map(|process| process.started).min();
@@ -126,17 +136,20 @@ impl<'a> Survey<'a> {
         self.search(&[Path::new("/")], hints, &|_| true)
     }
 
-    /// The paths with data that a running instance can still write. `watched` are those that its plan has found empty.
+    /// The paths with data that the running application can still write. `watched` are the writable directories that
+    /// `app add` has found empty.
     pub fn left_behind(&self, watched: &BTreeSet<PathBuf>) -> BTreeSet<PathBuf> {
         let mut paths = self.search(&LASTING.map(Path::new), &[], &is_lasting).with_data;
         let has_data = |path: &&PathBuf| {
-            self.is_open(path) && path.metadata().is_ok_and(|found| self.has_data(path, &found))
+            self.is_undecided(path)
+                && path.metadata().is_ok_and(|found| self.has_data(path, &found))
         };
         paths.extend(watched.iter().filter(has_data).cloned());
         outermost(paths)
     }
 
-    /// Of the directories that root's processes name, it takes only those that are `is_wanted`.
+    /// Searches below `tops` for what the application's users can write. It also classifies the `hints` and the
+    /// directories that root's processes name, as far as those are `is_wanted` and belong to one application.
     fn search(
         &self,
         tops: &[&Path],
@@ -151,29 +164,30 @@ impl<'a> Survey<'a> {
         }
         let named = self.named_by_root().chain(hints.iter().map(PathBuf::as_path));
         // The first test goes by the name, so that it asks no mount.
-        let real = named.filter(|it| self.is_open(it)).filter_map(|it| it.canonicalize().ok());
+        let real = named.filter(|it| self.is_undecided(it)).filter_map(|it| it.canonicalize().ok());
         for directory in real.collect::<BTreeSet<_>>() {
-            let is_shared = is_of_the_system(&directory)
+            let is_shared = is_system_directory(&directory)
                 || directory.iter().count() < 3
                 || directory.parent() == Some(Path::new("/home"))
                 || LASTING.iter().any(|top| Path::new(top) == directory)
                 || ["/etc", "/usr", "/nix"].iter().any(|top| directory.starts_with(top));
             if !is_shared
                 && is_wanted(&directory)
-                && self.is_open(&directory)
+                && self.is_undecided(&directory)
                 && let Some(found) = directory.metadata().ok().filter(Metadata::is_dir)
-                // A directory with the application's name may have data that others write, such as the songs of a media server.
+                // A directory with the application's name may have data that others write, such as the songs of a media
+                // server.
                 && (hints.contains(&directory) || self.is_mounted_writable(&directory))
             {
-                self.judge(&directory, &found, &mut undecided);
+                self.classify(&directory, &found, &mut undecided);
             }
         }
         undecided.with_data = outermost(undecided.with_data);
         undecided
     }
 
-    /// The working directories of root's processes, those in their arguments and variables, and the lasting ones in which
-    /// they are writing.
+    /// The working directories of root's processes, the paths in their arguments and variables, and the directories
+    /// below [`LASTING`] in which they are writing.
     fn named_by_root(&self) -> impl Iterator<Item = &Path> {
         self.processes.iter().filter(|process| process.uid == 0).flat_map(|process| {
             let written = process.written.iter().filter(|it| is_lasting(it) && !is_of_a_run(it));
@@ -182,13 +196,14 @@ impl<'a> Survey<'a> {
         })
     }
 
-    fn is_open(&self, path: &Path) -> bool {
+    /// Whether the user would have to decide about this path. It goes by the name alone.
+    fn is_undecided(&self, path: &Path) -> bool {
         !is_transient(path)
             && !self.settled.iter().any(|settled| path.starts_with(settled))
             && !path.to_string_lossy().contains(ASIDE_SUFFIX)
     }
 
-    /// Whether neither the machine nor the application's own sandbox has made it read-only.
+    /// Whether neither the machine nor the application's own sandbox has mounted the path read-only.
     fn is_mounted_writable(&self, path: &Path) -> bool {
         let is_writable = |root: &str| {
             let mut seen = std::ffi::OsString::from(root);
@@ -201,8 +216,9 @@ impl<'a> Survey<'a> {
         self.processes.iter().any(|process| is_writable(&format!("/proc/{}/root", process.pid)))
     }
 
+    /// Walks a directory and those below it, and adds those that the application's users can write to `undecided`.
     fn visit(&self, directory: &Path, depth: usize, undecided: &mut Undecided) {
-        if depth > DEPTH_MAX || !self.is_open(directory) {
+        if depth > DEPTH_MAX || !self.is_undecided(directory) {
             return;
         }
         let Ok(found) = directory.symlink_metadata() else { return };
@@ -215,6 +231,7 @@ impl<'a> Survey<'a> {
             return;
         }
         if LASTING.iter().any(|top| Path::new(top) == directory) || is_home {
+            // These directories are shared with other programs, so only single files in them count.
             let is_kept = |file: &Path, found: &Metadata| {
                 self.identity.owns(found) && (!is_home || is_database(file))
             };
@@ -222,7 +239,7 @@ impl<'a> Survey<'a> {
         } else if self.identity.can(directory, &found, WRITE) && self.is_mounted_writable(directory)
         {
             let is_own = self.identity.is_granted(directory, &found, WRITE);
-            if self.judge(directory, &found, undecided) && is_own {
+            if self.classify(directory, &found, undecided) && is_own {
                 return;
             }
         }
@@ -231,7 +248,8 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// Whether a home is the working directory of a process, and has a visible file that has changed since the start.
+    /// Whether a home is the working directory of a process, and has a visible file of the application that has changed
+    /// since the start.
     fn works_in(&self, home: &Path) -> bool {
         let is_recent = |file: &Path, found: &Metadata| {
             let is_hidden =
@@ -242,8 +260,9 @@ impl<'a> Survey<'a> {
             && !self.files_in(home, &is_recent).is_empty()
     }
 
-    /// Adds a writable directory to the findings. Returns false if the directories in it have to be judged by themselves.
-    fn judge(&self, directory: &Path, found: &Metadata, undecided: &mut Undecided) -> bool {
+    /// Adds a writable directory to the right set of `undecided`. Returns false if the directories in it have to be
+    /// classified one by one, because a derived place is among them.
+    fn classify(&self, directory: &Path, found: &Metadata, undecided: &mut Undecided) -> bool {
         let is_recent = |_: &Path, file: &Metadata| {
             self.identity.owns(file) && is_changed_after(file, self.started)
         };
@@ -271,7 +290,8 @@ impl<'a> Survey<'a> {
         true
     }
 
-    /// In a directory that anybody can write, only the files of the application's own users count.
+    /// Whether a directory has a file at any depth. If anybody can write there, only the files of the application's own
+    /// users count.
     fn has_data(&self, directory: &Path, found: &Metadata) -> bool {
         let is_public = found.mode() & WRITE != 0
             && !self.identity.owns(found)
@@ -279,6 +299,8 @@ impl<'a> Survey<'a> {
         self.has_file(directory, &|_, file| !is_public || self.identity.owns(file))
     }
 
+    /// Whether a directory has the application's program, no database, and nothing that was written after the
+    /// installation.
     fn is_installation(&self, directory: &Path, found: &Metadata) -> bool {
         let mut programs =
             self.processes.iter().flat_map(|it| it.script.iter().chain([&it.program]));
@@ -290,8 +312,9 @@ impl<'a> Survey<'a> {
             })
     }
 
+    /// Whether this is a regular file that needs a decision, is no log or PID file, and passes `is_wanted`.
     fn counts(&self, file: &Path, is_wanted: &dyn Fn(&Path, &Metadata) -> bool) -> bool {
-        self.is_open(file)
+        self.is_undecided(file)
             && !is_of_a_run(file)
             && file.symlink_metadata().is_ok_and(|found| found.is_file() && is_wanted(file, &found))
     }
@@ -305,11 +328,12 @@ impl<'a> Survey<'a> {
         entries(directory).map(|(path, _)| path).filter(|it| self.counts(it, is_wanted)).collect()
     }
 
-    /// Python makes its compiled modules again where they are missing (PEP 3147).
+    /// Whether a file at any depth [counts](Self::counts). Python's compiled modules do not, because it makes them
+    /// again where they are missing (PEP 3147).
     fn has_file(&self, directory: &Path, is_wanted: &dyn Fn(&Path, &Metadata) -> bool) -> bool {
         entries(directory).any(|(path, kind)| {
             if kind.is_dir() {
-                self.is_open(&path)
+                self.is_undecided(&path)
                     && !path.ends_with("__pycache__")
                     && self.has_file(&path, is_wanted)
             } else {
@@ -324,4 +348,68 @@ pub fn outermost(paths: BTreeSet<PathBuf>) -> BTreeSet<PathBuf> {
     let mut paths = Vec::from_iter(paths);
     paths.dedup_by(|inner, outer| inner.starts_with(outer));
     paths.into_iter().collect()
+}
+
+/// The permission bits for searching and for writing, in each of the three parts of a mode.
+pub const SEARCH: u32 = 0o1;
+pub const WRITE: u32 = 0o2;
+
+/// The tags of the entries for a named user and a named group (`include/uapi/linux/posix_acl.h`).
+const ACL_USER: u16 = 2;
+const ACL_GROUP: u16 = 8;
+
+/// The users and the groups of an application. Root is not among them, because what root owns or can write says nothing
+/// about an application.
+#[derive(Debug, Clone, Default)]
+pub struct Identity {
+    pub uids: BTreeSet<u32>,
+    gids: BTreeSet<u32>,
+}
+
+impl Identity {
+    /// Collects the ids of the `processes`, and of the `users` that the application's units or options name.
+    pub fn new(processes: &[Process], users: &[User]) -> Self {
+        let running = processes.iter().map(|it| (it.uid, it.gid, &it.groups));
+        let named = users.iter().map(|it| (it.uid, it.gid, &it.groups));
+        let mut identity = Self::default();
+        for (uid, gid, groups) in running.chain(named).filter(|(uid, ..)| *uid != 0) {
+            identity.uids.insert(uid);
+            identity.gids.extend(groups.iter().chain([&gid]).filter(|gid| **gid != 0));
+        }
+        identity
+    }
+
+    /// Whether one of its users owns the file.
+    pub fn owns(&self, found: &Metadata) -> bool {
+        self.uids.contains(&found.uid())
+    }
+
+    /// Whether one of its users has a right as the owner or through a group, and not only as anybody.
+    pub fn is_granted(&self, path: &Path, found: &Metadata, right: u32) -> bool {
+        // With an access control list, the bits of the group limit all named entries (`acl(5)`).
+        let is_for_groups = (found.mode() >> 3) & right != 0;
+        (self.owns(found) && (found.mode() >> 6) & right != 0)
+            || (is_for_groups && (self.gids.contains(&found.gid()) || self.is_listed(path, right)))
+    }
+
+    /// Whether one of its users has a right in any way, even if only as anybody.
+    pub fn can(&self, path: &Path, found: &Metadata, right: u32) -> bool {
+        found.mode() & right != 0 || self.is_granted(path, found, right)
+    }
+
+    /// Whether the file's access control list gives a right to one of its users or groups. The attribute has a version
+    /// of 4 bytes, and then a tag, the rights and a number for each entry (`include/uapi/linux/posix_acl_xattr.h`).
+    fn is_listed(&self, path: &Path, right: u32) -> bool {
+        let mut list = [0; 1024];
+        let len = rustix::fs::getxattr(path, "system.posix_acl_access", &mut list).unwrap_or(0);
+        list.get(4..len).unwrap_or_default().as_chunks::<8>().0.iter().any(|entry| {
+            let [tag_0, tag_1, rights, _, number @ ..] = *entry;
+            let numbers = match u16::from_le_bytes([tag_0, tag_1]) {
+                ACL_USER => &self.uids,
+                ACL_GROUP => &self.gids,
+                _ => return false,
+            };
+            u32::from(rights) & right != 0 && numbers.contains(&u32::from_le_bytes(number))
+        })
+    }
 }

@@ -1,18 +1,23 @@
-//! Derives from its units where an application keeps its data (`systemd.exec(5)`).
+//! Derives from the settings of its units where an application keeps its data (`systemd.exec(5)`).
+//!
+//! A `StateDirectory`, and a working directory that belongs to the service's user, become *places*: directories that
+//! are kept on the replicated mount. About other paths that the units may write, the user has to decide.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::properties::{Properties, path_in, words};
+use super::unit::{Properties, path_in, words};
 use super::units::Units;
 use crate::accounts::User;
 use crate::error::GuardError;
 use crate::places::{Choices, Place, belongs_to_the_machine, normalize, undecided};
 use crate::tool;
 
+/// The properties that say where a service can write.
 pub(super) const PROPERTIES: &str = "StateDirectory,ConfigurationDirectory,DynamicUser,User,WorkingDirectory,ReadWritePaths,BindPaths";
 
-/// The directories that hold a service's state, and the others that it may write.
+/// The directories that hold a service's state, and the others that it may write. `is_its_own` says whether a directory
+/// belongs to the service's user.
 fn directories(shown: &Properties, is_its_own: impl Fn(&Path) -> bool) -> [Vec<PathBuf>; 2] {
     let named = words(shown.get("StateDirectory"));
     let mut state = shown.state_directories();
@@ -31,7 +36,7 @@ fn directories(shown: &Properties, is_its_own: impl Fn(&Path) -> bool) -> [Vec<P
     [state, writable.filter(|path| !is_state(path) && !belongs_to_the_machine(path)).collect()]
 }
 
-/// What a service can write even if all else is read-only, apart from its logs, caches and files of a run.
+/// What a service can write even if all else is read-only, apart from its logs, caches and runtime files.
 pub(super) fn own_writable(shown: &Properties) -> Vec<PathBuf> {
     let settings = words(shown.get("ConfigurationDirectory"));
     let settings = settings.iter().map(|name| Path::new("/etc").join(path_in(name)));
@@ -63,10 +68,10 @@ pub fn derive_places(
         state.extend(its_state);
         writable.extend(its_writable);
     }
-    let is_open = |path: &PathBuf| !choices.is_local(path) && !path.starts_with(mount);
-    state.retain(is_open);
+    let is_undecided = |path: &PathBuf| !choices.is_local(path) && !path.starts_with(mount);
+    state.retain(is_undecided);
     let is_covered = |path: &Path| state.iter().any(|it| path.starts_with(it));
-    writable.retain(|path| is_open(path) && !is_covered(path) && !choices.is_replicated(path));
+    writable.retain(|path| is_undecided(path) && !is_covered(path) && !choices.is_replicated(path));
     undecided(&units.main.0, writable.into_iter().collect())?;
     Ok(state.iter().map(|path| Place::of_host(path)).collect())
 }

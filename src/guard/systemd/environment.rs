@@ -1,13 +1,15 @@
-//! The variables that systemd gives to a service (`systemd.exec(5)`, "Environment").
+//! Reconstructs the variables that systemd gives to a service (`systemd.exec(5)`, "Environment"), so that
+//! `litefs-py app exec` and a release command can run with the same.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::process::Command;
 
-use super::properties::words;
+use super::unit::words;
 use super::unit::{Unit, systemctl};
 
+/// The values of environment variables, by their names.
 type Variables = BTreeMap<String, String>;
 
 /// Reads a value up to the end of its line, as `EnvironmentFile=` does. Quotes count only at its beginning.
@@ -41,25 +43,27 @@ fn value(rest: &mut std::str::Chars<'_>) -> String {
     value
 }
 
+/// Parses the text of an `EnvironmentFile`.
 fn parse_file(mut text: &str) -> Variables {
     let mut all = Variables::new();
     while !text.is_empty() {
         let (line, below) = text.split_once('\n').unwrap_or((text, ""));
         let is_comment = line.trim_start().starts_with(['#', ';']);
-        text = match line.split_once('=').filter(|_| !is_comment) {
-            Some((name, _)) => {
+        text = match line.split_once('=') {
+            Some((name, _)) if !is_comment => {
                 let mut rest = text[name.len() + 1..].chars();
                 all.insert(name.trim().to_owned(), value(&mut rest));
                 rest.as_str()
             }
-            None => below,
+            _ => below,
         };
     }
     all
 }
 
 impl Unit {
-    /// Those of the manager, of the unit and of its files.
+    /// The service's variables: those of the manager, of the unit and of its environment files, of which the later ones
+    /// win.
     pub fn environment(&self) -> io::Result<Variables> {
         let pair =
             |word: &str| word.split_once('=').map(|(name, value)| (name.into(), value.into()));
@@ -77,7 +81,7 @@ impl Unit {
     }
 
     /// Gives a command the variables and the working directory that the service's own processes get.
-    pub fn lend_surroundings(&self, command: &mut Command) -> io::Result<()> {
+    pub fn apply_environment(&self, command: &mut Command) -> io::Result<()> {
         let shown = self.show("WorkingDirectory,StateDirectory")?;
         if let Ok(state) = std::env::join_paths(shown.state_directories()) {
             command.env("STATE_DIRECTORY", state);

@@ -1,4 +1,8 @@
-//! Proposes where running units keep their data and their settings, from what their processes do.
+//! Guesses where running systemd units keep their data and their configuration, from what their processes do.
+//!
+//! Many units declare no `StateDirectory`. So `litefs-py app add` collects [`Evidence`], and proposes the directories
+//! to replicate: those with files that the processes are writing, and those that belong to the application's user. It
+//! never proposes a directory that other programs share, such as a whole home or `/var/lib`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -7,8 +11,8 @@ use std::path::{Path, PathBuf};
 
 use crate::gaps::is_database;
 use crate::observation::Process;
-use crate::places::{Choices, belongs_to_the_machine, is_of_a_run, is_of_the_system};
-use crate::survey::identity::{Identity, WRITE};
+use crate::places::{Choices, belongs_to_the_machine, is_of_a_run, is_system_directory};
+use crate::survey::{Identity, WRITE};
 use crate::usual_paths::{ASIDE_SUFFIX, PRIVATE_STATE};
 use litefs_py_base::accounts::{Accounts, FIRST_PERSON, OF_ONE_PACKAGE};
 
@@ -16,10 +20,12 @@ use litefs_py_base::accounts::{Accounts, FIRST_PERSON, OF_ONE_PACKAGE};
 const DATA_ROOTS: [&str; 6] =
     [PRIVATE_STATE, "/var/lib", "/var/spool", "/var/cache/private", "/var/cache", "/etc"];
 
-/// Where a program that runs as a person keeps its data, before its own name (XDG Base Directory Specification).
+/// Where in a home a program keeps its data. The program's name follows the prefix (XDG Base Directory Specification).
 const IN_HOME: [&str; 4] = [".", ".local/share/", ".local/state/", ".config/"];
 
+/// What is known about the running units of one application.
 pub struct Evidence<'a> {
+    /// The processes of all units.
     pub processes: &'a [Process],
     /// The names of the units, without instances and suffixes.
     pub names: BTreeSet<String>,
@@ -27,7 +33,8 @@ pub struct Evidence<'a> {
     pub uids: BTreeSet<u32>,
 }
 
-/// The directory right below a data root that has this path.
+/// The directory right below one of the [`DATA_ROOTS`] that contains this path, such as `/var/lib/wiki` for
+/// `/var/lib/wiki/db/a`.
 fn below_root(path: &Path) -> Option<PathBuf> {
     let root = DATA_ROOTS.iter().find(|root| path.starts_with(root))?;
     let own = Path::new(root).join(path.strip_prefix(root).ok()?.iter().next()?);
@@ -38,7 +45,8 @@ fn is_home(path: &Path) -> bool {
     path == Path::new("/root") || path.parent() == Some(Path::new("/home"))
 }
 
-/// The directory of one program in a home, if that has this path. Its keys and settings are beside what it is writing.
+/// The directory of one program in a home that contains this path, such as `~/.config/wiki`. All of it matters, because
+/// the program's keys and settings are beside what it is writing.
 fn within_home(path: &Path) -> Option<PathBuf> {
     let home = path.ancestors().find(|it| is_home(it))?;
     let within = path.strip_prefix(home).ok()?.to_str()?;
@@ -49,16 +57,20 @@ fn within_home(path: &Path) -> Option<PathBuf> {
 }
 
 impl Evidence<'_> {
+    /// Whether the path is a directory of one of the application's users.
     fn owns(&self, path: &Path) -> bool {
         path.metadata().is_ok_and(|found| found.is_dir() && self.uids.contains(&found.uid()))
     }
 
+    /// Whether the directory, or one right in it, belongs to one of the application's users.
     fn owns_something_in(&self, directory: &Path) -> bool {
         let mut entries = fs::read_dir(directory).into_iter().flatten().flatten();
         self.owns(directory) || entries.any(|entry| self.owns(&entry.path()))
     }
 
-    /// The directory to replicate for a path with data. Returns `None` if it is not the application's own.
+    /// The directory to replicate for a path with data. That is the one below a data root or in a home, or else the
+    /// outermost one above the path that belongs to the application's system user. Returns `None` if other programs
+    /// share it.
     fn directory_of(&self, path: &Path) -> Option<PathBuf> {
         // A directory that has the program would replicate that too, and its upgrades would skip the standbys.
         let has_program =
@@ -74,7 +86,7 @@ impl Evidence<'_> {
             Some(first.ancestors().take_while(is_private).last().unwrap_or(first).to_owned())
         })?;
         let is_shared = is_home(&own)
-            || is_of_the_system(&own)
+            || is_system_directory(&own)
             || own.iter().count() < 3
             || own.starts_with("/usr");
         (!is_shared).then_some(own)
@@ -104,6 +116,7 @@ impl Evidence<'_> {
             );
         }
         found.retain(|path| !path.is_symlink() && self.owns_something_in(path));
+        // What a system user of a single package owns belongs to this application, whatever its name.
         for account in accounts.iter().filter(|it| OF_ONE_PACKAGE.contains(&it.number)) {
             let is_its_own = |path: &PathBuf| {
                 path.symlink_metadata()
@@ -129,11 +142,12 @@ impl Evidence<'_> {
         found
     }
 
-    /// A directory of an application in which a process works and can write has data, even below `/var/cache`.
+    /// The working directories that their processes can write, and that are right below a data root. They have data,
+    /// even below `/var/cache`.
     fn working_directories(&self) -> impl Iterator<Item = PathBuf> {
         let can_write = |process: &&Process| {
             let (directory, identity) =
-                (&process.working_directory, Identity::of(std::slice::from_ref(process), &[]));
+                (&process.working_directory, Identity::new(std::slice::from_ref(process), &[]));
             directory.metadata().is_ok_and(|found| identity.is_granted(directory, &found, WRITE))
         };
         let directories =
@@ -142,7 +156,7 @@ impl Evidence<'_> {
             .filter(|it| !it.starts_with("/etc") && below_root(it).is_some_and(|own| own == *it))
     }
 
-    /// The directories that have the names of the units.
+    /// The directories below the data roots that have the names of the units, whether they exist or not.
     pub fn named_directories(&self) -> Vec<PathBuf> {
         let roots = DATA_ROOTS.iter().map(Path::new);
         roots.flat_map(|root| self.names.iter().map(|name| root.join(name))).collect()
@@ -150,10 +164,10 @@ impl Evidence<'_> {
 
     /// The directories to replicate, beyond those that the user has decided about.
     pub fn propose(&self, choices: &Choices, mount: &Path) -> BTreeSet<PathBuf> {
-        let is_open = |path: &Path| {
+        let is_undecided = |path: &Path| {
             !choices.is_local(path) && !choices.is_replicated(path) && !path.starts_with(mount)
         };
-        let written = self.written().into_iter().filter(|path| is_open(path));
+        let written = self.written().into_iter().filter(|path| is_undecided(path));
         let mut proposed: BTreeSet<_> =
             written.filter_map(|path| self.directory_of(path)).collect();
         // The user may have chosen one of several instances in such a directory.
@@ -161,11 +175,12 @@ impl Evidence<'_> {
             !choices.replicate.iter().chain(&choices.local).any(|it| it.starts_with(path))
         };
         let owned = self.owned().into_iter().filter_map(|path| self.directory_of(&path));
-        proposed.extend(owned.filter(|path| is_open(path) && is_undivided(path)));
+        proposed.extend(owned.filter(|path| is_undecided(path) && is_undivided(path)));
         proposed
     }
 
-    /// What the application has in `/etc`. `data` has its replicated directories, whose names often recur there.
+    /// The files and directories in `/etc` that seem to be the application's configuration. `data` has its replicated
+    /// directories, whose names often recur there.
     pub fn settings_roots(&self, data: &[PathBuf]) -> BTreeSet<PathBuf> {
         let names = self
             .names

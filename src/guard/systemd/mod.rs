@@ -1,15 +1,17 @@
-//! Runs systemd units as the instance. All calls block.
+//! Runs unchanged systemd units under a guard, so that they run on only one machine at a time. All functions here block
+//! the calling thread.
 //!
-//! A drop-in makes each start of a [`unit`] depend on a *permit*, a file that says until when the grant holds. So
-//! neither `Restart=always` nor `systemctl start` starts it on a machine without the grant. [`directories`] finds out
-//! where the [`units`] of an application keep their data, and [`evidence`] what their processes show. [`software`] compares
-//! their packages and settings between the machines. What systemd says about a unit is in its [`properties`]. A second
-//! drop-in is their [`sandbox`].
+//! A drop-in makes each start of a [`Unit`] depend on a *permit*, a file that says until when this machine may run the
+//! application. So neither `Restart=always` nor `systemctl start` starts it on another machine. A second drop-in, the
+//! [`sandbox`], limits where it can write. [`Units`] are all units of one application, which start and stop together.
+//!
+//! [`directories`] finds the application's data in the units' settings, and [`Evidence`] in what their processes do.
+//! [`software`] compares their packages and configuration files between the machines. [`environment`] gives other
+//! commands a service's variables.
 
 mod directories;
 mod environment;
 mod evidence;
-mod properties;
 pub mod sandbox;
 pub mod software;
 mod unit;
@@ -17,6 +19,7 @@ mod units;
 
 pub use directories::{create_tmpfiles, derive_places};
 pub use evidence::Evidence;
-pub use properties::words;
-pub use unit::{DropIn, PERMITS, Unit, is_permitted, quoted, systemctl, word, write_unit_file};
+pub use unit::{
+    DropIn, PERMITS, Unit, is_permitted, quoted, systemctl, word, words, write_unit_file,
+};
 pub use units::Units;

@@ -1,4 +1,8 @@
-//! Confines services with a drop-in (`systemd.exec(5)`).
+//! Limits where a systemd service can write, with a drop-in (`systemd.exec(5)`).
+//!
+//! What a service writes outside the replicated mount is lost in a failover. So the *guard* that supervises it makes
+//! the whole file system read-only for it, except for the [`Writable`] paths: its replicated data, what the user has
+//! chosen to leave local, and common directories such as `/tmp`. This is the service's *confinement*.
 //!
 //! The drop-in only adds to lists, so it replaces no setting of the unit, and the unit's own ones can still be read.
 
@@ -7,7 +11,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::directories::{PROPERTIES, own_writable};
-use super::properties::{Properties, words};
+use super::unit::{Properties, words};
 use super::unit::{WRITES_DROP_IN, word};
 use super::{DropIn, Unit, Units};
 use crate::confinement::Writable;
@@ -16,20 +20,23 @@ use crate::confinement::Writable;
 const HOMES: [&str; 2] = ["/home", "/root"];
 
 /// `ProtectSystem=full` closes these, and `ProtectSystem=yes` all but the last one.
-const OF_THE_SYSTEM: [&str; 4] = ["/usr", "/boot", "/efi", "/etc"];
+const SYSTEM_DIRECTORIES: [&str; 4] = ["/usr", "/boot", "/efi", "/etc"];
 
-/// A path with a minus may be missing, and one with a plus is below the unit's `RootDirectory`, if it has one.
+/// The drop-in for a service whose own settings are `shown`. In its syntax, a path with a minus may be missing, and one
+/// with a plus is below the unit's `RootDirectory`, if it has one.
 fn drop_in_text(shown: &Properties, writable: &Writable) -> String {
     let line = |setting: &str, prefix: &str, path: &Path| {
         format!("{setting}={}\n", word(format!("{prefix}{}", path.display()).as_ref()))
     };
     let has_open_homes = shown.get("ProtectHome") == "no";
-    let homes = HOMES.iter().filter(|_| has_open_homes).map(PathBuf::from);
+    let open_homes: &[&str] = if has_open_homes { &HOMES } else { &[] };
+    let homes = open_homes.iter().map(PathBuf::from);
     let is_refused = |path: &PathBuf| {
         !writable.includes(path) && !path.canonicalize().is_ok_and(|real| writable.includes(&real))
     };
+    // The unit's own settings would keep these paths writable, so each has to be closed by name.
     let closed = own_writable(shown).into_iter().chain(homes).filter(is_refused);
-    // A unit that allows less than the common directories keeps that.
+    // A unit whose own sandbox closes the common directories does not get them.
     let is_strict = shown.get("ProtectSystem") == "strict" || shown.get("DynamicUser") == "yes";
     let is_hidden =
         |path: &Path| !has_open_homes && HOMES.iter().any(|home| path.starts_with(home));
@@ -56,8 +63,8 @@ fn is_closed(shown: &Properties, path: &Path) -> bool {
     match shown.get("ProtectSystem") {
         _ if is_below(&HOMES) => shown.get("ProtectHome") != "no",
         "strict" => true,
-        "full" => is_below(&OF_THE_SYSTEM),
-        "yes" => is_below(&OF_THE_SYSTEM[..3]),
+        "full" => is_below(&SYSTEM_DIRECTORIES),
+        "yes" => is_below(&SYSTEM_DIRECTORIES[..3]),
         _ => false,
     }
 }
@@ -77,7 +84,7 @@ fn without_added(paths: &str, drop_in: &str) -> String {
 }
 
 impl Unit {
-    /// Like [`Self::show`], without what its confinement has added.
+    /// Like [`Self::show`], but `ReadWritePaths` lacks the paths that the guard's drop-in has added.
     pub(super) fn show_unconfined(&self, names: &str) -> io::Result<Properties> {
         let mut shown = self.show(names)?;
         // Of two drop-ins with one name, systemd reads that in /etc.
@@ -88,16 +95,18 @@ impl Unit {
         Ok(shown)
     }
 
+    /// The unit's own settings that say where it can write.
     fn sandbox(&self) -> io::Result<Properties> {
         self.show_unconfined(&format!("{PROPERTIES},ProtectSystem,ProtectHome"))
     }
 
-    /// Whether a write to this path fails without the confinement too. Blocks.
+    /// Whether the unit's own sandbox refuses a write to this path, so that the confinement is not to blame. This call
+    /// blocks.
     pub fn closes_by_itself(&self, path: &Path) -> bool {
         self.sandbox().is_ok_and(|shown| is_closed(&shown, path))
     }
 
-    /// Whether a control group, which is given below the top one, is this unit's or within it.
+    /// Whether a control group, whose path is relative to the root group, is this unit's or within it.
     pub fn has_control_group(&self, group: &Path) -> bool {
         let mut names = group.iter().filter_map(|name| name.to_str());
         let first = names.find(|name| name.rsplit('.').next() != Some("slice"));
@@ -107,7 +116,8 @@ impl Unit {
 }
 
 impl Units {
-    /// Takes effect when the services have been loaded again. Without `writable`, they are not confined.
+    /// Writes the drop-in of each service, which takes effect when systemd has loaded that again. Without `writable`,
+    /// the drop-in is empty.
     pub(super) fn confine(&self, writable: Option<&Writable>, drop_in: DropIn) -> io::Result<()> {
         for unit in self.all().filter(|unit| unit.is_service()) {
             let shown = unit.sandbox()?;

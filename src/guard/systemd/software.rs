@@ -1,5 +1,9 @@
-//! The packages and the settings of a service, which each machine has for itself. The active machine records its own in the
-//! application's directory, and the others compare theirs with that. All calls block.
+//! Compares the Debian packages and the configuration files of a service between the machines.
+//!
+//! Only a service's data is replicated. Each machine has its own packages and its own files in `/etc`, and
+//! `litefs-py app add` has [`Observed`] which ones matter. The machine that runs the service records its versions and
+//! hashes in the application's replicated directory, and the others compare theirs with that. A machine with an older
+//! package, or without a configuration file, does not take over. All functions here block the calling thread.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -15,7 +19,8 @@ use crate::tool;
 use crate::tree::{join, walk};
 use litefs_py_base::{durable, hex};
 
-/// A restore takes it back together with the data.
+/// This file in the application's directory has the [`Software`] that ran last. A restore takes it back together with
+/// the data.
 pub const RECORD_FILE: &str = "software.json";
 
 /// A larger file is data, and not settings.
@@ -28,12 +33,13 @@ const NAMES_BYTES_MAX: usize = 110;
 const LEFTOVER_ENDINGS: [&str; 9] =
     ["~", ".swp", ".bak", ".orig", ".old", "-old", "-dist", "-new", "-bak"];
 
+/// The packages and the configuration files that one machine has for a service.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Software {
     /// The version of each package, without Debian's revision, which changes no format of the data.
     packages: BTreeMap<String, String>,
-    /// The hash of each file.
+    /// The hash of each configuration file.
     settings: BTreeMap<PathBuf, String>,
 }
 
@@ -43,7 +49,7 @@ pub fn packages_of(files: &[PathBuf]) -> BTreeSet<String> {
     let without_usr =
         files.iter().filter_map(|file| Some(Path::new("/").join(file.strip_prefix("/usr").ok()?)));
     let mut search = tool::command("dpkg-query");
-    // It fails if one of them belongs to no package, but still prints the others.
+    // The query fails if one of the files belongs to no package, but still prints the others.
     let printed = search.args(["--search", "--"]).args(files).args(without_usr).output();
     let printed = printed.map_or_default(|output| output.stdout);
     let package = |line: &str| Some(line.split_once(": /")?.0.split(':').next()?.to_owned());
@@ -54,6 +60,7 @@ pub fn packages_of(files: &[PathBuf]) -> BTreeSet<String> {
         .collect()
 }
 
+/// The upstream version of each of these packages that is installed.
 fn versions(packages: &BTreeSet<String>) -> BTreeMap<String, String> {
     if packages.is_empty() {
         return BTreeMap::new();
@@ -68,12 +75,14 @@ fn versions(packages: &BTreeSet<String>) -> BTreeMap<String, String> {
     String::from_utf8_lossy(&printed).lines().filter_map(upstream).collect()
 }
 
+/// Compares two versions as dpkg does.
 fn is_older(version: &str, than: &str) -> bool {
     let compare = ["--compare-versions", "--", version, "lt", than];
     version != than && tool::output(tool::command("dpkg").args(compare)).is_ok()
 }
 
-/// The files of settings at and below these paths, except those below `ignored`.
+/// The configuration files at and below these paths, except those below `ignored`, large files and the leftovers of
+/// editors.
 pub fn settings_files(roots: &BTreeSet<PathBuf>, ignored: &[PathBuf]) -> BTreeSet<PathBuf> {
     let below = |root: &PathBuf| {
         let entries = walk(root).unwrap_or_default().into_iter();
@@ -88,7 +97,8 @@ pub fn settings_files(roots: &BTreeSet<PathBuf>, ignored: &[PathBuf]) -> BTreeSe
     roots.iter().flat_map(below).filter(is_setting).collect()
 }
 
-/// Names the missing files of settings, and the directory whose replication would bring the first.
+/// A message that names the missing configuration files, and the directory whose replication would bring the first.
+/// Returns `None` if there are none.
 fn describe_lacking(files: &[&PathBuf], roots: &BTreeSet<PathBuf>) -> Option<String> {
     let first = files.first()?;
     let names = |count: usize| list(files[..count].iter().map(|file| file.display()));
@@ -110,7 +120,8 @@ fn describe_lacking(files: &[&PathBuf], roots: &BTreeSet<PathBuf>) -> Option<Str
 }
 
 impl Software {
-    /// `ignored` has the paths that are replicated, or that the user has left to each machine.
+    /// Reads what this machine has. `ignored` has the paths that are replicated, or that the user has left to each
+    /// machine.
     pub fn of_machine(observed: &Observed, ignored: &[PathBuf]) -> Self {
         let hashed = |path: PathBuf| {
             let hash = hex(&Sha256::digest(fs::read(&path).ok()?));
@@ -123,11 +134,13 @@ impl Software {
         }
     }
 
+    /// Reads what has last run on the application's directory `data`. A record that is missing or damaged is empty.
     pub fn recorded(data: &Path) -> Self {
         serde_json::from_slice(&fs::read(data.join(RECORD_FILE)).unwrap_or_default())
             .unwrap_or_default()
     }
 
+    /// Stores this as what has last run on the application's directory `data`.
     pub fn record(&self, data: &Path) -> io::Result<()> {
         if *self == Self::recorded(data) {
             return Ok(());
@@ -135,7 +148,8 @@ impl Software {
         durable::write(&data.join(RECORD_FILE), &serde_json::to_vec_pretty(self)?)
     }
 
-    /// Rule 125: an older version may damage data that a newer one has migrated.
+    /// Fails if a package is older than in `last`, because an older version may damage data that a newer one has
+    /// migrated.
     pub fn check_versions(&self, last: &Self, data: &Path) -> Result<(), GuardError> {
         for (package, own) in &self.packages {
             if let Some(newer) = last.packages.get(package).filter(|newer| is_older(own, newer)) {
@@ -148,8 +162,8 @@ impl Software {
         Ok(())
     }
 
-    /// Fails if this machine lacks a file that the application has had since it was observed. Otherwise returns a note if
-    /// its settings differ from those that ran last.
+    /// Fails if this machine lacks a configuration file that was observed, and that `last` still has. Otherwise it
+    /// returns a note for the user if its files differ from those that ran last.
     pub fn check_settings(
         &self,
         last: &Self,

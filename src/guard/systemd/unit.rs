@@ -1,5 +1,12 @@
-//! One unit, and the drop-in that keeps it from starting without the grant.
+//! One systemd unit: its properties, and the drop-in that keeps it from starting on the wrong machine.
+//!
+//! An application may run only on the machine that has the cluster's *grant*, a lease which that machine's *guard* (the
+//! supervising process) keeps renewing. During the grant, the guard's watchdog keeps a *permit* for each unit: a file
+//! with the time at which the lease ends. The drop-in makes every start check that file, so neither a boot,
+//! `Restart=always` nor `systemctl start` starts the unit without the grant. All functions here block the calling
+//! thread.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -8,21 +15,23 @@ use std::time::Duration;
 use rustix::fs::{Access, access};
 use serde::{Deserialize, Serialize};
 
-use super::properties::Properties;
 use crate::cgroup;
 use crate::clock::since_boot;
 use crate::error::GuardError;
 use crate::tool;
+use crate::usual_paths::PRIVATE_STATE;
 use litefs_py_base::procfs::own_program;
 
-/// The first two are emptied at a reboot.
+/// The directory of the permits. Like [`DROP_INS`], it is emptied at a reboot.
 pub const PERMITS: &str = "/run/litefs-py-permits";
 const DROP_INS: &str = "/run/systemd/system";
 const LASTING_DROP_INS: &str = "/etc/systemd/system";
+/// The name of the drop-in that checks the permit.
 pub const DROP_IN: &str = "litefs-py.conf";
+/// The name of the drop-in that limits where a service can write.
 pub const WRITES_DROP_IN: &str = "litefs-py-writes.conf";
 
-/// A unit that one of these wants is the one to disable (`systemd.special(7)`).
+/// The targets that are reached at a boot. A unit that one of these wants starts at boot (`systemd.special(7)`).
 const BOOT_TARGETS: [&str; 11] = [
     "sysinit.target",
     "basic.target",
@@ -40,7 +49,9 @@ const BOOT_TARGETS: [&str; 11] = [
 /// How long the drop-in of a unit stays.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DropIn {
+    /// It is in `/run`, for a guard that was started by hand.
     UntilReboot,
+    /// It is in `/etc`, for an added application.
     Lasting,
 }
 
@@ -63,18 +74,18 @@ pub fn is_permitted(permit: &Path) -> bool {
     until_ms.is_some_and(|ms| since_boot() < Duration::from_millis(ms))
 }
 
-/// One word of a setting in a unit file (`systemd.syntax(7)`, `systemd.unit(5)`).
+/// Quotes a path as one word of a setting in a unit file (`systemd.syntax(7)`, `systemd.unit(5)`).
 pub fn word(path: &Path) -> String {
     let text = path.to_string_lossy().replace('\\', "\\\\").replace('"', "\\\"");
     format!("\"{}\"", text.replace('%', "%%"))
 }
 
-/// One word of a command line in a unit file (`systemd.service(5)`).
+/// Quotes a path as one word of a command line in a unit file (`systemd.service(5)`).
 pub fn quoted(path: &Path) -> String {
     word(path).replace('$', "$$")
 }
 
-/// Leaves an equal file alone, so that systemd needs no reload for it.
+/// Writes a file unless it has this text already, so that systemd needs no reload for it.
 pub fn write_unit_file(path: &Path, text: &str) -> io::Result<()> {
     if fs::read_to_string(path).is_ok_and(|known| known == text) {
         Ok(())
@@ -83,12 +94,14 @@ pub fn write_unit_file(path: &Path, text: &str) -> io::Result<()> {
     }
 }
 
+/// Runs `systemctl`, and returns its output.
 pub fn systemctl(arguments: &[&str]) -> io::Result<String> {
     tool::output(tool::command("systemctl").arg("--no-ask-password").args(arguments))
 }
 
 impl Unit {
-    /// A name without a known suffix is that of a service. The characters are those of `systemd.unit(5)`.
+    /// Parses the name of a unit. One without a known suffix is that of a service. The characters are those of
+    /// `systemd.unit(5)`.
     pub fn named(text: &str) -> Result<Self, &'static str> {
         let kinds = ["service", "socket", "timer", "path", "target"];
         let split = text.rsplit_once('.').filter(|(_, kind)| kinds.contains(kind));
@@ -105,6 +118,7 @@ impl Unit {
         Path::new(PERMITS).join(&self.0)
     }
 
+    /// The path of this unit's drop-in with this file name.
     pub(super) fn drop_in(&self, kind: DropIn, name: &str) -> PathBuf {
         Path::new(kind.directory()).join(format!("{}.d", self.0)).join(name)
     }
@@ -119,6 +133,7 @@ impl Unit {
         self.show("ActiveState").is_ok_and(|shown| shown.get("ActiveState") == "active")
     }
 
+    /// The processes in the unit's control group. There are none if systemd cannot be asked.
     pub fn processes(&self) -> Vec<u32> {
         let Ok(shown) = self.show("ControlGroup") else { return Vec::new() };
         let Some(group) = shown.get("ControlGroup").strip_prefix('/') else { return Vec::new() };
@@ -129,18 +144,20 @@ impl Unit {
         self.0.rsplit('.').next() == Some("service")
     }
 
-    /// `names` are separated by commas.
+    /// Asks systemd for some properties of the unit, whose `names` are separated by commas.
     pub fn show(&self, names: &str) -> io::Result<Properties> {
         let shown = systemctl(&["show", "--property", names, "--", &self.0])?;
         let pairs = shown.lines().filter_map(|line| line.split_once('='));
         Ok(Properties(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()))
     }
 
+    /// The error that says why this unit cannot be used.
     pub fn failure(&self, why: String) -> GuardError {
         GuardError::Unit { unit: self.0.clone(), why }
     }
 
-    /// Fails if the unit does not exist. Unless it gets a lasting drop-in, it must not start at boot, before any guard.
+    /// Fails if the unit does not exist, or cannot be guarded with this kind of drop-in. One that is gone after a
+    /// reboot is enough only for a unit that does not start at boot, before any guard.
     pub fn check(&self, drop_in: DropIn) -> Result<(), GuardError> {
         let unreachable = |error| self.failure(format!("{error}; --unit needs a running systemd"));
         if self.show("LoadState").map_err(unreachable)?.get("LoadState") != "loaded" {
@@ -161,9 +178,11 @@ impl Unit {
     }
 
     /// The unit that has to be disabled so that this one does not start at boot: itself, or a target that wants it.
+    /// Returns `None` if it does not start at boot. `seen` has the targets that the search has visited, and is empty at
+    /// first.
     pub fn starter(&self, seen: &mut Vec<String>) -> io::Result<Option<Self>> {
         for target in self.wanting()?.into_iter().filter(Self::is_target) {
-            // A service pulls in a target such as network-online.target.
+            // A target also starts at boot if a service pulls it in, as with network-online.target.
             if BOOT_TARGETS.contains(&target.0.as_str())
                 || !target.wanting()?.iter().all(Self::is_target)
             {
@@ -183,6 +202,7 @@ impl Unit {
         self.0.rsplit('.').next() == Some("target")
     }
 
+    /// The units that want or require this one.
     fn wanting(&self) -> io::Result<Vec<Self>> {
         let shown = self.show("WantedBy,RequiredBy")?;
         Ok(shown
@@ -193,12 +213,12 @@ impl Unit {
             .collect())
     }
 
-    /// It takes effect at the next reload of systemd.
+    /// Writes the drop-in that checks the permit. It takes effect at the next reload of systemd.
     pub fn install_drop_in(&self, application: &str, drop_in: DropIn) -> io::Result<()> {
         let program = own_program()?;
         let permit = self.permit_path();
-        // systemd checks no condition of [Unit] before an automatic restart. The plus sign lifts the service's
-        // sandbox, except for its root directory.
+        // A service needs `ExecCondition`, because systemd checks no condition of [Unit] before an automatic restart.
+        // The plus sign lifts the service's sandbox, except for its root directory.
         let mut text = if self.is_service() {
             let program = quoted(&program);
             let permit = quoted(&permit);
@@ -213,6 +233,7 @@ impl Unit {
         } else {
             format!("[Unit]\nConditionPathExists={}\n", permit.to_string_lossy().replace('%', "%%"))
         };
+        // A service with a root directory of its own has to see the permits and this program there.
         if !self.show("RootDirectory,RootImage")?.0.values().all(String::is_empty) {
             text = format!("{text}BindReadOnlyPaths=-{PERMITS} {}\n", word(&program));
         }
@@ -239,10 +260,12 @@ impl Unit {
         systemctl(&["daemon-reload"]).map(drop)
     }
 
+    /// Whether the unit has the lasting drop-in that checks the permit.
     pub(super) fn has_drop_in(&self) -> bool {
         self.drop_in(DropIn::Lasting, DROP_IN).exists()
     }
 
+    /// Removes all of the guard's drop-ins for this unit.
     pub fn remove_drop_in(&self) {
         let of_kind = |kind| [DROP_IN, WRITES_DROP_IN].map(|name| self.drop_in(kind, name));
         for path in [DropIn::UntilReboot, DropIn::Lasting].into_iter().flat_map(of_kind) {
@@ -252,7 +275,7 @@ impl Unit {
         }
     }
 
-    /// Lets the unit start until this time of [`since_boot`].
+    /// Writes the permit, which lets the unit start until this time of [`since_boot`].
     pub fn permit(&self, until: Duration) -> io::Result<()> {
         let new = Path::new(PERMITS).join(format!("{}.new", self.0));
         fs::write(&new, until.as_millis().to_string())?;
@@ -263,6 +286,52 @@ impl Unit {
         // It may be missing.
         let _ = fs::remove_file(self.permit_path());
     }
+}
+
+/// Some properties of a unit, as `systemctl show` prints them (`org.freedesktop.systemd1(5)`).
+pub struct Properties(pub(super) BTreeMap<String, String>);
+
+impl Properties {
+    /// The value of a property. It is empty if the unit has no such property.
+    pub fn get(&self, name: &str) -> &str {
+        self.0.get(name).map_or("", String::as_str)
+    }
+
+    /// The absolute paths of `StateDirectory`.
+    pub(super) fn state_directories(&self) -> Vec<PathBuf> {
+        let base = if self.get("DynamicUser") == "yes" { PRIVATE_STATE } else { "/var/lib" };
+        words(self.get("StateDirectory"))
+            .iter()
+            .map(|one| Path::new(base).join(path_in(one)))
+            .collect()
+    }
+
+    pub(super) fn working_directory(&self) -> &Path {
+        path_in(self.get("WorkingDirectory"))
+    }
+}
+
+/// Splits a list as `systemctl show` prints it, which quotes a word that has spaces.
+pub fn words(list: &str) -> Vec<String> {
+    let mut all = vec![String::new()];
+    let mut is_quoted = false;
+    let mut rest = list.chars();
+    while let Some(next) = rest.next() {
+        match next {
+            '"' => is_quoted = !is_quoted,
+            ' ' if !is_quoted => all.push(String::new()),
+            other => all.last_mut().into_iter().for_each(|word| {
+                word.extend(if other == '\\' { rest.next() } else { Some(other) });
+            }),
+        }
+    }
+    all.retain(|word| !word.is_empty());
+    all
+}
+
+/// The first path of an entry such as `-/srv/a:/a:rbind`.
+pub(super) fn path_in(entry: &str) -> &Path {
+    entry.trim_start_matches(['-', '+', '!']).split(':').next().unwrap_or_default().as_ref()
 }
 
 #[cfg(test)]

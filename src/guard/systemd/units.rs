@@ -1,4 +1,10 @@
-//! The units of one application, which start and stop together.
+//! The systemd units of one application, which start and stop together.
+//!
+//! A *guard* supervises the application, and lets it run on only one machine at a time. It [installs](Units::install)
+//! drop-ins that let a unit start only with a *permit*, a file that is valid while this machine may run the
+//! application. It then starts the units, checks their [`Condition`], and kills them when that permission ends.
+//! `litefs-py app add` uses the remaining methods to find out which units, users and timeouts the application has. What
+//! it sees then is stored as [`Observed`]. All functions here block the calling thread.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -8,38 +14,43 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::properties::{Properties, path_in, words};
 use super::unit::{DROP_IN, DropIn, Unit, WRITES_DROP_IN, systemctl, write_unit_file};
+use super::unit::{Properties, path_in, words};
 use crate::accounts::User;
 use crate::confinement::Writable;
-use crate::health::{Condition, Inquiry, Stage};
+use crate::health::{Condition, ConditionQuery, Stage};
 use crate::observation::{Observed, listening_ports};
 use crate::owners;
 use crate::places::HOST_DIRECTORY;
 use crate::tool;
 use litefs_py_base::procfs::own_program;
 
+/// The configuration file of dpkg that [`Units::install_dpkg_hook`] writes.
 const DPKG_HOOK: &str = "/etc/dpkg/dpkg.cfg.d/litefs-py";
 
 /// What the main service is doing.
 pub struct MainState {
     pub condition: Condition,
-    /// 0 if it has none.
+    /// The id of its main process, or 0 if it has none.
     pub pid: u32,
     /// How often systemd has restarted it after a crash.
     pub restarts: u32,
+    /// It has failed, or systemd is about to restart it after a crash.
     pub has_crashed: bool,
+    /// It is stopped, without a failure.
     pub is_inactive: bool,
 }
 
+/// The units of one application.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Units {
     /// The application is up while this service is.
     pub main: Unit,
+    /// The further services, timers and sockets that belong to it.
     pub others: Vec<Unit>,
 }
 
-/// A time as `systemctl show` prints it, such as `1min 30s` or `infinity` (`systemd.time(7)`).
+/// Parses a time as `systemctl show` prints it, such as `1min 30s` or `infinity` (`systemd.time(7)`).
 fn timespan(text: &str) -> Duration {
     let part = |word: &str| {
         let (number, unit) = word.split_at(word.find(|it: char| it.is_ascii_alphabetic())?);
@@ -51,7 +62,7 @@ fn timespan(text: &str) -> Duration {
 }
 
 impl Units {
-    /// Returns `None` unless the first one is a service.
+    /// Makes the first unit the main one. Returns `None` unless that is a service.
     pub fn new(all: Vec<Unit>) -> Option<Self> {
         let mut all = all.into_iter();
         Some(Self { main: all.next().filter(Unit::is_service)?, others: all.collect() })
@@ -61,11 +72,14 @@ impl Units {
         std::iter::once(&self.main).chain(&self.others)
     }
 
+    /// Runs one command of `systemctl` for all units.
     pub fn systemctl(&self, verb: &[&str]) -> io::Result<()> {
         let names: Vec<_> = self.all().map(|unit| unit.0.as_str()).collect();
         systemctl(&[verb, &["--"], &names].concat()).map(drop)
     }
 
+    /// Writes the drop-ins that check the permit and that limit writes to the `writable` paths, and makes systemd load
+    /// them.
     pub fn install(
         &self,
         application: &str,
@@ -103,8 +117,9 @@ impl Units {
         names.flat_map(both).collect()
     }
 
-    /// Has dpkg lift the covers of the usual paths while it works, because the scripts of packages change the owners of
-    /// those paths, and fail otherwise (`--pre-invoke` in dpkg(1), dpkg.cfg(5)).
+    /// Makes dpkg lift the *covers* while it works (`--pre-invoke` in dpkg(1), dpkg.cfg(5)). A cover is a mount that
+    /// makes an application's data directory inaccessible while it runs on another machine. The scripts of packages
+    /// change the owners of those directories, and would fail. It does nothing on a system without dpkg.
     pub fn install_dpkg_hook() -> io::Result<()> {
         let hook = Path::new(DPKG_HOOK);
         if !hook.parent().is_some_and(Path::is_dir) {
@@ -136,11 +151,12 @@ impl Units {
         if units.is_empty() { Ok(()) } else { systemctl(&["daemon-reload"]).map(drop) }
     }
 
+    /// Lets all units start until this time since boot.
     pub fn permit(&self, until: Duration) -> io::Result<()> {
         self.all().try_for_each(|unit| unit.permit(until))
     }
 
-    /// All units, except those that are left to a timer or a socket among them.
+    /// The names of the units that have to be started: all except those that a timer or a socket among them triggers.
     fn started(&self) -> io::Result<Vec<&str>> {
         let mut names = vec![self.main.0.as_str()];
         for unit in &self.others {
@@ -153,7 +169,7 @@ impl Units {
         Ok(names)
     }
 
-    /// Returns when the units have started, or one has failed to.
+    /// Starts the units, and returns when they have started, or one has failed to.
     pub fn start(&self) -> io::Result<()> {
         // systemd refuses to start a socket whose service is running.
         let (sockets, others): (Vec<_>, Vec<_>) =
@@ -164,7 +180,7 @@ impl Units {
         Ok(())
     }
 
-    /// The command that undoes the disabling of [`Self::uninstall`], and starts the units.
+    /// A command for the user that undoes the disabling of [`Self::uninstall`], and starts the units.
     pub fn enabling_command(&self) -> io::Result<String> {
         let mut names: BTreeSet<_> = self.started()?.into_iter().map(str::to_owned).collect();
         names.extend(self.starters()?);
@@ -173,6 +189,7 @@ impl Units {
         Ok(format!("systemctl enable --now {}", words.join(" ")))
     }
 
+    /// Asks systemd about the main service.
     pub fn main_state(&self) -> io::Result<MainState> {
         let shown = self.main.show("ActiveState,SubState,MainPID,NRestarts")?;
         let state = shown.get("ActiveState");
@@ -191,15 +208,16 @@ impl Units {
         })
     }
 
-    /// An observed application also has to have the services and the ports that it had then.
+    /// The health of the units. That is the state of the main service, and an `observed` application also has to have
+    /// the running services and the ports that it had then.
     pub fn condition(
         &self,
         observed: Option<&Observed>,
-        inquiry: Inquiry,
+        query: ConditionQuery,
     ) -> io::Result<Condition> {
         let main = self.main_state()?;
         let Some(observed) = observed else { return Ok(main.condition) };
-        if main.is_inactive && inquiry.stage != Stage::Starting {
+        if main.is_inactive && query.stage != Stage::Starting {
             return Ok(Condition::Stopped(format!("somebody has stopped {}", self.main.0)));
         }
         if main.condition != Condition::Up {
@@ -219,7 +237,7 @@ impl Units {
             &self.main.0,
             &expected,
             &listening_ports(&processes, &observed.port_numbers()),
-            inquiry,
+            query,
         )))
     }
 
@@ -250,8 +268,8 @@ impl Units {
         Ok(Self { main, others: all })
     }
 
-    /// The longest time that the units get for a start or a stop. `property` is such as `TimeoutStartUSec`. The default of
-    /// all units does not count.
+    /// The longest timeout that a service sets for itself in a `property` such as `TimeoutStartUSec`. Returns `None` if
+    /// all have systemd's default. Services of the type `oneshot` do not count.
     pub fn own_timeout(&self, property: &str) -> Option<Duration> {
         let default =
             systemctl(&["show", "--value", "--property", &format!("Default{property}")]).ok()?;
@@ -271,7 +289,7 @@ impl Units {
         Ok(starters.into_iter().flatten().map(|starter| starter.0).collect())
     }
 
-    /// Kills all processes of the units, and waits until they have stopped.
+    /// Removes the permits, kills all processes of the units, and waits until they have stopped.
     pub fn kill(&self) {
         self.all().for_each(Unit::remove_permit);
         for verb in
@@ -309,8 +327,9 @@ impl Units {
     pub fn give(&self, directory: &Path, path: &Path) -> io::Result<()> {
         let Some(User { uid, gid, .. }) = self.owner_of(path)? else { return Ok(()) };
         let found = directory.metadata()?;
+        // A directory of root is given away only while it is new, because root's files in it may be meant to be root's.
         if found.uid() == 0 {
-            // The directory of --data-at may already have the other places.
+            // The directory of --data-at may already contain the other replicated directories.
             let mut entries = directory.read_dir()?.flatten();
             let is_new = entries.all(|entry| entry.file_name() == HOST_DIRECTORY);
             return if is_new { chown(directory, Some(uid), Some(gid)) } else { Ok(()) };

@@ -1,18 +1,23 @@
-//! Encodes the few instructions of BPF that the guard needs (RFC 9669).
+//! A small assembler for BPF (RFC 9669), with only the instructions that the guard needs.
+//!
+//! The guard reports which writes of a confined application have failed, with a BPF program that reads the kernel's
+//! structures. Their offsets differ between kernels, so the program is built at run time. Each method of [`Assembler`]
+//! appends one instruction, and [`Assembler::finish`] resolves the jumps. Arithmetic is on 64 bits.
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 
-/// `struct bpf_insn` of `linux/bpf.h`, on a little-endian processor.
+/// One encoded instruction: `struct bpf_insn` of `linux/bpf.h`, on a little-endian processor.
 #[derive(Debug, Clone, Copy)]
 #[repr(C)]
 pub struct Instruction {
     code: u8,
+    /// The target register in the lower four bits, and the source in the upper ones.
     registers: u8,
     offset: i16,
     immediate: i32,
 }
 
-/// A call takes its arguments in `R1` to `R5` and destroys them. Its result is in `R0`.
+/// A register of BPF. A call takes its arguments in `R1` to `R5` and destroys them. Its result is in `R0`.
 #[derive(Debug, Clone, Copy)]
 pub enum Register {
     R0 = 0,
@@ -23,7 +28,7 @@ pub enum Register {
     R7 = 7,
     R8 = 8,
     R9 = 9,
-    /// It points to the end of the stack.
+    /// The read-only frame pointer, which points to the end of the stack.
     Frame = 10,
 }
 
@@ -58,7 +63,7 @@ pub enum Test {
     SignedAtMost = 0xd5,
 }
 
-/// The functions of the kernel, with their numbers (`bpf-helpers(7)`).
+/// The helper functions of the kernel that a program can call, with their numbers (`bpf-helpers(7)`).
 #[derive(Debug, Clone, Copy)]
 pub enum Helper {
     GetCurrentPidTgid = 14,
@@ -73,15 +78,17 @@ pub enum Helper {
     RingbufDiscard = 133,
 }
 
-/// The target of jumps.
+/// The target of jumps. [`Assembler::label`] makes one, and [`Assembler::place`] gives it its position.
 #[derive(Debug, Clone, Copy)]
 pub struct Label(usize);
 
+/// A program that is being built.
 #[derive(Default)]
 pub struct Assembler {
     instructions: Vec<Instruction>,
     /// The position of each label.
     labels: Vec<usize>,
+    /// The position of each jump, with its target.
     jumps: Vec<(usize, Label)>,
 }
 
@@ -91,6 +98,7 @@ impl Assembler {
         self.instructions.push(Instruction { code, registers, offset, immediate });
     }
 
+    /// Appends an operation with the opcode for a constant operand. The bit 0x08 turns that into the one for a register.
     fn operate(&mut self, code: u8, target: Register, operand: impl Into<Operand>) {
         match operand.into() {
             Operand::Register(source) => self.push(code | 0x08, target, source as u8, 0, 0),
@@ -118,22 +126,24 @@ impl Assembler {
         self.operate(0x77, target, bits);
     }
 
+    /// Sets a register to a constant of 64 bits, which takes two instructions.
     pub fn set_wide(&mut self, target: Register, number: u64) {
         self.push(0x18, target, 0, 0, (number as u32).cast_signed());
         self.push(0, Register::R0, 0, 0, ((number >> 32) as u32).cast_signed());
     }
 
+    /// Sets a register to the address of a map. The kernel replaces the descriptor when it loads the program.
     pub fn set_map(&mut self, target: Register, map: BorrowedFd<'_>) {
         self.push(0x18, target, 1, 0, map.as_raw_fd());
         self.push(0, Register::R0, 0, 0, 0);
     }
 
-    /// Loads 8 bytes of the program's own memory.
+    /// Loads 8 bytes from `base + offset`, which has to be memory that the program may access directly.
     pub fn load(&mut self, target: Register, base: Register, offset: i16) {
         self.push(0x79, target, base as u8, offset, 0);
     }
 
-    /// Stores 8 bytes.
+    /// Stores the 8 bytes of `source` at `base + offset`.
     pub fn store(&mut self, base: Register, offset: i16, source: Register) {
         self.push(0x7b, base, source as u8, offset, 0);
     }
@@ -142,11 +152,12 @@ impl Assembler {
         self.push(0x85, Register::R0, 0, 0, helper as i32);
     }
 
-    /// Returns `R0`.
+    /// Ends the program, with `R0` as its result.
     pub fn exit(&mut self) {
         self.push(0x95, Register::R0, 0, 0, 0);
     }
 
+    /// Makes a label that has no position yet.
     pub fn label(&mut self) -> Label {
         self.labels.push(0);
         Label(self.labels.len() - 1)
@@ -167,7 +178,7 @@ impl Assembler {
         self.operate(test as u8, left, right);
     }
 
-    /// All jumps have to go forwards.
+    /// Fills in the distances of the jumps, and returns the program. All jumps have to go forwards.
     pub fn finish(mut self) -> Vec<Instruction> {
         for (position, label) in self.jumps {
             let distance = self.labels[label.0] - position - 1;

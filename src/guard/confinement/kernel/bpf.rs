@@ -1,4 +1,7 @@
-//! Loads programs of BPF, and reads what they report (`bpf(2)`). The numbers and the layouts are those of `linux/bpf.h`.
+//! Thin wrappers of the system call `bpf(2)`: they load and attach a program, and read its ring buffer.
+//!
+//! The guard uses one BPF program, which reports the failed writes of a confined application. The numbers and the
+//! layouts are those of `linux/bpf.h`.
 #![expect(unsafe_code, reason = "neither std nor rustix has this system call")]
 
 use std::ffi::CStr;
@@ -21,14 +24,16 @@ const PROG_TYPE_RAW_TRACEPOINT: u64 = 17;
 /// The kernel lets only a program under a licence that is compatible with its own read memory.
 const LICENCE: &CStr = c"Dual MIT/GPL";
 
+/// The capacity of the ring buffer.
 const RING_BYTES: usize = 1 << 20;
 
-/// A record in the ring begins with its length, which has these flags.
+/// A record in the ring begins with a header of this size. Its first word is the length, with the two flags below.
 const RECORD_HEADER_BYTES: usize = 8;
 const IS_BUSY: u32 = 1 << 31;
 const IS_DISCARDED: u32 = 1 << 30;
 
-/// `attributes` is the beginning of `union bpf_attr`. Of two fields in one word, the first is the lower half.
+/// Makes the system call. `attributes` is the beginning of `union bpf_attr`. Of two fields in one word, the first is
+/// the lower half.
 ///
 /// # Safety
 ///
@@ -60,6 +65,7 @@ pub fn run_once(program: BorrowedFd<'_>) -> io::Result<u32> {
     Ok((attributes[0] >> 32) as u32)
 }
 
+/// Attaches a program to a raw tracepoint. It stays attached until the returned descriptor is closed.
 pub fn attach(program: BorrowedFd<'_>, tracepoint: &CStr) -> io::Result<OwnedFd> {
     let mut attributes = [tracepoint.as_ptr() as u64, program.as_raw_fd().cast_unsigned().into()];
     // SAFETY: the kernel only reads the name, and returns a new descriptor.
@@ -89,7 +95,7 @@ impl Ring {
         Ok(Self { map, reader, written })
     }
 
-    /// Returns `None` if no record is complete. It follows `ringbuf_process_ring` in libbpf.
+    /// Takes the next record. Returns `None` if none is complete. It follows `ringbuf_process_ring` in libbpf.
     #[expect(clippy::cast_ptr_alignment, reason = "pages and records are aligned to 8 bytes")]
     pub fn take(&mut self) -> Option<Vec<u8>> {
         // SAFETY: both pages are mapped, and the kernel accesses the positions atomically too.

@@ -1,17 +1,23 @@
-//! Finds the fields of the running kernel's structures in its own description of them (`Documentation/bpf/btf.rst`).
+//! Finds the offsets of fields in the running kernel's structures, from its BPF Type Format
+//! (`Documentation/bpf/btf.rst`).
+//!
+//! The guard's BPF program, which reports the failed writes of a confined application, follows pointers from the
+//! current task to its directories and its control group. The offsets differ between kernels, so they are read once
+//! before the program is built.
 
 use std::fs;
 use std::io;
 
 const DESCRIPTION: &str = "/sys/kernel/btf/vmlinux";
 
+/// The kinds of type that have members (`BTF_KIND_STRUCT`, `BTF_KIND_UNION`).
 const STRUCT: u32 = 4;
 const UNION: u32 = 5;
 
-/// A type begins with three words, and so many has each member of a structure.
+/// The size of the head of a type, and also of each member of a structure: three words.
 const ENTRY_BYTES: usize = 12;
 
-/// The offsets in bytes. Each is named after its structure and its field.
+/// The offsets of the fields that the program reads, in bytes. Each is named after its structure and its field.
 #[derive(Debug)]
 pub struct Layouts {
     pub task_real_parent: i32,
@@ -40,14 +46,17 @@ pub struct Layouts {
     pub kernfs_node_name: i32,
 }
 
+/// The kernel's types, as slices of its BTF file.
 struct Types<'a> {
     /// The bytes of each type. The first one has the number 1.
     all: Vec<&'a [u8]>,
-    /// Those of the structures that have a name.
+    /// The name and the bytes of each structure.
     named: Vec<(&'a [u8], &'a [u8])>,
+    /// The section with all names, each of which ends with a zero byte.
     names: &'a [u8],
 }
 
+/// The word of 32 bits with this index.
 fn word(bytes: &[u8], index: usize) -> Option<u32> {
     bytes.get(index * 4..)?.first_chunk().copied().map(u32::from_ne_bytes)
 }
@@ -56,7 +65,8 @@ fn kind_of(entry: &[u8]) -> Option<u32> {
     Some(word(entry, 1)? >> 24 & 0x7f)
 }
 
-/// Returns `None` for a kind that is unknown.
+/// The length of the type at the beginning of `entry`, which depends on its kind (`BTF_KIND_*`) and its number of
+/// members. Returns `None` for a kind that is unknown.
 fn size_of_type(entry: &[u8]) -> Option<usize> {
     let count = (word(entry, 1)? & 0xff_ffff) as usize;
     let rest = match kind_of(entry)? {
@@ -71,9 +81,11 @@ fn size_of_type(entry: &[u8]) -> Option<usize> {
 }
 
 impl<'a> Types<'a> {
-    /// It stops at a kind of type that is unknown. The kernel's central structures are among the first.
+    /// Splits the file into its types. It stops at a kind that is unknown, which does no harm because the kernel's
+    /// central structures are among the first.
     fn parse(file: &'a [u8]) -> Option<Self> {
         let number = |index| word(file, index).map(|it| it as usize);
+        // Word 1 of the header is its length. The offset and the length of the types, and of the names, follow.
         let section = |index| file.get(number(1)? + number(index)?..)?.get(..number(index + 1)?);
         let mut types = Self { all: Vec::new(), named: Vec::new(), names: section(4)? };
         let mut rest = section(2)?;
@@ -90,7 +102,7 @@ impl<'a> Types<'a> {
         self.names.get(word(entry, 0)? as usize..)?.split(|byte| *byte == 0).next()
     }
 
-    /// It also looks into the members that have no name.
+    /// The offset of a field in bits. It also looks into the members that have no name.
     fn bits_before(&self, structure: &[u8], field: &str) -> Option<u32> {
         kind_of(structure).filter(|kind| matches!(*kind, STRUCT | UNION))?;
         structure.chunks(ENTRY_BYTES).skip(1).find_map(|member| {
@@ -105,6 +117,7 @@ impl<'a> Types<'a> {
         })
     }
 
+    /// The offset of a field in bytes, by the names of its structure and of itself.
     fn offset(&self, structure: &str, field: &str) -> io::Result<i32> {
         let mut named = self.named.iter().filter(|(name, _)| *name == structure.as_bytes());
         let bits = named.find_map(|(_, entry)| self.bits_before(entry, field));
@@ -123,7 +136,7 @@ pub fn check() -> io::Result<()> {
 }
 
 impl Layouts {
-    /// Blocks.
+    /// Reads the offsets of the running kernel. This call blocks.
     pub fn of_kernel() -> io::Result<Self> {
         let file = fs::read(DESCRIPTION).map_err(unreadable)?;
         let types = Types::parse(&file).ok_or_else(|| unreadable("its format is unknown"))?;

@@ -1,7 +1,9 @@
-//! Learns from the kernel which writes of an instance have failed (docs/internals/decisions/refused-writes-from-bpf.md).
+//! Learns from the kernel which writes of a confined application have failed
+//! (docs/internals/decisions/refused-writes-from-bpf.md).
 //!
-//! A BPF [`program`] looks at each system call after it has returned, so it can neither delay nor change one. It is made
-//! with an [`assembler`] for the [`layouts`] of the running kernel, and [`bpf`] loads it and reads its records.
+//! A BPF [`program`] looks at each system call after it has returned, so it can neither delay nor change one. It is
+//! built at run time with an [`assembler`], for the [`layouts`] of the running kernel's structures. [`bpf`] loads it
+//! and reads its ring buffer. [`FailedWrites`] puts these together, and yields each [`FailedWrite`].
 
 mod assembler;
 mod bpf;
@@ -33,18 +35,19 @@ pub enum Callers {
 /// A call that has failed in the way in which a confinement refuses one.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct FailedWrite {
-    /// It is absolute, and may have links.
+    /// The path that the call has named, made absolute. It may have symbolic links.
     pub path: PathBuf,
     pub change: Change,
     /// The caller's real user.
     pub uid: u32,
-    /// The caller's control group, below the top one. It is empty for [`Callers::Descendants`].
+    /// The caller's control group, relative to the root group. It is empty for [`Callers::Descendants`].
     pub control_group: PathBuf,
 }
 
 impl FailedWrite {
-    fn parse(record: &[u8]) -> Option<Self> {
-        let (header, names) = Header::split(record)?;
+    /// Decodes an event of the BPF program. Returns `None` if it is malformed.
+    fn parse(event: &[u8]) -> Option<Self> {
+        let (header, names) = Header::split(event)?;
         let (of_path, of_group) = names.split_at_checked(header.path_bytes)?;
         // Each list goes upwards, and the first name of a path is what the caller has given.
         let join = |names: &[u8]| -> PathBuf {
@@ -61,7 +64,7 @@ impl FailedWrite {
     }
 }
 
-/// The failed writes since its creation. The kernel drops those for which it has no room.
+/// The queue of the writes that have failed since its creation. The kernel drops those for which it has no room.
 pub struct FailedWrites {
     ring: Ring,
     /// The program runs for as long as this is open.
@@ -79,7 +82,7 @@ pub fn check() -> io::Result<()> {
 }
 
 impl FailedWrites {
-    /// Blocks.
+    /// Builds, loads and attaches the BPF program. This call blocks.
     pub fn watch(callers: Callers) -> io::Result<Self> {
         let selection = match callers {
             Callers::Descendants => Selection::Descendants { pid: global_pid()? },
@@ -94,13 +97,13 @@ impl FailedWrites {
         Ok(Self { ring, _attachment: attachment })
     }
 
-    /// Returns `None` if there is none at present.
+    /// Takes the next failed write. Returns `None` if there is none at present.
     pub fn take(&mut self) -> Option<FailedWrite> {
-        std::iter::from_fn(|| self.ring.take()).find_map(|record| FailedWrite::parse(&record))
+        std::iter::from_fn(|| self.ring.take()).find_map(|event| FailedWrite::parse(&event))
     }
 }
 
-/// It is readable while there is something to take.
+/// The descriptor is readable while there is something to take.
 impl AsFd for FailedWrites {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.ring.as_fd()

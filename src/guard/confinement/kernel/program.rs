@@ -1,7 +1,12 @@
-//! The program that runs at the end of each system call, at the tracepoint `sys_exit` (`include/trace/events/syscalls.h`).
+//! Builds the BPF program that reports the refused writes of a confined application.
 //!
-//! For a write that has been refused, it sends a record with the whole path. It has to find that in the kernel, because
-//! the caller may be gone before anybody could look at its directory in `/proc`.
+//! A *confinement* (Landlock, or systemd's read-only mounts) lets the application write only to some paths. To name a
+//! refused path for the user, the program runs at the end of each system call, at the tracepoint `sys_exit`
+//! (`include/trace/events/syscalls.h`). It filters by the error, the call and the caller, and then sends an *event*
+//! with the whole path through a ring buffer. It has to find that path in the kernel, because the caller may be gone
+//! before anybody could look at its working directory in `/proc`.
+//!
+//! [`failed_writes`] lists the steps of the program, and [`Header::split`] decodes an event.
 
 use std::ffi::CStr;
 use std::os::fd::BorrowedFd;
@@ -17,46 +22,47 @@ const REGISTERS: (i32, [i32; 5]) = if cfg!(target_arch = "aarch64") {
     (120, [112, 104, 96, 56, 72])
 };
 
+/// A call of `open` with one of these flags is a write.
 const WRITING_FLAGS: i32 = libc::O_WRONLY | libc::O_RDWR | libc::O_CREAT | libc::O_TRUNC;
 
-/// The program has no loops, so it gives up on what lies deeper.
+/// The program has no loops, so it follows only this many parent processes, directories and control groups.
 const ANCESTORS_MAX: usize = 24;
 const DIRECTORIES_MAX: usize = 40;
 const CONTROL_GROUPS_MAX: usize = 8;
 
-/// A record has four numbers of 8 bytes at these offsets, and then names that each end with a zero byte.
+/// An event has four numbers of 8 bytes at these offsets, and then names that each end with a zero byte.
 const CHANGE: i16 = 0;
 const USER: i16 = 8;
 const PATH_BYTES: i16 = 16;
 const NAMES_BYTES: i16 = 24;
 const NAMES: i32 = 32;
 const NAME_BYTES_MAX: i32 = 1024;
-const RECORD_BYTES: i32 = NAMES + 2 * NAME_BYTES_MAX;
+const EVENT_BYTES: i32 = NAMES + 2 * NAME_BYTES_MAX;
 
-/// The places on the stack.
+/// The offsets of the program's variables on its stack.
 const SCRATCH: i16 = -8;
 const SAVED_CHANGE: i16 = -16;
 const SAVED_DIRECTORY: i16 = -24;
 const SAVED_PATH: i16 = -32;
 
-/// The calls of the descendants of a process with this name are ignored.
+/// The calls of the descendants of a process with this name are ignored. Those are the commands of `litefs-py app exec`.
 pub const IGNORED_ANCESTOR: &CStr = c"app-exec";
 
 /// What a program has tried to do to a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Change {
-    /// It fails anyway unless the file exists.
+    /// It changes an existing file, and would fail anyway if that is missing.
     Write,
     /// It writes or replaces the file, or creates it.
     Create,
     MakeDirectory,
-    /// It fails anyway unless the file exists.
+    /// It removes an existing file or directory, and would fail anyway if that is missing.
     Remove,
 }
 
 const CHANGES: [Change; 4] = [Change::Write, Change::Create, Change::MakeDirectory, Change::Remove];
 
-/// The numbers of a record.
+/// The numbers at the beginning of an event.
 pub struct Header {
     pub change: Change,
     pub uid: u32,
@@ -65,10 +71,10 @@ pub struct Header {
 }
 
 impl Header {
-    /// Returns the header and the names.
-    pub fn split(record: &[u8]) -> Option<(Self, &[u8])> {
+    /// Splits an event into its header and its names. Returns `None` if it is malformed.
+    pub fn split(event: &[u8]) -> Option<(Self, &[u8])> {
         let number = |offset: i16| {
-            let bytes = record.get(usize::from(offset.unsigned_abs())..)?.first_chunk()?;
+            let bytes = event.get(usize::from(offset.unsigned_abs())..)?.first_chunk()?;
             Some(u32::from_le_bytes(*bytes) as usize)
         };
         let change = number(CHANGE)?;
@@ -77,14 +83,16 @@ impl Header {
             uid: number(USER)? as u32,
             path_bytes: number(PATH_BYTES)?,
         };
-        Some((header, record.get(NAMES as usize..)?.get(..number(NAMES_BYTES)?)?))
+        Some((header, event.get(NAMES as usize..)?.get(..number(NAMES_BYTES)?)?))
     }
 }
 
-/// Whose calls are sent.
+/// Whose calls are reported.
 #[derive(Debug, Clone, Copy)]
 pub enum Selection {
+    /// The descendants of this process.
     Descendants { pid: u32 },
+    /// All processes at and below the control group with this id.
     ControlGroups { top_id: u64 },
 }
 
@@ -100,8 +108,21 @@ enum Effect {
     ByAddress,
 }
 
-/// The number of a call, the positions of the arguments with its directory and its path, and its effect.
-type Call = (libc::c_long, Option<usize>, usize, Effect);
+/// A system call that can change a path.
+#[derive(Clone, Copy)]
+struct Call {
+    number: libc::c_long,
+    /// The position of the argument with the descriptor of the directory. With `None`, it is the working directory.
+    directory: Option<usize>,
+    /// The position of the argument with the path.
+    path: usize,
+    effect: Effect,
+}
+
+/// A row of the tables below.
+const fn call(number: libc::c_long, directory: Option<usize>, path: usize, effect: Effect) -> Call {
+    Call { number, directory, path, effect }
+}
 
 const WRITES: Effect = Effect::Always(Change::Write);
 const CREATES: Effect = Effect::Always(Change::Create);
@@ -109,35 +130,35 @@ const MAKES_DIRECTORY: Effect = Effect::Always(Change::MakeDirectory);
 const REMOVES: Effect = Effect::Always(Change::Remove);
 
 const CALLS: &[Call] = &[
-    (libc::SYS_openat, Some(0), 1, Effect::ByFlags),
-    (libc::SYS_openat2, Some(0), 1, Effect::ByOpenHow),
-    (libc::SYS_mkdirat, Some(0), 1, MAKES_DIRECTORY),
-    (libc::SYS_mknodat, Some(0), 1, CREATES),
-    (libc::SYS_renameat, Some(2), 3, CREATES),
-    (libc::SYS_renameat2, Some(2), 3, CREATES),
-    (libc::SYS_linkat, Some(2), 3, CREATES),
-    (libc::SYS_symlinkat, Some(1), 2, CREATES),
-    (libc::SYS_unlinkat, Some(0), 1, REMOVES),
-    (libc::SYS_truncate, None, 0, WRITES),
-    (libc::SYS_fchmodat, Some(0), 1, WRITES),
-    (libc::SYS_fchownat, Some(0), 1, WRITES),
-    (libc::SYS_bind, None, 1, Effect::ByAddress),
+    call(libc::SYS_openat, Some(0), 1, Effect::ByFlags),
+    call(libc::SYS_openat2, Some(0), 1, Effect::ByOpenHow),
+    call(libc::SYS_mkdirat, Some(0), 1, MAKES_DIRECTORY),
+    call(libc::SYS_mknodat, Some(0), 1, CREATES),
+    call(libc::SYS_renameat, Some(2), 3, CREATES),
+    call(libc::SYS_renameat2, Some(2), 3, CREATES),
+    call(libc::SYS_linkat, Some(2), 3, CREATES),
+    call(libc::SYS_symlinkat, Some(1), 2, CREATES),
+    call(libc::SYS_unlinkat, Some(0), 1, REMOVES),
+    call(libc::SYS_truncate, None, 0, WRITES),
+    call(libc::SYS_fchmodat, Some(0), 1, WRITES),
+    call(libc::SYS_fchownat, Some(0), 1, WRITES),
+    call(libc::SYS_bind, None, 1, Effect::ByAddress),
 ];
 
-/// Newer processors have only the calls above.
+/// The calls that only x86-64 still has. Newer architectures have only those above.
 #[cfg(target_arch = "x86_64")]
 const OLDER_CALLS: &[Call] = &[
-    (libc::SYS_open, None, 0, Effect::ByFlags),
-    (libc::SYS_creat, None, 0, CREATES),
-    (libc::SYS_mkdir, None, 0, MAKES_DIRECTORY),
-    (libc::SYS_mknod, None, 0, CREATES),
-    (libc::SYS_rename, None, 1, CREATES),
-    (libc::SYS_link, None, 1, CREATES),
-    (libc::SYS_symlink, None, 1, CREATES),
-    (libc::SYS_unlink, None, 0, REMOVES),
-    (libc::SYS_rmdir, None, 0, REMOVES),
-    (libc::SYS_chmod, None, 0, WRITES),
-    (libc::SYS_chown, None, 0, WRITES),
+    call(libc::SYS_open, None, 0, Effect::ByFlags),
+    call(libc::SYS_creat, None, 0, CREATES),
+    call(libc::SYS_mkdir, None, 0, MAKES_DIRECTORY),
+    call(libc::SYS_mknod, None, 0, CREATES),
+    call(libc::SYS_rename, None, 1, CREATES),
+    call(libc::SYS_link, None, 1, CREATES),
+    call(libc::SYS_symlink, None, 1, CREATES),
+    call(libc::SYS_unlink, None, 0, REMOVES),
+    call(libc::SYS_rmdir, None, 0, REMOVES),
+    call(libc::SYS_chmod, None, 0, WRITES),
+    call(libc::SYS_chown, None, 0, WRITES),
 ];
 #[cfg(not(target_arch = "x86_64"))]
 const OLDER_CALLS: &[Call] = &[];
@@ -151,6 +172,7 @@ pub fn own_pid() -> Vec<Instruction> {
     code.finish()
 }
 
+/// The program that sends an event into `ring` for each refused write of the selected processes.
 pub fn failed_writes(
     layouts: &Layouts,
     selection: Selection,
@@ -162,24 +184,26 @@ pub fn failed_writes(
     program.select_error();
     program.select_call();
     program.select_caller();
-    program.begin_record(ring);
+    program.begin_event(ring);
     program.append_path();
     program.append_control_group();
     program.finish()
 }
 
-/// From [`Self::select_caller`] on, `R6` has the task, and from [`Self::begin_record`] on, `R7` has the record.
+/// The program while it is being built. From [`Self::select_caller`] on, `R6` has the current task, and from
+/// [`Self::begin_event`] on, `R7` has the event.
 struct Program<'a> {
     code: Assembler,
     layouts: &'a Layouts,
     selection: Selection,
+    /// The exit of the program.
     end: Label,
-    /// The end for a record that has been begun, but is not sent.
+    /// The exit for an event that has been begun, but is not sent.
     discard: Label,
 }
 
 impl Program<'_> {
-    /// It gives 0 for an address that cannot be read.
+    /// Reads memory with a helper, from the address in a register plus an offset. The result is 0 if that cannot be read.
     fn read_with(&mut self, helper: Helper, bytes: i32, to: Register, from: (Register, i32)) {
         self.code.set(R3, from.0);
         self.code.add(R3, from.1);
@@ -197,9 +221,11 @@ impl Program<'_> {
         self.read_with(Helper::ProbeReadKernel, 8, to, (base, offset));
     }
 
-    /// Nearly all calls leave the program here. Both confinements refuse a move between directories with EXDEV.
+    /// Exits unless the call has failed as a confinement makes it: with `EROFS`, with `EXDEV` for a move between
+    /// directories, or under Landlock with `EACCES`. Nearly all calls leave the program here.
     fn select_error(&mut self) {
         let failed = self.code.label();
+        // `R1` points to the tracepoint's arguments: the caller's registers, and the result of the call.
         self.code.load(R0, R1, 8);
         self.code.jump_if(R0, Test::Equal, -libc::EROFS, failed);
         self.code.jump_if(R0, Test::Equal, -libc::EXDEV, failed);
@@ -210,13 +236,13 @@ impl Program<'_> {
         self.code.place(failed);
     }
 
-    /// Saves the change, the directory and the address of the path on the stack.
+    /// Exits unless the call changes a path. Saves the change, the directory and the address of the path on the stack.
     fn select_call(&mut self) {
         let (of_number, arguments) = REGISTERS;
         let found = self.code.label();
         self.code.load(R6, R1, 0);
         self.read(R7, R6, of_number);
-        for (number, directory, path, effect) in CALLS.iter().chain(OLDER_CALLS).copied() {
+        for Call { number, directory, path, effect } in CALLS.iter().chain(OLDER_CALLS).copied() {
             let other = self.code.label();
             self.code.jump_if(R7, Test::Unequal32, number as i32, other);
             match directory {
@@ -254,6 +280,7 @@ impl Program<'_> {
         self.code.store(Frame, SAVED_PATH, R9);
     }
 
+    /// Walks up the caller's ancestors. Exits at an [`IGNORED_ANCESTOR`], or if the selected process is not among them.
     fn select_caller(&mut self) {
         let selected = self.code.label();
         let ignored = IGNORED_ANCESTOR.to_bytes().first_chunk().copied().unwrap_or_default();
@@ -276,9 +303,10 @@ impl Program<'_> {
         self.code.place(selected);
     }
 
-    fn begin_record(&mut self, ring: BorrowedFd<'_>) {
+    /// Reserves an event in the ring, and fills in the change and the user. Exits if the ring is full.
+    fn begin_event(&mut self, ring: BorrowedFd<'_>) {
         self.code.set_map(R1, ring);
-        self.code.set(R2, RECORD_BYTES);
+        self.code.set(R2, EVENT_BYTES);
         self.code.set(R3, 0);
         self.code.call(Helper::RingbufReserve);
         self.code.jump_if(R0, Test::Equal, 0, self.end);
@@ -291,7 +319,7 @@ impl Program<'_> {
         self.code.store(R7, NAMES_BYTES, R0);
     }
 
-    /// Appends the string at the address in `R3` to the names.
+    /// Appends the string at the address in `R3` to the names, and discards the event if that fails.
     fn append(&mut self, helper: Helper) {
         self.code.load(R2, R7, NAMES_BYTES);
         self.code.jump_if(R2, Test::Greater, NAME_BYTES_MAX, self.discard);
@@ -306,7 +334,8 @@ impl Program<'_> {
         self.code.store(R7, NAMES_BYTES, R1);
     }
 
-    /// Puts the address of the `struct path` at which the caller's path begins into `R8`, as `path_init` in `fs/namei.c`.
+    /// Puts the address of the `struct path` at which the caller's path begins into `R8`: the root, the working
+    /// directory or that of a descriptor, as `path_init` in `fs/namei.c` does.
     fn find_start(&mut self) {
         let Layouts { task_fs, fs_root, fs_pwd, task_files, files_fdt, .. } = *self.layouts;
         let [relative, by_descriptor, found] = [(); 3].map(|()| self.code.label());
@@ -333,13 +362,14 @@ impl Program<'_> {
         self.code.place(found);
     }
 
-    /// Appends the caller's path, and the directories from its start upwards, as `__prepend_path` in `fs/d_path.c`.
+    /// Appends the caller's path, and the names of the directories from its start upwards, as `__prepend_path` in
+    /// `fs/d_path.c` does.
     fn append_path(&mut self) {
         let at = self.layouts;
         self.code.load(R3, Frame, SAVED_PATH);
         self.append(Helper::ProbeReadUserStr);
         self.find_start();
-        // `R9` has the `struct vfsmount`, which is a field of a `struct mount`, and `R8` has the entry.
+        // `R9` has the `struct vfsmount`, which is a field of a `struct mount`, and `R8` has the `struct dentry`.
         self.read(R9, R8, at.path_mnt);
         self.read(R8, R8, at.path_dentry);
         let top = self.code.label();
@@ -365,7 +395,8 @@ impl Program<'_> {
         self.code.store(R7, PATH_BYTES, R0);
     }
 
-    /// Appends the control groups from the caller's upwards. A caller in another container never comes to the top one.
+    /// Appends the names of the control groups from the caller's upwards. The event of a caller in another container is
+    /// discarded, because that never comes to the top group.
     fn append_control_group(&mut self) {
         let Selection::ControlGroups { top_id } = self.selection else { return };
         let top = self.code.label();
@@ -385,18 +416,20 @@ impl Program<'_> {
         self.code.place(top);
     }
 
+    /// Sends the event, and appends the two exits.
     fn finish(mut self) -> Vec<Instruction> {
-        self.end_record(Helper::RingbufSubmit);
+        self.end_event(Helper::RingbufSubmit);
         self.code.jump(self.end);
         self.code.place(self.discard);
-        self.end_record(Helper::RingbufDiscard);
+        self.end_event(Helper::RingbufDiscard);
         self.code.place(self.end);
         self.code.set(R0, 0);
         self.code.exit();
         self.code.finish()
     }
 
-    fn end_record(&mut self, helper: Helper) {
+    /// Submits or discards the event, depending on the helper.
+    fn end_event(&mut self, helper: Helper) {
         self.code.set(R1, R7);
         self.code.set(R2, 0);
         self.code.call(helper);

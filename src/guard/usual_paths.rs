@@ -1,12 +1,21 @@
-//! Rule 123: an application's usual paths show its live data while its instance runs here, and fail otherwise. So no
-//! backup saves old files and reports success.
+//! Shows an application's replicated data at its *usual paths*, such as `/var/lib/gitea`, while it runs on this machine.
 //!
-//! The data is bound there on the host, so a service keeps its whole sandbox, and other programs see it too. For an
-//! observed application, the machine's own files are first *set aside*, and a *cover* is mounted beneath the bind.
+//! Each directory or file that is kept on the replicated mount is a [`Place`]. Before a start, the guard bind-mounts it
+//! at its usual path on the host, so a service keeps its whole sandbox, and other programs see the data too. For an
+//! application that `litefs-py app add` has taken over, [`UsualPaths`] does two more things on each machine: it *sets
+//! aside* (renames) the machine's own old files, and mounts a *cover* beneath the bind, which shows when the
+//! application runs elsewhere.
 //!
-//! A cover is a read-only file system with one entry, whose name says why the data is not here. That entry is a FUSE mount
-//! of another user, which the kernel lets nobody look at, not even root (`fuse_allow_current_process`, `fs/fuse/dir.c`). It
-//! needs no process, and makes tar and rsync fail instead of saving an empty directory. All calls block.
+//! A cover is a read-only file system with one entry, whose name says why the data is not here. That entry is a FUSE
+//! mount of another user, which the kernel lets nobody look at, not even root (`fuse_allow_current_process`,
+//! `fs/fuse/dir.c`). It needs no process, and makes tar and rsync fail instead of saving an empty directory. All
+//! functions here block the calling thread.
+//!
+//! # Rules
+//!
+//! - **A usual path has the live data, or fails.** An application's usual paths show its live data while it runs on
+//!   that machine, and fail otherwise. Without this, the nightly backup saves the files from before `app add` for a
+//!   year, and reports success.
 
 use std::ffi::CString;
 use std::fs::{self, DirBuilder, File};
@@ -35,36 +44,45 @@ pub const ASIDE_SUFFIX: &str = ".before-litefs-py";
 /// such a volume, whereas it would delete all files behind a bind (`Remove` in moby's `volume/local/local.go`).
 const VOLUMES: &str = "/var/lib/litefs-py-volumes";
 
-/// This read-only bind beside the link is for backups of Docker's whole directory.
+/// The name of a read-only bind beside that link, so that a backup of Docker's whole directory has the data too.
 const BESIDE_VOLUME: &str = "replicated";
 
+/// This file lists the managed paths of one application.
 const STATE_FILE: &str = "usual-paths.json";
+/// The source by which a cover is recognised in the table of mounts.
 const COVER_SOURCE: &str = "litefs-py-elsewhere";
+/// The name of the one entry in a cover.
 const COVER_ENTRY: &str = "this-machine-does-not-run-the-application";
+/// The user who owns that entry's FUSE mount.
 const NOBODY: u32 = 65_534;
 
-/// A path of this machine that belongs to an application.
+/// A usual path that the guard has taken over on this machine.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-struct Taken {
-    /// The place, relative to the application's directory.
+struct ManagedPath {
+    /// Where the data is on the mount, relative to the application's directory.
     directory: PathBuf,
-    /// The path as the application names it, and without its symbolic links.
+    /// The path as the application names it.
     original: PathBuf,
+    /// The same path without its symbolic links.
     path: PathBuf,
     is_file: bool,
     /// The name of the Docker volume whose directory it is.
     volume: Option<String>,
-    /// Where its own files go. There is no such path if it had none, or if it is a mount point.
+    /// Where the machine's own files are set aside. It is `None` if there were none, or if they cannot be renamed, as
+    /// at a mount point. They then stay beneath the cover.
     aside: Option<PathBuf>,
+    /// The files have been set aside. It is stored as false first, so that an interrupted attempt is repeated.
     is_complete: bool,
 }
 
-/// The usual paths of one application on this machine. A file in its installation lists them.
+/// The usual paths that one application has taken over on this machine.
 pub struct UsualPaths {
+    /// The local directory of the application's installed definition, which has the [`STATE_FILE`].
     installation: PathBuf,
-    taken: Vec<Taken>,
+    taken: Vec<ManagedPath>,
 }
 
+/// The mount that is visible at a mount point. Returns `None` if the path is none.
 fn topmost(point: &Path) -> Option<Mount> {
     mounts().ok()?.into_iter().rfind(|one| one.point == point)
 }
@@ -73,17 +91,20 @@ fn is_cover(mount: &Mount) -> bool {
     mount.source == COVER_SOURCE
 }
 
+/// Whether this mount shows data of the replicated mount.
 fn is_bind(mount: &Mount) -> bool {
     mount.kind.starts_with("fuse") && mount.source.contains("litefs") && !is_cover(mount)
 }
 
-/// It never waits for the mount, which may be gone or stuck.
+/// Unmounts from the top for as long as the mount at `point` `is_ours`. It never waits for the node, which may be gone
+/// or stuck.
 fn unmount_all(point: &Path, is_ours: impl Fn(&Mount) -> bool) {
     while topmost(point).is_some_and(|it| is_ours(&it))
         && unmount(point, UnmountFlags::DETACH).is_ok()
     {}
 }
 
+/// Mounts a FUSE file system without a server, which nobody can access. `kind` is the file type of its root.
 fn mount_inaccessible(point: &Path, kind: u32) -> io::Result<()> {
     let device = File::options().read(true).write(true).open("/dev/fuse")?;
     let options =
@@ -91,6 +112,7 @@ fn mount_inaccessible(point: &Path, kind: u32) -> io::Result<()> {
     Ok(mount(COVER_SOURCE, point, "fuse", MountFlags::RDONLY, CString::new(options)?.as_c_str())?)
 }
 
+/// Mounts a cover, unless a cover or the data is there already. A file is covered by the inaccessible mount alone.
 fn mount_cover(point: &Path, is_file: bool) -> io::Result<()> {
     if topmost(point).is_some_and(|it| is_cover(&it) || is_bind(&it)) {
         return Ok(());
@@ -105,6 +127,7 @@ fn mount_cover(point: &Path, is_file: bool) -> io::Result<()> {
     Ok(mount_remount(point, MountFlags::RDONLY, "")?)
 }
 
+/// Creates an empty directory or file, and the directories above it, as far as they are missing.
 fn create_mount_point(point: &Path, is_file: bool) -> io::Result<()> {
     // What is above the data may be all that keeps other users from it.
     let is_private = [PRIVATE_STATE, VOLUMES, "/root"].iter().any(|it| point.starts_with(it));
@@ -117,6 +140,7 @@ fn create_mount_point(point: &Path, is_file: bool) -> io::Result<()> {
     File::options().append(true).create(true).open(point).map(drop)
 }
 
+/// Bind-mounts `source` at `point`, and creates that if necessary.
 fn bind_at(source: &Path, point: &Path, is_file: bool) -> io::Result<()> {
     if topmost(point).is_none() {
         create_mount_point(point, is_file)?;
@@ -126,13 +150,14 @@ fn bind_at(source: &Path, point: &Path, is_file: bool) -> io::Result<()> {
     })
 }
 
-/// Shows a place at its usual path, and hides what the machine has there. This is all that happens to the paths of an
-/// application that was not observed.
+/// Shows a place from the application's directory `data` at its usual path, and hides what the machine has there. This
+/// is all that happens to the paths of an application that has no [`UsualPaths`].
 pub fn bind(place: &Place, data: &Path) -> io::Result<()> {
     let Some(point) = place.original.as_deref().and_then(resolve) else { return Ok(()) };
     bind_at(&join(data, &place.directory), &point, place.is_file)
 }
 
+/// Undoes [`bind`].
 pub fn unbind(place: &Place) {
     if let Some(point) = place.original.as_deref().and_then(resolve) {
         unmount_all(&point, is_bind);
@@ -146,13 +171,15 @@ pub enum OwnFiles {
     LeaveAside,
 }
 
-/// Gives all paths of an installation back to the machine.
+/// Removes the covers and binds of the definition that is installed in this directory, so that the paths are the
+/// machine's again.
 pub fn give_back(installation: &Path, own_files: OwnFiles) -> Result<(), GuardError> {
     let failed = GuardError::system("give the usual paths back");
     let mut paths = UsualPaths::of(installation).map_err(&failed)?;
     paths.release(own_files).map_err(failed)
 }
 
+/// Whether the path is a directory with entries, or a file that is not empty.
 fn has_content(path: &Path) -> bool {
     match fs::read_dir(path) {
         Ok(mut entries) => entries.next().is_some(),
@@ -160,7 +187,7 @@ fn has_content(path: &Path) -> bool {
     }
 }
 
-/// A name beside `path` that nothing has yet.
+/// An unused name beside `path`, with [`ASIDE_SUFFIX`] and a number if that is needed.
 pub fn free_name_beside(path: &Path) -> PathBuf {
     let mut first = path.as_os_str().to_owned();
     first.push(ASIDE_SUFFIX);
@@ -170,29 +197,38 @@ pub fn free_name_beside(path: &Path) -> PathBuf {
     names.find(|name| name.symlink_metadata().is_err()).unwrap_or_default()
 }
 
-/// Where the files at a usual path would be set aside. Returns `None` if they stay beneath the cover, or if there are none.
+/// Where the files at a usual path would be set aside. Returns `None` if they stay beneath the cover, or if there are
+/// none.
 fn aside_of(path: &Path) -> Option<PathBuf> {
     let path = resolve(path)?;
     (has_content(&path) && topmost(&path).is_none()).then(|| free_name_beside(&path))
 }
 
-impl Taken {
+/// One path at which a place is shown.
+struct MountPoint {
+    point: PathBuf,
+    is_read_only: bool,
+}
+
+impl ManagedPath {
+    /// Whether this is the usual path of that place.
     fn is(&self, place: &Place) -> bool {
         self.directory == place.directory && place.original.as_ref() == Some(&self.original)
     }
 
-    /// Where the data is shown, each with whether that is read-only.
-    fn points(&self) -> Vec<(PathBuf, bool)> {
+    /// The mount points at which the data is shown.
+    fn points(&self) -> Vec<MountPoint> {
         match &self.volume {
             Some(name) => vec![
-                (Path::new(VOLUMES).join(name), false),
-                (self.path.with_file_name(BESIDE_VOLUME), true),
+                MountPoint { point: Path::new(VOLUMES).join(name), is_read_only: false },
+                MountPoint { point: self.path.with_file_name(BESIDE_VOLUME), is_read_only: true },
             ],
-            None => vec![(self.path.clone(), false)],
+            None => vec![MountPoint { point: self.path.clone(), is_read_only: false }],
         }
     }
 
-    /// It can be repeated after an interruption.
+    /// Renames the machine's own files, and leaves an empty mount point with their owner and mode. It can be repeated
+    /// after an interruption.
     fn set_aside(&mut self) -> io::Result<()> {
         if let Some(aside) = self.aside.as_ref().filter(|aside| !aside.exists()) {
             match fs::rename(&self.path, aside) {
@@ -218,19 +254,23 @@ impl Taken {
         Ok(())
     }
 
+    /// Mounts the covers, and replaces the directory of a Docker volume by a link into [`VOLUMES`].
     fn cover(&self) -> io::Result<()> {
-        for (point, _) in self.points() {
+        for MountPoint { point, .. } in self.points() {
             mount_cover(&point, self.is_file)?;
         }
-        if let Some(name) = self.volume.as_ref().filter(|_| !self.path.is_symlink()) {
+        if let Some(name) = &self.volume
+            && !self.path.is_symlink()
+        {
             unless_removed(fs::remove_dir(&self.path))?;
             symlink(Path::new(VOLUMES).join(name), &self.path)?;
         }
         Ok(())
     }
 
+    /// Undoes [`Self::cover`], and also removes the binds.
     fn uncover(&self) -> io::Result<()> {
-        for (point, _) in self.points() {
+        for MountPoint { point, .. } in self.points() {
             unmount_all(&point, |it| is_bind(it) || is_cover(it));
             if self.volume.is_some() {
                 unless_removed(fs::remove_dir(point))?;
@@ -243,6 +283,7 @@ impl Taken {
         Ok(())
     }
 
+    /// Undoes [`Self::set_aside`]. What has appeared at the path meanwhile is set aside in turn.
     fn put_back(&self) -> io::Result<()> {
         let Some(aside) = self.aside.as_ref().filter(|aside| aside.exists()) else { return Ok(()) };
         if has_content(&self.path) {
@@ -253,6 +294,8 @@ impl Taken {
 }
 
 impl UsualPaths {
+    /// Reads the list of the definition that is installed in this directory. It is empty if no path was taken yet.
+    // RENAME of -> load
     pub fn of(installation: &Path) -> io::Result<Self> {
         let bytes = unless_removed(fs::read(installation.join(STATE_FILE)))?;
         let taken = bytes.map(|bytes| serde_json::from_slice(&bytes)).transpose()?;
@@ -268,18 +311,20 @@ impl UsualPaths {
         )
     }
 
-    /// Where this machine's own files of a place are now, unless they are beneath the cover.
+    /// Where this machine's own files of a place were set aside. Returns `None` if there were none, or if they are
+    /// beneath the cover.
     pub fn aside(&self, place: &Place) -> Option<&PathBuf> {
         self.taken.iter().find(|one| one.directory == place.directory)?.aside.as_ref()
     }
 
-    /// Makes these places, and no others, belong to the application. Nothing may be running on their files.
+    /// Takes over the usual paths of these places, and gives all others back. It sets the machine's files aside and
+    /// mounts the covers. Nothing may be running on those files.
     pub fn take(&mut self, places: &[Place]) -> io::Result<()> {
         self.release_where(|one| !places.iter().any(|place| one.is(place)), OwnFiles::PutBack)?;
         for place in places {
             let Some(original) = &place.original else { continue };
             if !self.taken.iter().any(|one| one.is(place)) {
-                self.taken.push(Taken {
+                self.taken.push(ManagedPath {
                     directory: place.directory.clone(),
                     original: original.clone(),
                     path: resolve(original).unwrap_or_else(|| original.clone()),
@@ -304,9 +349,10 @@ impl UsualPaths {
         self.release_where(|_| true, own_files)
     }
 
+    /// Gives back the paths for which `is_released` is true, and stores the list after each one.
     fn release_where(
         &mut self,
-        is_released: impl Fn(&Taken) -> bool,
+        is_released: impl Fn(&ManagedPath) -> bool,
         own_files: OwnFiles,
     ) -> io::Result<()> {
         while let Some(at) = self.taken.iter().position(&is_released) {
@@ -320,24 +366,26 @@ impl UsualPaths {
         Ok(())
     }
 
+    /// Mounts the covers that are missing, for example after a boot.
     pub fn cover(&self) -> io::Result<()> {
-        let failed = |one: &Taken, error| {
+        let failed = |one: &ManagedPath, error| {
             io::Error::other(format!("cannot cover {}: {error}", one.path.display()))
         };
         let mut complete = self.taken.iter().filter(|one| one.is_complete);
         complete.try_for_each(|one| one.cover().map_err(|error| failed(one, error)))
     }
 
-    /// Shows the empty paths beneath the covers, until the next [`Self::cover`].
+    /// Shows the empty paths beneath the covers, until the next [`Self::cover`]. The scripts of packages need that.
     pub fn lift_covers(&self) {
         for one in &self.taken {
             unmount_all(&one.path, is_cover);
         }
     }
 
+    /// Shows the data from the application's directory `data` on top of the covers.
     pub fn bind(&self, data: &Path) -> io::Result<()> {
         for one in &self.taken {
-            for (point, is_read_only) in one.points() {
+            for MountPoint { point, is_read_only } in one.points() {
                 bind_at(&join(data, &one.directory), &point, one.is_file)?;
                 if is_read_only {
                     mount_remount(
@@ -354,13 +402,50 @@ impl UsualPaths {
         Ok(())
     }
 
+    /// Undoes [`Self::bind`], so that the covers show again.
     pub fn unbind(&self) -> io::Result<()> {
-        for (point, _) in self.taken.iter().flat_map(Taken::points) {
+        for MountPoint { point, .. } in self.taken.iter().flat_map(ManagedPath::points) {
             unmount_all(&point, is_bind);
         }
         self.cover()
     }
 }
 
+/// The test mounts, so it needs root.
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+
+    /// Otherwise a backup saves the files from before `app add`, and reports success.
+    #[test]
+    fn a_backup_fails_instead_of_saving_the_original_until_that_is_put_back() {
+        let top = tempfile::tempdir().unwrap();
+        let directory = top.path().join("data");
+        let file = top.path().join("acme.json");
+        fs::create_dir(&directory).unwrap();
+        fs::write(directory.join("rows"), "old").unwrap();
+        fs::write(&file, "old").unwrap();
+        let place = |path: &PathBuf| Place {
+            original: Some(path.clone()),
+            is_file: path.is_file(),
+            ..Place::new(String::new(), path.file_name().unwrap().into())
+        };
+        let places = [place(&directory), place(&file)];
+        let is_saved = |path: &PathBuf| {
+            let tar = std::process::Command::new("tar").arg("--create").arg(path).output();
+            tar.unwrap().status.success()
+        };
+
+        UsualPaths::of(top.path()).unwrap().take(&places).unwrap();
+        let saved = [&directory, &file].map(is_saved);
+        let is_written = fs::write(directory.join("new"), "").is_ok();
+        let aside = fs::read_to_string(top.path().join("data.before-litefs-py/rows"));
+        UsualPaths::of(top.path()).unwrap().release(OwnFiles::PutBack).unwrap();
+
+        assert_eq!(saved, [false, false]);
+        assert!(!is_written);
+        assert_eq!(aside.unwrap(), "old");
+        assert_eq!(fs::read_to_string(directory.join("rows")).unwrap(), "old");
+        assert_eq!(fs::read_to_string(&file).unwrap(), "old");
+    }
+}

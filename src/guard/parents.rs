@@ -1,5 +1,8 @@
-//! The directories above an application's usual paths. Their owners and modes may be all that keeps other users from its
-//! data, so each machine gets those of the first one. All calls block.
+//! Gives each machine the same directories above an application's data, such as `/home/ada` above `/home/ada/wiki`.
+//!
+//! Their owners and modes may be all that keeps other users from the data. So `litefs-py app add` records them on the
+//! first machine, and every other machine creates the missing ones alike and checks that its own are no more open. All
+//! functions here block the calling thread.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder};
@@ -14,7 +17,7 @@ use litefs_py_base::accounts::Accounts;
 /// With this bit of its mode, anybody can reach what is in a directory.
 const OPEN_TO_OTHERS: u32 = 0o001;
 
-/// An owner is a name, or a number that means the same on every machine.
+/// The owner and the mode of one directory. An owner is a name, or a number that means the same on every machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Parent {
     user: String,
@@ -22,6 +25,7 @@ struct Parent {
     mode: u32,
 }
 
+/// The directories above an application's data, as the first machine has them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Parents(BTreeMap<PathBuf, Parent>);
 
@@ -30,7 +34,8 @@ impl Parents {
         self.0.is_empty()
     }
 
-    /// These directories and those above them. What is `known` stays, because this machine may not be the first.
+    /// Records these directories and all above them. An entry that is already `known` stays as it is, because this
+    /// machine may not be the first.
     pub fn observe<'a>(directories: impl Iterator<Item = &'a Path>, known: &Self) -> Self {
         let (users, groups) = (Accounts::users(), Accounts::groups());
         let name = |accounts: &Accounts, number: u32| {
@@ -48,7 +53,8 @@ impl Parents {
         Self(all.filter_map(entry).collect())
     }
 
-    /// Creates those that this machine lacks. It waits for an owner that `is_needed`, and root stands in for any other.
+    /// Creates the directories that this machine lacks. It fails if an owner is missing whose name `is_needed`, and
+    /// root stands in for any other missing one.
     pub fn create(&self, is_needed: impl Fn(&str) -> bool) -> Result<(), GuardError> {
         let number = |accounts: Accounts, kind: &str, name: &str| {
             let found = accounts.named(name).map(|it| it.number).or_else(|| name.parse().ok());
@@ -86,5 +92,34 @@ impl Parents {
     }
 }
 
+/// The test gives a directory to another user, so it needs root.
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+
+    #[test]
+    fn another_machine_gets_the_owners_and_modes_or_is_refused() {
+        // The user's own directory for temporary files may be private.
+        let top = tempfile::tempdir_in("/tmp").unwrap();
+        let private = top.path().join("private");
+        let [inner, diary] = ["inner", "inner/diary"].map(|name| private.join(name));
+        let set_mode = |path: &Path, mode| {
+            fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
+        };
+        fs::create_dir_all(&inner).unwrap();
+        chown(&private, Some(4321), Some(4322)).unwrap();
+        set_mode(top.path(), 0o755);
+        set_mode(&private, 0o2750);
+        let observe = |known: &Parents| Parents::observe([&*inner].into_iter(), known);
+        let parents = observe(&Parents::default());
+
+        fs::remove_dir_all(&private).unwrap();
+        parents.create(|_| true).unwrap();
+        assert_eq!(observe(&Parents::default()), parents);
+        parents.check_private(&diary).unwrap();
+
+        set_mode(&private, 0o755);
+        let refusal = observe(&parents).check_private(&diary).unwrap_err().to_string();
+        assert!(refusal.ends_with("the owner 4321:4322 and the mode 2750"), "{refusal}");
+    }
+}

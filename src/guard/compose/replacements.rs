@@ -1,6 +1,15 @@
-//! Rule 125: watches the containers that somebody else makes for an observed project on its active machine, with
-//! `docker compose up` or an updater. Newer images become the cluster's, and older ones are refused, because they may
-//! damage data that a newer one has migrated.
+//! Notices when somebody replaces the containers of an added Compose project, with `docker compose up` or an updater
+//! such as Watchtower.
+//!
+//! Users keep doing that after `litefs-py app add`. But the other machines run the project from its stored
+//! *definition*, which pins the images, so a failover would go back to the old ones. While the project runs on this
+//! machine, its *guard* (the supervising process) therefore runs [`watch`]:
+//!
+//! - Replaced containers with the same or newer images are *adopted*: the guard starts `litefs-py app update`, which
+//!   makes them the new definition.
+//! - Older images are refused, because they may damage data that a newer one has migrated. So are containers with the
+//!   same images that were started without the guard's override file, and any replacement in a project that runs on
+//!   every machine. The guard then restarts the project from its definition.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,18 +35,22 @@ const QUIET_TIME: Duration = Duration::from_secs(5);
 /// An engine that does not answer is asked no more often than this.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The service that runs `litefs-py app update` for an application. It outlives the guard, which the update replaces.
+/// The name of the systemd service that runs `litefs-py app update` for an application. That is a service of its own,
+/// because it has to outlive the guard, which the update replaces.
 pub fn update_unit(application: &str) -> String {
     format!("litefs-py-update-{application}.service")
 }
 
+/// The result of one look at the containers.
 enum Finding {
-    /// The ids of the containers that should become the definition.
+    /// The ids of the containers that should become the definition. There are none if nothing was replaced.
     ToAdopt(BTreeSet<String>),
-    /// The instance has to be started again, for this reason.
+    /// The project has to be started again from its definition, for this reason.
     Refused(String),
 }
 
+/// Finds the containers that the guard has not made, and decides about them. It records newer images in the
+/// application's directory, and removes the containers of an older one.
 async fn inspect(project: &Project, settings: &Arc<Settings>) -> Result<Finding, GuardError> {
     let pinned = images::find_all(&project.docker, &project.images).await?;
     let mut foreign = Started::find(&project.docker, &project.name).await?.0;
@@ -49,7 +62,8 @@ async fn inspect(project: &Project, settings: &Arc<Settings>) -> Result<Finding,
     // The original containers wait here until the guard's own replace them.
     foreign.retain(|one| one.state.status != "exited");
     if settings.every_machine {
-        // Without its permit, a service that runs once is only created.
+        // On a machine that is not the active one, Compose can create a service of `--once` but not start it, which
+        // does no harm.
         let Some(one) = foreign.iter().find(|one| one.is_running()) else {
             return Ok(Finding::ToAdopt(BTreeSet::new()));
         };
@@ -90,6 +104,7 @@ async fn inspect(project: &Project, settings: &Arc<Settings>) -> Result<Finding,
     Ok(Finding::ToAdopt(foreign.into_iter().map(|one| one.id).collect()))
 }
 
+/// Starts `litefs-py app update` in a transient service, to store the running containers as the new definition.
 async fn start_update(settings: &Settings) -> std::io::Result<()> {
     let Some(installation) = &settings.installation else { return Ok(()) };
     let name = &settings.name;
@@ -107,7 +122,8 @@ async fn start_update(settings: &Settings) -> std::io::Result<()> {
     tool::output_async(command).await.map(drop)
 }
 
-/// Returns only if the instance has to be started again, with the reason.
+/// Inspects the containers whenever one is created or started, and adopts the replaced ones once Compose has finished.
+/// Returns only if the project has to be started again, with the reason.
 pub async fn watch(project: &Project, settings: &Arc<Settings>) -> String {
     let filters =
         json!({"type": ["container"], "event": ["create", "start"], "label": [project.label()]});

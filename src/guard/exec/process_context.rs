@@ -1,5 +1,9 @@
-//! Starts a program like a running process: as its user, in its directory, with its variables, and with its view of the
-//! files and the network, which has its sandbox (`proc(5)`, `setns(2)`).
+//! Starts a program in the context of a running process: as its user, in its directory and its control group, with its
+//! variables, and in its namespaces, which include its sandbox (`proc(5)`, `setns(2)`).
+//!
+//! `litefs-py app exec` uses this to run a command as if it were a part of a service or of a plain command, much as
+//! `nsenter` would. [`ProcessContext::from_pid`] opens all that is needed, and [`ProcessContext::apply`] makes the
+//! child enter it between `fork` and `exec`.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -20,50 +24,65 @@ use rustix::thread::{
 use crate::cgroup;
 use crate::tool::NOT_INHERITED;
 
-/// Root needs no user namespace to enter the others. For anybody else, it has to come first.
+/// The namespaces that are entered, in this order. Root skips the user namespace, which anybody else needs first to
+/// enter the others.
 const NAMESPACES: [&str; 5] = ["user", "ipc", "uts", "net", "mnt"];
 
-/// These name descriptors that only the main process has (`sd_listen_fds(3)`).
-const OF_THE_PROCESS: [&str; 3] = ["LISTEN_FDS", "LISTEN_PID", "LISTEN_FDNAMES"];
+/// These variables name descriptors that only the main process has, so they are left out (`sd_listen_fds(3)`).
+const MAIN_PROCESS_VARIABLES: [&str; 3] = ["LISTEN_FDS", "LISTEN_PID", "LISTEN_FDNAMES"];
 
-pub struct Likeness {
+/// The ids that a process runs with.
+struct Credentials {
+    uid: Uid,
+    gid: Gid,
+    groups: Vec<Gid>,
+}
+
+/// The context of a running process, ready to be entered.
+pub struct ProcessContext {
+    /// The content of its file `environ`.
     environment: Vec<u8>,
-    /// The file `cgroup.procs` of its control group, if that is another.
+    /// The file `cgroup.procs` of its control group. It is `None` if this process is in the same group.
     group: Option<File>,
-    /// Those that are not this process's own.
+    /// Its namespaces that are not this process's own.
     namespaces: Vec<File>,
+    /// Its root directory and its working directory.
     root: OwnedFd,
     directory: OwnedFd,
-    /// Only root changes these.
-    user: Option<(Uid, Gid, Vec<Gid>)>,
+    /// It is `None` unless this process runs as root, because nobody else can change the user or the root directory.
+    user: Option<Credentials>,
     umask: Mode,
     has_no_new_privileges: bool,
 }
 
-/// The numbers in a line of the file `status`.
+/// The numbers in the line of the file `status` that begins with `name`.
 fn numbers(status: &str, name: &str, radix: u32) -> Vec<u32> {
     let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
     line.split_whitespace().filter_map(|word| u32::from_str_radix(word, radix).ok()).collect()
 }
 
+/// The control group of the process with this directory in `/proc`. Returns `None` without cgroup v2.
 fn control_group(process: &Path) -> io::Result<Option<String>> {
     let groups = fs::read_to_string(process.join("cgroup"))?;
     Ok(groups.lines().find_map(|line| line.strip_prefix("0::/")).map(str::to_owned))
 }
 
-/// A server that sets its title overwrites the variables that the kernel shows, so only what looks like one is taken.
+/// The variables in the content of `environ` that a command should inherit. A server that sets its title overwrites the
+/// variables that the kernel shows, so only what looks like one is taken.
 fn variables(environment: &[u8]) -> impl Iterator<Item = (&str, &OsStr)> {
     environment.split(|byte| *byte == 0).filter_map(|entry| {
         let (name, value) = entry.split_at(entry.iter().position(|byte| *byte == b'=')?);
         let name = str::from_utf8(name).ok()?;
         let is_name = !name.is_empty() && name.chars().all(|one| one.is_ascii_graphic());
-        let is_inherited = !NOT_INHERITED.contains(&name) && !OF_THE_PROCESS.contains(&name);
+        let is_inherited =
+            !NOT_INHERITED.contains(&name) && !MAIN_PROCESS_VARIABLES.contains(&name);
         (is_name && is_inherited).then(|| (name, OsStr::from_bytes(&value[1..])))
     })
 }
 
-impl Likeness {
-    pub fn of(pid: u32) -> io::Result<Self> {
+impl ProcessContext {
+    /// Reads the context of a process, and opens its namespaces and directories.
+    pub fn from_pid(pid: u32) -> io::Result<Self> {
         let own = Path::new("/proc/self");
         let process = Path::new("/proc").join(pid.to_string());
         let is_root = geteuid().is_root();
@@ -86,11 +105,11 @@ impl Likeness {
             numbers(&status, name, radix).get(position).copied().ok_or(io::ErrorKind::InvalidData)
         };
         // The second ids are the effective ones.
-        let user = (
-            Uid::from_raw(number("Uid:", 1, 10)?),
-            Gid::from_raw(number("Gid:", 1, 10)?),
-            numbers(&status, "Groups:", 10).into_iter().map(Gid::from_raw).collect(),
-        );
+        let user = Credentials {
+            uid: Uid::from_raw(number("Uid:", 1, 10)?),
+            gid: Gid::from_raw(number("Gid:", 1, 10)?),
+            groups: numbers(&status, "Groups:", 10).into_iter().map(Gid::from_raw).collect(),
+        };
         let directory =
             |name| open(process.join(name), OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
         Ok(Self {
@@ -105,7 +124,8 @@ impl Likeness {
         })
     }
 
-    fn assume(&self) -> io::Result<()> {
+    /// Moves the calling process into the context. The user changes after all that needs privileges.
+    fn enter(&self) -> io::Result<()> {
         if let Some(mut group) = self.group.as_ref() {
             group.write_all(b"0")?;
         }
@@ -117,7 +137,7 @@ impl Likeness {
             chroot(c".")?;
         }
         fchdir(&self.directory)?;
-        if let Some((uid, gid, groups)) = &self.user {
+        if let Some(Credentials { uid, gid, groups }) = &self.user {
             set_thread_groups(groups)?;
             set_thread_res_gid(*gid, *gid, *gid)?;
             set_thread_res_uid(*uid, *uid, *uid)?;
@@ -129,12 +149,13 @@ impl Likeness {
         Ok(())
     }
 
-    /// The process's variables replace those of the same names that the command has.
+    /// Makes a command start in this context. The process's variables replace those of the same names that the command
+    /// has.
     #[expect(unsafe_code, reason = "std cannot enter a namespace between fork and exec")]
     pub fn apply(self, command: &mut Command) {
         command.envs(variables(&self.environment));
-        // SAFETY: `assume` only makes system calls on what has been opened before. It takes no lock and allocates nothing.
-        unsafe { command.pre_exec(move || self.assume()) };
+        // SAFETY: `enter` only makes system calls on what has been opened before. It takes no lock and allocates nothing.
+        unsafe { command.pre_exec(move || self.enter()) };
     }
 }
 
