@@ -58,13 +58,13 @@ impl User {
 
     /// Whether the mode bits of a directory let this user reach what is in there.
     pub fn can_search(&self, directory: &Path) -> bool {
-        directory.metadata().is_ok_and(|found| {
-            let shift = if found.uid() == self.uid {
+        directory.metadata().is_ok_and(|metadata| {
+            let shift = if metadata.uid() == self.uid {
                 6
             } else {
-                3 * u32::from(self.groups.contains(&found.gid()))
+                3 * u32::from(self.groups.contains(&metadata.gid()))
             };
-            self.uid == 0 || (found.mode() >> shift) & 1 != 0
+            self.uid == 0 || (metadata.mode() >> shift) & 1 != 0
         })
     }
 

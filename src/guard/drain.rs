@@ -39,7 +39,11 @@ impl DirectClients {
         let mut named = to.clone();
         named.extend(payload.mode.observation().iter().flat_map(|it| it.port_numbers()));
         let mut forwarded_ports = if settings.listen.is_empty() { BTreeSet::new() } else { to };
-        let services = payload.plan.iter().flat_map(|plan| plan.0.config.services.values());
+        let services = payload
+            .plan
+            .as_deref()
+            .into_iter()
+            .flat_map(|(model, _)| model.config.services.values());
         for published in services.flat_map(|service| &service.ports) {
             if published.port().is_some_and(|port| forwarded_ports.contains(&port.number)) {
                 forwarded_ports.insert(published.target);
@@ -57,7 +61,7 @@ impl DirectClients {
         let processes = self.pids.iter().filter_map(|pid| Process::new(pid.cast_signed()).ok());
         let own_sockets: BTreeSet<_> =
             processes.flat_map(|process| sockets_of(&process).collect::<Vec<_>>()).collect();
-        let mut all = connections::of_machine().unwrap_or_default();
+        let mut all = connections::in_own_namespace().unwrap_or_default();
         all.extend(
             self.containers
                 .iter()

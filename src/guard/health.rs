@@ -116,7 +116,7 @@ impl Condition {
 
     /// Judges the service `name` by whether it is `listening` on its `expected` ports. It is down only if it has no
     /// port at all, because one that lacks only some may have been given other settings on purpose.
-    pub fn of_ports(
+    pub fn from_ports(
         name: &str,
         expected: &BTreeSet<Port>,
         listening: &BTreeSet<Port>,

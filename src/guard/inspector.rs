@@ -297,9 +297,12 @@ impl<'a> Inspector<'a> {
                 "{port} still answers after the application was killed; stop what listens there"
             ));
         } else {
-            self.heartbeat
-                .surviving_port
-                .send_modify(|now| _ = now.take_if(|it| Some(*it) == survivor));
+            self.heartbeat.surviving_port.send_modify(|now| {
+                // The supervisor may have stored another port meanwhile.
+                if *now == survivor {
+                    *now = None;
+                }
+            });
         }
         let epoch = match instance {
             InstanceReport::Running { epoch, is_ready: true } => Some(*epoch),
@@ -344,12 +347,12 @@ impl<'a> Inspector<'a> {
         let paths = left.iter().map(|(path, _)| one_line(&path.to_string_lossy())).collect();
         self.heartbeat.update_findings(|findings| findings.left_behind = paths);
         gaps.extend(left.into_iter().map(|(_, report)| report));
-        gaps.extend(is_empty.then(|| {
-            format!(
+        if is_empty {
+            gaps.push(format!(
                 "its directory {} stays empty; see where it keeps its data",
                 self.settings.data().display()
-            )
-        }));
+            ));
+        }
         gaps
     }
 

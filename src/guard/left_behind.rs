@@ -110,6 +110,7 @@ impl LeftBehind {
             );
             self.databases.insert(path, report);
         }
+        // `started` has the containers of a Compose project, and is `None` for other applications.
         if self.next_look <= Instant::now()
             && let Ok(started) =
                 futures::future::OptionFuture::from(payload.project().map(Project::started))

@@ -82,11 +82,11 @@ impl Numbers {
         let is_taken =
             |number: &u32| self.0.values().flatten().chain(wanted.values()).any(|it| it == number);
         let in_the_way = pending().find_map(|(name, number)| holder_of(name, number));
-        in_the_way
-            .cloned()
-            .zip(SPARE_NUMBERS.into_iter().find(|number| !is_taken(number)))
-            .into_iter()
-            .collect()
+        let spare = SPARE_NUMBERS.into_iter().find(|number| !is_taken(number));
+        match (in_the_way, spare) {
+            (Some(name), Some(spare)) => BTreeMap::from([(name.clone(), spare)]),
+            _ => BTreeMap::new(),
+        }
     }
 
     /// Adds the new numbers of a step beside the old ones, and returns the changes to make to the files.
@@ -121,10 +121,10 @@ fn renumber(
     users: &Renumbering,
     groups: &Renumbering,
 ) -> io::Result<()> {
-    let change = |(within, found): &(PathBuf, fs::Metadata)| {
-        let uid = users.get(&found.uid()).copied();
-        let gid = groups.get(&found.gid()).copied();
-        if uid.or(gid).is_some() {
+    let change = |(within, metadata): &(PathBuf, fs::Metadata)| {
+        let uid = users.get(&metadata.uid()).copied();
+        let gid = groups.get(&metadata.gid()).copied();
+        if uid.is_some() || gid.is_some() {
             lchown(super::tree::join(top, within), uid, gid)
         } else {
             Ok(())
@@ -140,12 +140,12 @@ fn renumber(
 /// Gives a path to a user, with all below it that belongs to the path's present owner. The group changes too, unless it
 /// is root's.
 pub fn give(top: &Path, uid: u32, gid: u32) -> io::Result<()> {
-    let found = top.metadata()?;
-    if found.uid() == uid {
+    let metadata = top.metadata()?;
+    if metadata.uid() == uid {
         return Ok(());
     }
-    let group = (found.gid() != 0 && found.gid() != gid).then_some((found.gid(), gid));
-    renumber(top, &[], &[(found.uid(), uid)].into(), &group.into_iter().collect())
+    let group = (metadata.gid() != 0 && metadata.gid() != gid).then_some((metadata.gid(), gid));
+    renumber(top, &[], &[(metadata.uid(), uid)].into(), &group.into_iter().collect())
 }
 
 /// The error for a machine that would have to change the owners of files which other machines are using.
@@ -157,7 +157,7 @@ fn other_number(name: &str) -> io::Error {
 
 /// Fails if [`give`] would take a path from another user than root.
 pub fn check_given(top: &Path, user: &User) -> io::Result<()> {
-    let is_foreign = top.metadata().is_ok_and(|found| ![0, user.uid].contains(&found.uid()));
+    let is_foreign = top.metadata().is_ok_and(|metadata| ![0, user.uid].contains(&metadata.uid()));
     if is_foreign { Err(other_number(&user.name)) } else { Ok(()) }
 }
 

@@ -139,12 +139,15 @@ fn user_of_command(settings: &Settings) -> Result<User, GuardError> {
 
 /// The name of the systemd service whose main process this is, if there is one (`systemd.special(7)`, `cgroups(7)`).
 pub fn own_service() -> Option<String> {
-    getppid().filter(|parent| parent.is_init())?;
+    if !getppid()?.is_init() {
+        return None;
+    }
     litefs_py_base::procfs::own_service()
 }
 
 impl Payload {
     /// A payload that is only this command, without places or confinement.
+    // RENAME of_command -> from_command
     pub fn of_command(command: Vec<OsString>) -> Self {
         Self {
             kind: Kind::Command(command),
@@ -166,8 +169,8 @@ impl Payload {
             settings.mode.policy().replaces_original && !settings.shares_machine;
         let installed = if takes_usual_paths { settings.installation.as_ref() } else { None };
         let confinement = match &kind {
-            Kind::Command(_) => Confinement::of_command(settings, &places, user.as_ref()),
-            Kind::Units(_) => Confinement::of_units(settings, &places, user.as_ref()),
+            Kind::Command(_) => Confinement::for_command(settings, &places, user.as_ref()),
+            Kind::Units(_) => Confinement::for_units(settings, &places, user.as_ref()),
             Kind::Compose(_) => Confinement::Unwanted,
         };
         Self {
@@ -283,7 +286,7 @@ impl Payload {
         }
         let replicated = self.places.iter().filter_map(|place| place.original.clone());
         let ignored: Vec<_> = replicated.chain(self.accepted.iter().cloned()).collect();
-        Some((Software::of_machine(observed, &ignored), Software::recorded(&self.data)))
+        Some((Software::read_machine(observed, &ignored), Software::recorded(&self.data)))
     }
 
     /// Records the packages and configuration files of a service in its directory. Call this before each start. It
@@ -380,7 +383,12 @@ impl Payload {
     /// bind-mounts them where the application expects them. This call blocks.
     pub fn prepare(&self, data: &Path) -> io::Result<()> {
         self.create_directory(data)?;
-        let inner = self.plan.iter().flat_map(|plan| &plan.1.moved).map(|one| &one.place);
+        let inner = self
+            .plan
+            .as_deref()
+            .into_iter()
+            .flat_map(|(_, layout)| &layout.moved)
+            .map(|one| &one.place);
         self.places.iter().chain(inner).try_for_each(|place| place.create(data))?;
         // The files of a definition without an observation have no record of their owners, even at its first start
         // after an update. The units' own user gets them then.
@@ -392,16 +400,17 @@ impl Payload {
                 units.give(&data.join(&place.directory), path)?;
             }
         }
-        self.with_owners().iter().try_for_each(|observed| owners::adopt(data, observed, &[]))?;
+        if let Some(observed) = self.with_owners() {
+            owners::adopt(data, observed, &[])?;
+        }
         self.give_to_user(data)?;
         match &self.installation {
             Some(installation) => UsualPaths::of(installation)?.bind(data)?,
             None => self.bound().iter().try_for_each(|place| usual_paths::bind(place, data))?,
         }
-        self.confinement
-            .writable()
-            .iter()
-            .try_for_each(|it| it.create_missing(self.user.as_ref()))?;
+        if let Some(writable) = self.confinement.writable() {
+            writable.create_missing(self.user.as_ref())?;
+        }
         match &self.kind {
             Kind::Command(_) => {}
             Kind::Units(_) if self.is_isolated => {}

@@ -62,6 +62,7 @@ impl Place {
     }
 
     /// The place of an absolute path of the machine.
+    // RENAME of_host -> from_host_path
     pub fn of_host(path: &Path) -> Self {
         let directory = Path::new(HOST_DIRECTORY).join(path.strip_prefix("/").unwrap_or(path));
         Self { original: Some(path.to_owned()), ..Self::new(path.display().to_string(), directory) }
@@ -182,7 +183,7 @@ pub struct Choices {
 }
 
 impl Choices {
-    /// Like [`Place::of_host`], and it also finds out whether the path is a single file.
+    /// Like [`Place::from_host_path`], and it also finds out whether the path is a single file.
     pub fn place_of(&self, path: &Path) -> Place {
         Place { is_file: self.files.contains(path) || path.is_file(), ..Place::of_host(path) }
     }
@@ -207,7 +208,10 @@ impl Choices {
                 format!("it overlaps with the mount, {}", mount.display())
             } else if is_system_directory(path) || is_system_file {
                 "it belongs to the system; name the application's own directory".to_owned()
-            } else if path.metadata().is_ok_and(|found| !found.is_dir() && !found.is_file()) {
+            } else if path
+                .metadata()
+                .is_ok_and(|metadata| !metadata.is_dir() && !metadata.is_file())
+            {
                 "it is neither a directory nor a file".to_owned()
             } else if is_database(path) {
                 "it is a database, whose WAL would stay behind; name its directory".to_owned()

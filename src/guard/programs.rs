@@ -66,9 +66,12 @@ struct ProgramRecord {
 /// The first half of the SHA-256 of a file, from the cache if the file has not changed.
 fn hash_of(path: &Path) -> io::Result<String> {
     let mut file = File::open(path)?;
-    let found = file.metadata()?;
-    let stamp =
-        Stamp { file: FileId::of(&found), ctime: found.ctime(), ctime_nsec: found.ctime_nsec() };
+    let metadata = file.metadata()?;
+    let stamp = Stamp {
+        file: FileId::of(&metadata),
+        ctime: metadata.ctime(),
+        ctime_nsec: metadata.ctime_nsec(),
+    };
     let mut known = KNOWN_HASHES.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some((_, hash)) = known.get(path).filter(|(its, _)| *its == stamp) {
         return Ok(hash.clone());

@@ -313,8 +313,10 @@ impl Guard {
         {
             self.release(epoch, self.obstacle());
         }
-        if kept_epoch.is_none() {
-            self.address.iter().try_for_each(FloatingAddress::remove)?;
+        if kept_epoch.is_none()
+            && let Some(address) = &self.address
+        {
+            address.remove()?;
         }
         if payload.is_none() {
             payload = self.until_resolved(node).await;

@@ -54,8 +54,9 @@ impl Running {
             Self::Service(unit) => {
                 let unit = unit.clone();
                 let find = move || {
-                    let shown = unit.show("MainPID").map_err(|it| unit.failure(it.to_string()))?;
-                    let main = shown.get("MainPID").parse().ok().filter(|pid| *pid != 0);
+                    let properties =
+                        unit.show("MainPID").map_err(|it| unit.failure(it.to_string()))?;
+                    let main = properties.get("MainPID").parse().ok().filter(|pid| *pid != 0);
                     let any = main.or_else(|| unit.processes().first().copied());
                     any.ok_or_else(|| unit.failure("it has no process".into()))
                 };

@@ -256,10 +256,12 @@ impl Supervisor<'_> {
     fn open_output_gate(&self) {
         let offered = self.heartbeat.renewal.borrow().as_ref().and_then(|it| it.answer.output_gate);
         let node = &self.heartbeat.node;
-        let counters = offered.and_then(|_| {
+        let counters = if offered.is_some() {
             let failed = |error: &_| tracing::warn!(%error, "write-behind stays off, because its output gate cannot be opened");
             node.counters(self.epoch).inspect_err(failed).ok()
-        });
+        } else {
+            None
+        };
         let id = counters.as_ref().map(Counters::id);
         let gate = counters.map(|counters| GuardGate::new(Arc::clone(node), self.epoch, counters));
         self.forwarder.gate.send_replace(gate);
@@ -369,8 +371,9 @@ impl Supervisor<'_> {
             let stage = if self.is_new_release() { Stage::Trial } else { Stage::Starting };
             let monitoring = monitor.run(stage, |readiness| {
                 self.set_readiness(readiness);
-                let is_ready = readiness == Readiness::Ready;
-                ready_since = ready_since.or(is_ready.then(Instant::now));
+                if readiness == Readiness::Ready && ready_since.is_none() {
+                    ready_since = Some(Instant::now());
+                }
             });
             let mut unhealthy = pin!(async {
                 // An instance that has not even been started must not pass for one that has not exited.

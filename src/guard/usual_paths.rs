@@ -183,7 +183,7 @@ pub fn give_back(installation: &Path, own_files: OwnFiles) -> Result<(), GuardEr
 fn has_content(path: &Path) -> bool {
     match fs::read_dir(path) {
         Ok(mut entries) => entries.next().is_some(),
-        Err(_) => path.metadata().is_ok_and(|found| found.len() > 0),
+        Err(_) => path.metadata().is_ok_and(|metadata| metadata.len() > 0),
     }
 }
 

@@ -135,7 +135,9 @@ pub async fn run(
     let refusals = watch_refusals(units, launch, &answers);
     WatchdogEvent::Starting.send(&answers);
     // A guarded unit can start only while its permit file has a deadline in the future.
-    units.iter().try_for_each(|units| units.permit(deadline))?;
+    if let Some(units) = units {
+        units.permit(deadline)?;
+    }
     let (pass_on, orders) = mpsc::unbounded_channel();
     let main_pid = Cell::new(0);
     let running = || match &payload.kind {
@@ -187,9 +189,9 @@ fn watch_refusals(
     if launch.writable.is_empty() {
         return None;
     }
-    let of_thread = Arc::clone(guard);
+    let for_thread = Arc::clone(guard);
     let on_refusal =
-        move |refused| WatchdogEvent::Refused(one_line(&format!("{refused}"))).send(&of_thread);
+        move |refused| WatchdogEvent::Refused(one_line(&format!("{refused}"))).send(&for_thread);
     Refusals::watch(units, &launch.writable, on_refusal)
         .inspect_err(|why| WatchdogEvent::Unwatched(Confinement::unnamed(why)).send(guard))
         .ok()

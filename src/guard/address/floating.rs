@@ -203,7 +203,10 @@ impl FloatingAddress {
 
     /// Fails if another machine has the address.
     pub async fn check_free(&self) -> Result<(), GuardError> {
-        self.find_conflict().await?.map_or(Ok(()), |_| Err(GuardError::AddressInUse(self.ip)))
+        match self.find_conflict().await? {
+            Some(_) => Err(GuardError::AddressInUse(self.ip)),
+            None => Ok(()),
+        }
     }
 
     /// Keeps the address on this machine for at most `time`. It is added again each time, because systemd-networkd

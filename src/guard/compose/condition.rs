@@ -93,7 +93,7 @@ async fn observed_condition(
     let service = container.service();
     let is_checked = !observed.unhealthy.contains(service) && !query.is_probed;
     let by_ports = match observed.ports.get(service) {
-        Some(expected) => Condition::of_ports(service, expected, listening, query),
+        Some(expected) => Condition::from_ports(service, expected, listening, query),
         // The service was not running when the project was observed.
         None if query.stage.awaits_readiness() && !container.is_unhealthy() => {
             unobserved_condition(container, query).await

@@ -26,6 +26,7 @@ impl Text {
         Self(plain.replace('$', "$$"))
     }
 
+    // RENAME of_path -> from_path
     pub fn of_path(path: &Path) -> Self {
         Self::new(&path.to_string_lossy())
     }

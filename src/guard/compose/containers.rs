@@ -256,7 +256,9 @@ impl Container {
 
     /// If its own health check has no result yet, the pause between two checks. Otherwise it returns `None`.
     pub fn pending_check(&self) -> Option<Duration> {
-        self.state.health.as_ref().filter(|health| health.status == "starting")?;
+        if self.state.health.as_ref()?.status != "starting" {
+            return None;
+        }
         Some(Duration::from_nanos(
             self.config.healthcheck.as_ref().map_or(0, |check| check.interval),
         ))

@@ -22,7 +22,7 @@ pub fn first_changed<'a>(
     let has_changed = |within: &&PathBuf| {
         let own = editable.join(within);
         let copy = copy.join(within);
-        let differs = |(below, found): &(PathBuf, fs::Metadata)| {
+        let differs = |(below, metadata): &(PathBuf, fs::Metadata)| {
             let own = crate::tree::join(&own, below);
             let copy = crate::tree::join(&copy, below);
             let stamp = |path: &Path| {
@@ -30,7 +30,10 @@ pub fn first_changed<'a>(
                     .ok()
                     .map(|it| (it.len(), std::os::unix::fs::MetadataExt::mtime(&it)))
             };
-            !found.is_dir() && own.is_file() && stamp(&own) != stamp(&copy) && !is_same(&own, &copy)
+            !metadata.is_dir()
+                && own.is_file()
+                && stamp(&own) != stamp(&copy)
+                && !is_same(&own, &copy)
         };
         walk(&own).unwrap_or_default().iter().any(differs)
     };

@@ -114,7 +114,13 @@ impl Image {
     /// reproducible builds all have the same time.
     pub fn is_older_than(&self, other: &Self) -> bool {
         let was_replaced = self.names().any(|name| other.replaced.contains(name));
-        !self.is_same_as(other) && (was_replaced || self.created_second() < other.created_second())
+        let was_built_earlier = match (self.created_second(), other.created_second()) {
+            (Some(own), Some(others)) => own < others,
+            // An unknown time counts as earlier than any known one.
+            (None, Some(_)) => true,
+            (_, None) => false,
+        };
+        !self.is_same_as(other) && (was_replaced || was_built_earlier)
     }
 
     /// Fails unless this machine can make a container of the image, which is tried. The architecture may be wrong, and

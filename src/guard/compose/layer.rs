@@ -40,7 +40,13 @@ pub struct ChangedFile {
     pub path: PathBuf,
     /// Where this machine can read it, and its metadata. It is `None` if only `docker diff` lists the path, which may
     /// then also be an empty directory.
-    seen: Option<(PathBuf, Metadata)>,
+    seen: Option<HostFile>,
+}
+
+/// A file of a container, as this machine sees it.
+struct HostFile {
+    path: PathBuf,
+    metadata: Metadata,
 }
 
 /// Finds the upper directory of `/` in the text of `proc_pid_mountinfo(5)`.
@@ -67,11 +73,11 @@ pub fn directories_of<'a>(files: impl Iterator<Item = &'a ChangedFile>) -> BTree
 impl ChangedFile {
     /// The size of the file, or 0 if it cannot be read.
     pub fn bytes(&self) -> u64 {
-        self.seen.as_ref().map_or(0, |(_, found)| found.len())
+        self.seen.as_ref().map_or(0, |seen| seen.metadata.len())
     }
 
     fn is_database(&self) -> bool {
-        self.seen.as_ref().is_some_and(|(path, _)| is_database(path))
+        self.seen.as_ref().is_some_and(|seen| is_database(&seen.path))
     }
 
     /// The outermost path at or above this file whose name says that it is temporary, a log or a cache. Returns `None`
@@ -97,8 +103,9 @@ impl ChangedFile {
     /// Whether it is a database, or looks like a secret because only its owner may read it. A new container would make
     /// another database or another key, and not the same again. Files such as `/etc/shadow` do not count.
     fn is_unique(&self) -> bool {
-        let is_secret =
-            |(_, found): &(PathBuf, Metadata)| found.len() > 0 && found.mode() & 0o044 == 0;
+        let is_secret = |HostFile { metadata, .. }: &HostFile| {
+            metadata.len() > 0 && metadata.mode() & 0o044 == 0
+        };
         let is_of_accounts = self.path.parent() == Some(Path::new("/etc"));
         self.is_database() || (self.seen.as_ref().is_some_and(is_secret) && !is_of_accounts)
     }
@@ -106,11 +113,13 @@ impl ChangedFile {
     /// When the file was written in a container that was `created` at this time. If its modification time is older, it
     /// is a file of the image with a new owner, or a copy that has kept its time, so its ctime is taken.
     fn changed(&self, created: SystemTime) -> Option<SystemTime> {
-        let (_, found) = self.seen.as_ref()?;
-        let entered =
-            Duration::new(found.ctime().try_into().ok()?, found.ctime_nsec().try_into().ok()?);
+        let metadata = &self.seen.as_ref()?.metadata;
+        let entered = Duration::new(
+            metadata.ctime().try_into().ok()?,
+            metadata.ctime_nsec().try_into().ok()?,
+        );
         Some(
-            found
+            metadata
                 .modified()
                 .ok()
                 .filter(|it| *it >= created)
@@ -143,12 +152,12 @@ impl Layer {
         };
         let mut files = Vec::new();
         if let Some(upper) = &self.upper {
-            for (within, found) in walk(upper)? {
+            for (within, metadata) in walk(upper)? {
                 let path = Path::new("/").join(&within);
-                files.extend(
-                    is_own(&path)
-                        .then(|| ChangedFile { path, seen: Some((join(upper, &within), found)) }),
-                );
+                if is_own(&path) {
+                    let seen = HostFile { path: join(upper, &within), metadata };
+                    files.push(ChangedFile { path, seen: Some(seen) });
+                }
             }
         } else {
             let root = PathBuf::from(format!("/proc/{}/root", self.container.state.pid));
@@ -156,11 +165,12 @@ impl Layer {
                 leaves(&tool::docker(&["diff", &self.container.id])?).into_iter().filter(is_own)
             {
                 let here = root.join(path.strip_prefix("/").unwrap_or(&path));
-                let seen = here.symlink_metadata().ok().map(|found| (here, found));
+                let seen =
+                    here.symlink_metadata().ok().map(|metadata| HostFile { path: here, metadata });
                 files.push(ChangedFile { path, seen });
             }
         }
-        files.retain(|file| file.seen.as_ref().is_none_or(|(_, found)| found.is_file()));
+        files.retain(|file| file.seen.as_ref().is_none_or(|seen| seen.metadata.is_file()));
         Ok(files)
     }
 

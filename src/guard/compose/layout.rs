@@ -127,7 +127,7 @@ impl Layout {
         let is_data = |path: &PathBuf| {
             path.starts_with(model.directory())
                 && !choices.is_local(path)
-                && fs::metadata(path).map_or(true, |found| found.is_dir())
+                && fs::metadata(path).map_or(true, |metadata| metadata.is_dir())
         };
         let writable = model.config.mounts().filter(|(_, entry)| !entry.read_only);
         let in_project = writable.filter_map(|(_, entry)| entry.bind_source()).filter(is_data);
@@ -290,7 +290,7 @@ impl Planner<'_> {
             return Ok(());
         }
         if is_undecided {
-            let is_directory = fs::metadata(&source).map_or(true, |found| found.is_dir());
+            let is_directory = fs::metadata(&source).map_or(true, |metadata| metadata.is_dir());
             if within.is_none() && is_directory && !belongs_to_the_machine(&source) {
                 self.undecided.insert(source.clone());
             } else if within.is_some() {

@@ -478,7 +478,9 @@ impl Project {
             if container.is_running() || which == RetireScope::All {
                 container.retire(&self.docker).await?;
             }
-            ran.extend(container.is_running().then(|| container.service().to_owned()));
+            if container.is_running() {
+                ran.push(container.service().to_owned());
+            }
         }
         Ok(ran)
     }

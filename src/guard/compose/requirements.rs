@@ -53,7 +53,9 @@ pub fn needs_of(
                 .filter(|it| it.is_absolute())
                 .map(Need::Path),
         );
-        needs.extend(service.needs_gpu().then_some(Need::Gpu));
+        if service.needs_gpu() {
+            needs.push(Need::Gpu);
+        }
         needs.extend(service.runtime.clone().map(Need::Runtime));
         let name = service.container_name.clone();
         needs.extend(
@@ -69,17 +71,16 @@ pub fn needs_of(
     for (key, volume) in
         config.volumes.iter().filter(|(key, _)| layout.local.contains(Path::new(key)))
     {
-        needs.extend(
-            volume
-                .external
-                .then(|| Need::Volume(volume.name.clone().unwrap_or_else(|| key.clone()))),
-        );
+        if volume.external {
+            needs.push(Need::Volume(volume.name.clone().unwrap_or_else(|| key.clone())));
+        }
         needs.extend(volume.bound_directory().map(Need::Path));
     }
     for (name, network) in config.named_networks() {
         needs.extend(parent_of(network).map(Need::Interface));
-        needs
-            .extend(network.external.then(|| Need::Network { name: name.clone(), creation: None }));
+        if network.external {
+            needs.push(Need::Network { name: name.clone(), creation: None });
+        }
     }
     needs
 }

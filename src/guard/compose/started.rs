@@ -276,8 +276,11 @@ impl Started {
                 .find(|(name, value)| present.get(name) != Some(value));
             let is_renamed =
                 hostnames.get(service).is_some_and(|kept| *kept != after.config.hostname);
-            let what =
-                changed.map(|(name, _)| name).or(is_renamed.then(|| "the host name".to_owned()))?;
+            let what = match changed {
+                Some((name, _)) => name,
+                None if is_renamed => "the host name".to_owned(),
+                None => return None,
+            };
             Some(format!("{what} of {service} has changed"))
         })
     }

@@ -26,7 +26,6 @@ use tokio::time::Instant;
 use super::accounts::User;
 use super::places::{DIRECTORIES_OF_THE_MACHINE, Place, is_system_directory};
 use super::settings::{Settings, Workload};
-use ::{kernel, landlock, mail};
 
 pub use self::landlock::Launch;
 pub(crate) use self::landlock::{RuleTargets, confine_thread};
@@ -147,7 +146,7 @@ pub enum Confinement {
 impl Confinement {
     /// The confinement of systemd units. `places` are the application's replicated directories, and `user` is the one
     /// that the main service runs as. This call blocks.
-    pub fn of_units(settings: &Settings, places: &[Place], user: Option<&User>) -> Self {
+    pub fn for_units(settings: &Settings, places: &[Place], user: Option<&User>) -> Self {
         if settings.choices.is_local(Path::new("/")) {
             return Self::Unwanted;
         }
@@ -171,8 +170,8 @@ impl Confinement {
 
     /// The confinement of a command. That inherits the guard's variables, so it can also write to the temporary and
     /// cache directories that those name. This call blocks.
-    pub fn of_command(settings: &Settings, places: &[Place], user: Option<&User>) -> Self {
-        match Self::of_units(settings, places, user) {
+    pub fn for_command(settings: &Settings, places: &[Place], user: Option<&User>) -> Self {
+        match Self::for_units(settings, places, user) {
             Self::To(_) if !landlock::is_available() => Self::Unavailable,
             Self::To(mut writable) => {
                 let named = ["TMPDIR", "XDG_CACHE_HOME"].into_iter().filter_map(std::env::var_os);

@@ -156,12 +156,12 @@ impl Refusals {
             remembered_since: Instant::now(),
             on_refusal: Box::new(on_refusal),
         }));
-        let of_thread = Arc::clone(&classifier);
+        let for_thread = Arc::clone(&classifier);
         thread::Builder::new().spawn(move || {
             loop {
                 // It fails if a signal interrupts it.
                 let _ = poll(&mut [PollFd::new(&readable, PollFlags::IN)], None);
-                of_thread.lock().classify_all();
+                for_thread.lock().classify_all();
             }
         })?;
         Ok(Self(classifier))

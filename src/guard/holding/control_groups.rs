@@ -53,7 +53,7 @@ impl ControlGroup {
     }
 
     /// The group of Docker's engine, whose proxy passes on the connections to a published port of localhost.
-    pub fn of_docker() -> Option<Self> {
+    pub fn for_docker() -> Option<Self> {
         let is_engine = |pid: &u32| program_of(*pid).is_some_and(|name| name == "dockerd");
         Self::named(&group_of(pids().find(is_engine)?)?)
     }

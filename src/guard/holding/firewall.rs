@@ -124,7 +124,7 @@ impl Firewall {
         }
         let mut rules = Rules { listen: settings.listen.clone(), ports, ..Rules::default() };
         if payload.project().is_some() {
-            let docker = blocking::run(|| Ok(ControlGroup::of_docker())).await?;
+            let docker = blocking::run(|| Ok(ControlGroup::for_docker())).await?;
             rules.docker = Some(docker.ok_or(io::Error::other("Docker has no control group"))?);
             rules.last_interface = last_interface()?;
             let seen =

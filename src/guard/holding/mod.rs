@@ -75,7 +75,8 @@ pub fn obstacle(
     payload: &Payload,
     observed: Option<&Observed>,
 ) -> Option<&'static str> {
-    let mut services = payload.plan.iter().flat_map(|plan| plan.0.config.services.values());
+    let mut services =
+        payload.plan.as_deref().into_iter().flat_map(|(model, _)| model.config.services.values());
     // An application without a port may get its work in some way that no firewall covers.
     let has_ports = settings.address.is_some()
         || matches!(settings.health.probe, Probe::Url(_))
@@ -90,7 +91,11 @@ fn obstacle_to_closing(settings: &Settings, payload: &Payload) -> Option<&'stati
     if ClientDetector::suits(settings) {
         return None;
     }
-    firewall::obstacle().or_else(|| networks::obstacle(&payload.plan.as_deref()?.0.config))
+    if let Some(why) = firewall::obstacle() {
+        return Some(why);
+    }
+    let (model, _) = payload.plan.as_deref()?;
+    networks::obstacle(&model.config)
 }
 
 /// How clients are kept away, or at least noticed.
@@ -227,7 +232,7 @@ impl ClientDetector {
 
     /// The addresses of the clients that have a connection to one of the ports, or have just had one.
     fn clients(&self) -> io::Result<BTreeSet<SocketAddr>> {
-        let ends = connections::of_machine()?
+        let ends = connections::in_own_namespace()?
             .into_iter()
             .flat_map(|it| [(it.local, it.peer), (it.peer, it.local)]);
         Ok(ends.filter(|(server, _)| self.ports.contains(&server.port())).map(|it| it.1).collect())

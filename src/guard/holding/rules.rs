@@ -39,6 +39,7 @@ const ANSWERS_PRIORITY: i32 = 150;
 /// Address families of nftables.
 pub type Families = &'static [&'static str];
 
+/// All that decides the content of one application's tables. [`Self::script`] turns it into rules.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Rules {
     /// The guard's own ports, which stay open.

@@ -107,8 +107,10 @@ pub struct Bridges(Vec<Bridge>);
 pub fn prepare(settings: &Settings) -> io::Result<()> {
     // A project sees only what it binds, which may be on the mount.
     let hidden = matches!(settings.workload, Workload::Units { .. }).then_some(&*settings.mount);
-    SealedTree::from_settings(settings).iter().try_for_each(|tree| tree.mount(hidden, &[]))?;
-    let Some((origin, view)) = settings.mode.origin().zip(View::from_settings(settings)) else {
+    if let Some(tree) = SealedTree::from_settings(settings) {
+        tree.mount(hidden, &[])?;
+    }
+    let (Some(origin), Some(view)) = (settings.mode.origin(), View::from_settings(settings)) else {
         return Ok(());
     };
     view.prepare()?;

@@ -79,11 +79,11 @@ impl SealedTree {
     pub fn from_settings(settings: &Settings) -> Option<Self> {
         let is_blocked = settings.mode.origin()?.outbound == Outbound::Blocked;
         let is_command = matches!(settings.workload, Workload::Command(_));
-        (is_blocked && !is_command).then(|| Self::of_application(&settings.name))
+        (is_blocked && !is_command).then(|| Self::for_application(&settings.name))
     }
 
     /// The copy in the runtime directory of this application's guard.
-    pub fn of_application(name: &str) -> Self {
+    pub fn for_application(name: &str) -> Self {
         Self::within(&guard_directory(name))
     }
 

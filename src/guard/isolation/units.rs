@@ -11,7 +11,7 @@ use std::os::unix::fs::chown;
 use std::path::{Path, PathBuf};
 
 use super::sealed::SealedTree;
-use super::view::View;
+use super::view::{BindMount, View};
 use crate::accounts::User;
 use crate::error::GuardError;
 use crate::settings::{Settings, Workload};
@@ -53,13 +53,14 @@ pub fn name_of_clone(application: &str, original: &Unit) -> Unit {
 
 /// Fails for a service that cannot be cloned.
 pub fn check(original: &Unit) -> Result<(), GuardError> {
-    let shown = original.show("LoadState,DynamicUser,RootDirectory,RootImage");
-    let shown = shown.map_err(|error| original.failure(error.to_string()))?;
-    let why = if shown.get("LoadState") != "loaded" {
+    let properties = original.show("LoadState,DynamicUser,RootDirectory,RootImage");
+    let properties = properties.map_err(|error| original.failure(error.to_string()))?;
+    let why = if properties.get("LoadState") != "loaded" {
         "it is missing or masked; install it on this machine"
-    } else if shown.get("DynamicUser") == "yes" {
+    } else if properties.get("DynamicUser") == "yes" {
         "a service with DynamicUser cannot be cloned; give it a fixed user"
-    } else if !shown.get("RootDirectory").is_empty() || !shown.get("RootImage").is_empty() {
+    } else if !properties.get("RootDirectory").is_empty() || !properties.get("RootImage").is_empty()
+    {
         "a service with a root directory of its own cannot be cloned"
     } else {
         return Ok(());
@@ -121,11 +122,11 @@ fn kept_settings(printed: &str, tree: &SealedTree) -> String {
 
 /// Each variable of [`DIRECTORIES`] that the original has, with the directories that it names.
 fn directories(original: &Unit) -> io::Result<Vec<(&'static str, Vec<PathBuf>)>> {
-    let shown = original.show(&DIRECTORIES.map(|(setting, ..)| setting).join(","))?;
+    let properties = original.show(&DIRECTORIES.map(|(setting, ..)| setting).join(","))?;
     let paths = |(setting, parent, variable): (&str, &str, &'static str)| {
         let path =
             |entry: &String| Path::new(parent).join(entry.split(':').next().unwrap_or_default());
-        (variable, words(shown.get(setting)).iter().map(path).collect::<Vec<_>>())
+        (variable, words(properties.get(setting)).iter().map(path).collect::<Vec<_>>())
     };
     Ok(DIRECTORIES.map(paths).into_iter().filter(|(_, paths)| !paths.is_empty()).collect())
 }
@@ -146,7 +147,7 @@ fn text_of(original: &Unit, main: &Unit, view: &View, tree: &SealedTree) -> io::
             word(format!("{variable}={}", paths.join(":")).as_ref())
         ));
     }
-    lines.extend(view.binds().map(|(source, path, may_be_missing)| {
+    lines.extend(view.binds().map(|BindMount { source, path, may_be_missing }| {
         format!(
             "BindPaths={}{}:{}",
             if may_be_missing { "-" } else { "" },
@@ -173,7 +174,7 @@ pub fn install(settings: &Settings) -> Result<(), GuardError> {
                     original,
                     &units.main,
                     &view,
-                    &SealedTree::of_application(&settings.name),
+                    &SealedTree::for_application(&settings.name),
                 )?,
             )?;
             unit.load(&unit.0)
@@ -193,9 +194,11 @@ pub fn uninstall(units: &[Unit]) {
 
 /// Makes the directories that systemd would make for the original, inside the clone's private ones.
 pub(super) fn make_directories(original: &Unit, view: &View) -> io::Result<()> {
-    let shown = original.show("User")?;
-    let owner =
-        Some(shown.get("User")).filter(|user| !user.is_empty()).map(User::named).transpose()?;
+    let properties = original.show("User")?;
+    let owner = Some(properties.get("User"))
+        .filter(|user| !user.is_empty())
+        .map(User::named)
+        .transpose()?;
     let (uid, gid) = owner.map(|user| (user.uid, user.gid)).unzip();
     for path in directories(original)?.into_iter().flat_map(|(_, paths)| paths) {
         fs::create_dir_all(view.own(&path))?;

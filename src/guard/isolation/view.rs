@@ -60,15 +60,24 @@ pub struct View {
     node_mount: PathBuf,
 }
 
+/// One entry of a [`View`].
+pub struct BindMount<'a> {
+    pub source: &'a Path,
+    /// Where the clone sees the source.
+    pub path: &'a Path,
+    /// The mount is skipped if the source does not exist.
+    pub may_be_missing: bool,
+}
+
 /// Makes empty directories with the owners and the modes of `original` and of those up to `levels` below it.
 fn copy_skeleton(original: &Path, copy: &Path, levels: usize) -> io::Result<()> {
     // The machine's own may be removed at any time.
-    let Ok(found) = original.metadata() else { return Ok(()) };
+    let Ok(metadata) = original.metadata() else { return Ok(()) };
     if !copy.exists() {
         fs::create_dir_all(copy)?;
         // Only root can give it away, and nobody else needs to.
-        let _ = chown(copy, Some(found.uid()), Some(found.gid()));
-        fs::set_permissions(copy, found.permissions())?;
+        let _ = chown(copy, Some(metadata.uid()), Some(metadata.gid()));
+        fs::set_permissions(copy, metadata.permissions())?;
     }
     let Some(levels) = levels.checked_sub(1) else { return Ok(()) };
     let entries = fs::read_dir(original).into_iter().flatten().flatten();
@@ -130,10 +139,12 @@ impl View {
         self.binds.get(path) == Some(&self.own(path))
     }
 
-    /// Each source, with the path at which it is shown, and whether it may be missing.
-    pub fn binds(&self) -> impl Iterator<Item = (&Path, &Path, bool)> {
-        self.binds.iter().map(|(path, source)| {
-            (&**source, &**path, SHARED.iter().any(|shared| path == Path::new(shared)))
+    /// The bind mounts, in the order in which they have to be made.
+    pub fn binds(&self) -> impl Iterator<Item = BindMount<'_>> {
+        self.binds.iter().map(|(path, source)| BindMount {
+            source,
+            path,
+            may_be_missing: SHARED.iter().any(|shared| path == Path::new(shared)),
         })
     }
 

@@ -78,7 +78,7 @@ fn parse(message: &[u8]) -> Option<Connection> {
 }
 
 /// The connections in this thread's network namespace.
-pub fn of_machine() -> io::Result<Vec<Connection>> {
+pub fn in_own_namespace() -> io::Result<Vec<Connection>> {
     let mut all = Vec::new();
     for family in [libc::AF_INET, libc::AF_INET6] {
         // The request is an `inet_diag_req_v2` that asks for `tcp_info` too.
@@ -97,7 +97,7 @@ pub fn in_namespace_of(pid: u32) -> io::Result<Vec<Connection>> {
     let namespace = File::open(format!("/proc/{pid}/ns/net"))?;
     let list = move || {
         move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
-        of_machine()
+        in_own_namespace()
     };
     let listed = std::thread::Builder::new().spawn(list)?.join();
     listed.unwrap_or_else(|_| Err(io::Error::other("the thread has panicked")))
@@ -117,7 +117,8 @@ mod tests {
         let mut client = TcpStream::connect(address).unwrap();
         let mut server = listener.accept().unwrap().0;
         let owes_answer = || {
-            let found = of_machine().unwrap().into_iter().find(|it| it.local == address).unwrap();
+            let found =
+                in_own_namespace().unwrap().into_iter().find(|it| it.local == address).unwrap();
             found.owes_answer
         };
         assert!(!owes_answer());

@@ -19,8 +19,8 @@ const WRITE_VERSION_AT: usize = 18;
 /// When a database with a rollback journal was last written. Returns `None` for any other file, and if that was not
 /// after `since`.
 fn last_rollback_write(database: &Path, since: SystemTime) -> Option<SystemTime> {
-    let found = database.metadata().ok().filter(std::fs::Metadata::is_file)?;
-    let written = found.modified().ok().filter(|written| *written > since)?;
+    let metadata = database.metadata().ok().filter(std::fs::Metadata::is_file)?;
+    let written = metadata.modified().ok().filter(|written| *written > since)?;
     let mut header = [0; WRITE_VERSION_AT + 1];
     File::open(database).ok()?.read_exact(&mut header).ok()?;
     (header.starts_with(SQLITE_MAGIC) && header[WRITE_VERSION_AT] == 1).then_some(written)

@@ -217,6 +217,7 @@ impl Options {
     }
 
     /// Parses the stored form. Fails for an unknown option or a bad value.
+    // RENAME of_texts -> from_texts
     pub fn of_texts(texts: &OptionTexts) -> Result<Self, GuardError> {
         let options = serde_json::to_value(texts).and_then(serde_json::from_value);
         options.map_err(|error| GuardError::Usage(error.to_string()))

@@ -85,8 +85,8 @@ fn entries(directory: &Path) -> impl Iterator<Item = (PathBuf, fs::FileType)> {
     entries.filter_map(|entry| Some((entry.path(), entry.file_type().ok()?)))
 }
 
-fn is_changed_after(found: &Metadata, time: SystemTime) -> bool {
-    found.modified().is_ok_and(|changed| changed > time)
+fn is_changed_after(metadata: &Metadata, time: SystemTime) -> bool {
+    metadata.modified().is_ok_and(|changed| changed > time)
 }
 
 impl<'a> Survey<'a> {
@@ -131,6 +131,7 @@ impl<'a> Survey<'a> {
 
     /// Looks at the whole machine. `derived` are the places that the user has not named, and `hints` the directories that
     /// the application's names suggest.
+    // RENAME of_machine -> search_machine
     pub fn of_machine(mut self, derived: Vec<PathBuf>, hints: &[PathBuf]) -> Undecided {
         self.derived = derived;
         self.search(&[Path::new("/")], hints, &|_| true)
@@ -142,7 +143,7 @@ impl<'a> Survey<'a> {
         let mut paths = self.search(&LASTING.map(Path::new), &[], &is_lasting).with_data;
         let has_data = |path: &&PathBuf| {
             self.is_undecided(path)
-                && path.metadata().is_ok_and(|found| self.has_data(path, &found))
+                && path.metadata().is_ok_and(|metadata| self.has_data(path, &metadata))
         };
         paths.extend(watched.iter().filter(has_data).cloned());
         outermost(paths)
@@ -174,12 +175,12 @@ impl<'a> Survey<'a> {
             if !is_shared
                 && is_wanted(&directory)
                 && self.is_undecided(&directory)
-                && let Some(found) = directory.metadata().ok().filter(Metadata::is_dir)
+                && let Some(metadata) = directory.metadata().ok().filter(Metadata::is_dir)
                 // A directory with the application's name may have data that others write, such as the songs of a media
                 // server.
                 && (hints.contains(&directory) || self.is_mounted_writable(&directory))
             {
-                self.classify(&directory, &found, &mut undecided);
+                self.classify(&directory, &metadata, &mut undecided);
             }
         }
         undecided.with_data = outermost(undecided.with_data);
@@ -221,8 +222,8 @@ impl<'a> Survey<'a> {
         if depth > DEPTH_MAX || !self.is_undecided(directory) {
             return;
         }
-        let Ok(found) = directory.symlink_metadata() else { return };
-        if !self.identity.can(directory, &found, SEARCH) {
+        let Ok(metadata) = directory.symlink_metadata() else { return };
+        if !self.identity.can(directory, &metadata, SEARCH) {
             return;
         }
         let is_home = self.homes.iter().any(|home| home == directory);
@@ -232,14 +233,15 @@ impl<'a> Survey<'a> {
         }
         if LASTING.iter().any(|top| Path::new(top) == directory) || is_home {
             // These directories are shared with other programs, so only single files in them count.
-            let is_kept = |file: &Path, found: &Metadata| {
-                self.identity.owns(found) && (!is_home || is_database(file))
+            let is_kept = |file: &Path, metadata: &Metadata| {
+                self.identity.owns(metadata) && (!is_home || is_database(file))
             };
             undecided.with_data.extend(self.files_in(directory, &is_kept));
-        } else if self.identity.can(directory, &found, WRITE) && self.is_mounted_writable(directory)
+        } else if self.identity.can(directory, &metadata, WRITE)
+            && self.is_mounted_writable(directory)
         {
-            let is_own = self.identity.is_granted(directory, &found, WRITE);
-            if self.classify(directory, &found, undecided) && is_own {
+            let is_own = self.identity.is_granted(directory, &metadata, WRITE);
+            if self.classify(directory, &metadata, undecided) && is_own {
                 return;
             }
         }
@@ -251,10 +253,10 @@ impl<'a> Survey<'a> {
     /// Whether a home is the working directory of a process, and has a visible file of the application that has changed
     /// since the start.
     fn works_in(&self, home: &Path) -> bool {
-        let is_recent = |file: &Path, found: &Metadata| {
+        let is_recent = |file: &Path, metadata: &Metadata| {
             let is_hidden =
                 file.file_name().is_some_and(|it| it.as_encoded_bytes().starts_with(b"."));
-            !is_hidden && self.identity.owns(found) && is_changed_after(found, self.started)
+            !is_hidden && self.identity.owns(metadata) && is_changed_after(metadata, self.started)
         };
         self.processes.iter().any(|process| process.working_directory == home)
             && !self.files_in(home, &is_recent).is_empty()
@@ -262,7 +264,7 @@ impl<'a> Survey<'a> {
 
     /// Adds a writable directory to the right set of `undecided`. Returns false if the directories in it have to be
     /// classified one by one, because a derived place is among them.
-    fn classify(&self, directory: &Path, found: &Metadata, undecided: &mut Undecided) -> bool {
+    fn classify(&self, directory: &Path, metadata: &Metadata, undecided: &mut Undecided) -> bool {
         let is_recent = |_: &Path, file: &Metadata| {
             self.identity.owns(file) && is_changed_after(file, self.started)
         };
@@ -271,7 +273,7 @@ impl<'a> Survey<'a> {
         });
         if self.derived.iter().any(|place| place.starts_with(directory)) {
             let is_kept =
-                |file: &Path, found: &Metadata| !is_hidden_in_home || is_recent(file, found);
+                |file: &Path, metadata: &Metadata| !is_hidden_in_home || is_recent(file, metadata);
             undecided.with_data.extend(self.files_in(directory, &is_kept));
             return false;
         }
@@ -280,9 +282,9 @@ impl<'a> Survey<'a> {
             if self.has_file(directory, &is_recent) {
                 undecided.with_data.insert(directory.to_owned());
             }
-        } else if !self.has_data(directory, found) {
+        } else if !self.has_data(directory, metadata) {
             undecided.empty.insert(directory.to_owned());
-        } else if directory.starts_with(BACKUPS) || self.is_installation(directory, found) {
+        } else if directory.starts_with(BACKUPS) || self.is_installation(directory, metadata) {
             undecided.unneeded.insert(directory.to_owned());
         } else {
             undecided.with_data.insert(directory.to_owned());
@@ -292,19 +294,19 @@ impl<'a> Survey<'a> {
 
     /// Whether a directory has a file at any depth. If anybody can write there, only the files of the application's own
     /// users count.
-    fn has_data(&self, directory: &Path, found: &Metadata) -> bool {
-        let is_public = found.mode() & WRITE != 0
-            && !self.identity.owns(found)
+    fn has_data(&self, directory: &Path, metadata: &Metadata) -> bool {
+        let is_public = metadata.mode() & WRITE != 0
+            && !self.identity.owns(metadata)
             && !self.identity.uids.is_empty();
         self.has_file(directory, &|_, file| !is_public || self.identity.owns(file))
     }
 
     /// Whether a directory has the application's program, no database, and nothing that was written after the
     /// installation.
-    fn is_installation(&self, directory: &Path, found: &Metadata) -> bool {
+    fn is_installation(&self, directory: &Path, metadata: &Metadata) -> bool {
         let mut programs =
             self.processes.iter().flat_map(|it| it.script.iter().chain([&it.program]));
-        let Ok(created) = found.created() else { return false };
+        let Ok(created) = metadata.created() else { return false };
         let installed = self.started.min(created + INSTALLATION_TIME);
         programs.any(|program| program.starts_with(directory))
             && !self.has_file(directory, &|path, file| {
@@ -316,7 +318,9 @@ impl<'a> Survey<'a> {
     fn counts(&self, file: &Path, is_wanted: &dyn Fn(&Path, &Metadata) -> bool) -> bool {
         self.is_undecided(file)
             && !is_of_a_run(file)
-            && file.symlink_metadata().is_ok_and(|found| found.is_file() && is_wanted(file, &found))
+            && file
+                .symlink_metadata()
+                .is_ok_and(|metadata| metadata.is_file() && is_wanted(file, &metadata))
     }
 
     /// The files right in a directory that are `is_wanted`.
@@ -380,21 +384,22 @@ impl Identity {
     }
 
     /// Whether one of its users owns the file.
-    pub fn owns(&self, found: &Metadata) -> bool {
-        self.uids.contains(&found.uid())
+    pub fn owns(&self, metadata: &Metadata) -> bool {
+        self.uids.contains(&metadata.uid())
     }
 
     /// Whether one of its users has a right as the owner or through a group, and not only as anybody.
-    pub fn is_granted(&self, path: &Path, found: &Metadata, right: u32) -> bool {
+    pub fn is_granted(&self, path: &Path, metadata: &Metadata, right: u32) -> bool {
         // With an access control list, the bits of the group limit all named entries (`acl(5)`).
-        let is_for_groups = (found.mode() >> 3) & right != 0;
-        (self.owns(found) && (found.mode() >> 6) & right != 0)
-            || (is_for_groups && (self.gids.contains(&found.gid()) || self.is_listed(path, right)))
+        let is_for_groups = (metadata.mode() >> 3) & right != 0;
+        (self.owns(metadata) && (metadata.mode() >> 6) & right != 0)
+            || (is_for_groups
+                && (self.gids.contains(&metadata.gid()) || self.is_listed(path, right)))
     }
 
     /// Whether one of its users has a right in any way, even if only as anybody.
-    pub fn can(&self, path: &Path, found: &Metadata, right: u32) -> bool {
-        found.mode() & right != 0 || self.is_granted(path, found, right)
+    pub fn can(&self, path: &Path, metadata: &Metadata, right: u32) -> bool {
+        metadata.mode() & right != 0 || self.is_granted(path, metadata, right)
     }
 
     /// Whether the file's access control list gives a right to one of its users or groups. The attribute has a version

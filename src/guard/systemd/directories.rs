@@ -18,29 +18,30 @@ pub(super) const PROPERTIES: &str = "StateDirectory,ConfigurationDirectory,Dynam
 
 /// The directories that hold a service's state, and the others that it may write. `is_its_own` says whether a directory
 /// belongs to the service's user.
-fn directories(shown: &Properties, is_its_own: impl Fn(&Path) -> bool) -> [Vec<PathBuf>; 2] {
-    let named = words(shown.get("StateDirectory"));
-    let mut state = shown.state_directories();
+fn directories(properties: &Properties, is_its_own: impl Fn(&Path) -> bool) -> [Vec<PathBuf>; 2] {
+    let named = words(properties.get("StateDirectory"));
+    let mut state = properties.state_directories();
     // With a dynamic user, this is a link to the private directory.
     let is_state = |path: &Path| {
         named.iter().any(|one| path.starts_with(Path::new("/var/lib").join(path_in(one))))
     };
-    let working = shown.working_directory();
+    let working = properties.working_directory();
     let is_home = working.parent() == Some(Path::new("/home"));
     let is_data = !is_state(working) && !is_home && !belongs_to_the_machine(working);
     if working.is_absolute() && is_data && is_its_own(working) {
         state.push(normalize(working));
     }
-    let writable = [words(shown.get("ReadWritePaths")), words(shown.get("BindPaths"))].concat();
+    let writable =
+        [words(properties.get("ReadWritePaths")), words(properties.get("BindPaths"))].concat();
     let writable = writable.iter().map(|one| normalize(path_in(one)));
     [state, writable.filter(|path| !is_state(path) && !belongs_to_the_machine(path)).collect()]
 }
 
 /// What a service can write even if all else is read-only, apart from its logs, caches and runtime files.
-pub(super) fn own_writable(shown: &Properties) -> Vec<PathBuf> {
-    let settings = words(shown.get("ConfigurationDirectory"));
+pub(super) fn own_writable(properties: &Properties) -> Vec<PathBuf> {
+    let settings = words(properties.get("ConfigurationDirectory"));
     let settings = settings.iter().map(|name| Path::new("/etc").join(path_in(name)));
-    directories(shown, |_| false).into_iter().flatten().chain(settings).collect()
+    directories(properties, |_| false).into_iter().flatten().chain(settings).collect()
 }
 
 /// Creates what packages expect below a directory (`tmpfiles.d(5)`). At boot, their rules reach only the local disk.
@@ -60,11 +61,11 @@ pub fn derive_places(
     let mut state = Vec::new();
     let mut writable = Vec::new();
     for unit in units.all().filter(|unit| unit.is_service()) {
-        let shown =
+        let properties =
             unit.show_unconfined(PROPERTIES).map_err(|error| unit.failure(error.to_string()))?;
-        let uid = User::named(shown.get("User")).map_or(0, |user| user.uid);
+        let uid = User::named(properties.get("User")).map_or(0, |user| user.uid);
         let is_its_own = |path: &Path| uid != 0 && path.metadata().is_ok_and(|it| it.uid() == uid);
-        let [its_state, its_writable] = directories(&shown, is_its_own);
+        let [its_state, its_writable] = directories(&properties, is_its_own);
         state.extend(its_state);
         writable.extend(its_writable);
     }
@@ -80,9 +81,10 @@ pub fn derive_places(
 mod tests {
     use super::*;
 
-    fn derived(shown: &[(&str, &str)]) -> [Vec<PathBuf>; 2] {
-        let shown = shown.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-        directories(&Properties(shown.collect()), |path| !path.starts_with("/usr"))
+    fn derived(properties: &[(&str, &str)]) -> [Vec<PathBuf>; 2] {
+        let properties =
+            properties.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+        directories(&Properties(properties.collect()), |path| !path.starts_with("/usr"))
     }
 
     fn paths<const N: usize>(all: [&str; N]) -> Vec<PathBuf> {
@@ -91,14 +93,14 @@ mod tests {
 
     #[test]
     fn a_dynamic_user_has_its_state_in_the_private_directory() {
-        let shown = [
+        let properties = [
             ("DynamicUser", "yes"),
             ("StateDirectory", "kuma kuma/logs:link"),
             ("WorkingDirectory", "/var/lib/kuma"),
             ("ReadWritePaths", "/var/lib/kuma/data -/run/kuma"),
         ];
         let state = paths(["/var/lib/private/kuma", "/var/lib/private/kuma/logs"]);
-        assert_eq!(derived(&shown), [state, Vec::new()]);
+        assert_eq!(derived(&properties), [state, Vec::new()]);
     }
 
     #[test]
@@ -111,7 +113,8 @@ mod tests {
 
     #[test]
     fn other_writable_paths_are_listed() {
-        let shown = [("ReadWritePaths", r#""/srv/my media" /a\"b"#), ("BindPaths", "/b:/c:rbind")];
-        assert_eq!(derived(&shown)[1], paths(["/srv/my media", "/a\"b", "/b"]));
+        let properties =
+            [("ReadWritePaths", r#""/srv/my media" /a\"b"#), ("BindPaths", "/b:/c:rbind")];
+        assert_eq!(derived(&properties)[1], paths(["/srv/my media", "/a\"b", "/b"]));
     }
 }

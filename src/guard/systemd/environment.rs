@@ -6,8 +6,7 @@ use std::fs;
 use std::io;
 use std::process::Command;
 
-use super::unit::words;
-use super::unit::{Unit, systemctl};
+use super::unit::{Unit, systemctl, words};
 
 /// The values of environment variables, by their names.
 type Variables = BTreeMap<String, String>;
@@ -82,11 +81,11 @@ impl Unit {
 
     /// Gives a command the variables and the working directory that the service's own processes get.
     pub fn apply_environment(&self, command: &mut Command) -> io::Result<()> {
-        let shown = self.show("WorkingDirectory,StateDirectory")?;
-        if let Ok(state) = std::env::join_paths(shown.state_directories()) {
+        let properties = self.show("WorkingDirectory,StateDirectory")?;
+        if let Ok(state) = std::env::join_paths(properties.state_directories()) {
             command.env("STATE_DIRECTORY", state);
         }
-        let directory = Some(shown.working_directory()).filter(|it| it.is_absolute());
+        let directory = Some(properties.working_directory()).filter(|it| it.is_absolute());
         command.envs(self.environment()?).current_dir(directory.unwrap_or("/".as_ref()));
         Ok(())
     }

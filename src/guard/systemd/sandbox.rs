@@ -11,8 +11,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::directories::{PROPERTIES, own_writable};
-use super::unit::{Properties, words};
-use super::unit::{WRITES_DROP_IN, word};
+use super::unit::{Properties, WRITES_DROP_IN, word, words};
 use super::{DropIn, Unit, Units};
 use crate::confinement::Writable;
 
@@ -22,22 +21,23 @@ const HOMES: [&str; 2] = ["/home", "/root"];
 /// `ProtectSystem=full` closes these, and `ProtectSystem=yes` all but the last one.
 const SYSTEM_DIRECTORIES: [&str; 4] = ["/usr", "/boot", "/efi", "/etc"];
 
-/// The drop-in for a service whose own settings are `shown`. In its syntax, a path with a minus may be missing, and one
-/// with a plus is below the unit's `RootDirectory`, if it has one.
-fn drop_in_text(shown: &Properties, writable: &Writable) -> String {
+/// The drop-in for a service whose own settings are `properties`. In its syntax, a path with a minus may be missing,
+/// and one with a plus is below the unit's `RootDirectory`, if it has one.
+fn drop_in_text(properties: &Properties, writable: &Writable) -> String {
     let line = |setting: &str, prefix: &str, path: &Path| {
         format!("{setting}={}\n", word(format!("{prefix}{}", path.display()).as_ref()))
     };
-    let has_open_homes = shown.get("ProtectHome") == "no";
+    let has_open_homes = properties.get("ProtectHome") == "no";
     let open_homes: &[&str] = if has_open_homes { &HOMES } else { &[] };
     let homes = open_homes.iter().map(PathBuf::from);
     let is_refused = |path: &PathBuf| {
         !writable.includes(path) && !path.canonicalize().is_ok_and(|real| writable.includes(&real))
     };
     // The unit's own settings would keep these paths writable, so each has to be closed by name.
-    let closed = own_writable(shown).into_iter().chain(homes).filter(is_refused);
+    let closed = own_writable(properties).into_iter().chain(homes).filter(is_refused);
     // A unit whose own sandbox closes the common directories does not get them.
-    let is_strict = shown.get("ProtectSystem") == "strict" || shown.get("DynamicUser") == "yes";
+    let is_strict =
+        properties.get("ProtectSystem") == "strict" || properties.get("DynamicUser") == "yes";
     let is_hidden =
         |path: &Path| !has_open_homes && HOMES.iter().any(|home| path.starts_with(home));
     let common = writable.common.iter().filter(|path| !is_strict && !is_hidden(path));
@@ -55,13 +55,13 @@ fn drop_in_text(shown: &Properties, writable: &Writable) -> String {
 }
 
 /// Whether a unit's own sandbox keeps it from writing a path.
-fn is_closed(shown: &Properties, path: &Path) -> bool {
+fn is_closed(properties: &Properties, path: &Path) -> bool {
     let is_below = |tops: &[&str]| tops.iter().any(|top| path.starts_with(top));
-    if own_writable(shown).iter().any(|top| path.starts_with(top)) {
+    if own_writable(properties).iter().any(|top| path.starts_with(top)) {
         return false;
     }
-    match shown.get("ProtectSystem") {
-        _ if is_below(&HOMES) => shown.get("ProtectHome") != "no",
+    match properties.get("ProtectSystem") {
+        _ if is_below(&HOMES) => properties.get("ProtectHome") != "no",
         "strict" => true,
         "full" => is_below(&SYSTEM_DIRECTORIES),
         "yes" => is_below(&SYSTEM_DIRECTORIES[..3]),
@@ -86,13 +86,13 @@ fn without_added(paths: &str, drop_in: &str) -> String {
 impl Unit {
     /// Like [`Self::show`], but `ReadWritePaths` lacks the paths that the guard's drop-in has added.
     pub(super) fn show_unconfined(&self, names: &str) -> io::Result<Properties> {
-        let mut shown = self.show(names)?;
+        let mut properties = self.show(names)?;
         // Of two drop-ins with one name, systemd reads that in /etc.
         let read = |kind| fs::read_to_string(self.drop_in(kind, WRITES_DROP_IN)).ok();
         let text = read(DropIn::Lasting).or_else(|| read(DropIn::UntilReboot)).unwrap_or_default();
-        let own = without_added(shown.get("ReadWritePaths"), &text);
-        shown.0.insert("ReadWritePaths".to_owned(), own);
-        Ok(shown)
+        let own = without_added(properties.get("ReadWritePaths"), &text);
+        properties.0.insert("ReadWritePaths".to_owned(), own);
+        Ok(properties)
     }
 
     /// The unit's own settings that say where it can write.
@@ -103,7 +103,7 @@ impl Unit {
     /// Whether the unit's own sandbox refuses a write to this path, so that the confinement is not to blame. This call
     /// blocks.
     pub fn closes_by_itself(&self, path: &Path) -> bool {
-        self.sandbox().is_ok_and(|shown| is_closed(&shown, path))
+        self.sandbox().is_ok_and(|properties| is_closed(&properties, path))
     }
 
     /// Whether a control group, whose path is relative to the root group, is this unit's or within it.
@@ -120,8 +120,8 @@ impl Units {
     /// the drop-in is empty.
     pub(super) fn confine(&self, writable: Option<&Writable>, drop_in: DropIn) -> io::Result<()> {
         for unit in self.all().filter(|unit| unit.is_service()) {
-            let shown = unit.sandbox()?;
-            let text = writable.map(|writable| drop_in_text(&shown, writable));
+            let properties = unit.sandbox()?;
+            let text = writable.map(|writable| drop_in_text(&properties, writable));
             unit.write_drop_in(
                 drop_in,
                 WRITES_DROP_IN,
@@ -136,14 +136,15 @@ impl Units {
 mod tests {
     use super::*;
 
-    fn text_for(shown: &[(&str, &str)]) -> String {
-        let shown = shown.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+    fn text_for(properties: &[(&str, &str)]) -> String {
+        let properties =
+            properties.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
         let writable = Writable {
             replicated: vec!["/var/lib/wiki".into()],
             local: vec!["/srv/my 100%".into()],
             common: vec!["/tmp".into(), "/root/.cache".into()],
         };
-        drop_in_text(&Properties(shown.collect()), &writable)
+        drop_in_text(&Properties(properties.collect()), &writable)
     }
 
     #[test]
@@ -164,8 +165,9 @@ ReadWritePaths="-/srv/my 100%%"
 
     #[test]
     fn what_the_drop_in_has_added_is_not_taken_for_the_units_own() {
-        let shown = r#"-/var/lib/wiki "/a b" -+/tmp -+/root/.cache -/var/lib/wiki "-/srv/my 100%""#;
-        let own = without_added(shown, &text_for(&[("ProtectHome", "no")]));
+        let properties =
+            r#"-/var/lib/wiki "/a b" -+/tmp -+/root/.cache -/var/lib/wiki "-/srv/my 100%""#;
+        let own = without_added(properties, &text_for(&[("ProtectHome", "no")]));
         assert_eq!(words(&own), ["-/var/lib/wiki", "/a b"]);
     }
 
@@ -188,10 +190,11 @@ ReadWritePaths="-/srv/my 100%%"
             ("strict", "/home/a", false),
             ("strict", "/var/lib/wiki/a", false),
         ] {
-            let shown =
+            let properties =
                 [("ProtectSystem", system), ("ProtectHome", "no"), ("StateDirectory", "wiki")];
-            let shown = Properties(shown.map(|(name, it)| (name.into(), it.into())).into());
-            assert_eq!(is_closed(&shown, path.as_ref()), wanted, "{system} {path}");
+            let properties =
+                Properties(properties.map(|(name, it)| (name.into(), it.into())).into());
+            assert_eq!(is_closed(&properties, path.as_ref()), wanted, "{system} {path}");
         }
     }
 

@@ -89,7 +89,8 @@ pub fn settings_files(roots: &BTreeSet<PathBuf>, ignored: &[PathBuf]) -> BTreeSe
         entries.map(|(within, _)| join(root, &within)).collect::<Vec<_>>()
     };
     let is_setting = |path: &PathBuf| {
-        path.metadata().is_ok_and(|found| found.is_file() && found.len() <= SETTINGS_BYTES_MAX)
+        path.metadata()
+            .is_ok_and(|metadata| metadata.is_file() && metadata.len() <= SETTINGS_BYTES_MAX)
             && !LEFTOVER_ENDINGS.iter().any(|ending| path.to_string_lossy().ends_with(ending))
             && !ignored.iter().any(|it| path.starts_with(it))
             && path.to_str().is_some()
@@ -122,7 +123,7 @@ fn describe_lacking(files: &[&PathBuf], roots: &BTreeSet<PathBuf>) -> Option<Str
 impl Software {
     /// Reads what this machine has. `ignored` has the paths that are replicated, or that the user has left to each
     /// machine.
-    pub fn of_machine(observed: &Observed, ignored: &[PathBuf]) -> Self {
+    pub fn read_machine(observed: &Observed, ignored: &[PathBuf]) -> Self {
         let hashed = |path: PathBuf| {
             let hash = hex(&Sha256::digest(fs::read(&path).ok()?));
             Some((path, hash))

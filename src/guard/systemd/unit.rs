@@ -130,13 +130,15 @@ impl Unit {
     }
 
     pub fn is_active(&self) -> bool {
-        self.show("ActiveState").is_ok_and(|shown| shown.get("ActiveState") == "active")
+        self.show("ActiveState").is_ok_and(|properties| properties.get("ActiveState") == "active")
     }
 
     /// The processes in the unit's control group. There are none if systemd cannot be asked.
     pub fn processes(&self) -> Vec<u32> {
-        let Ok(shown) = self.show("ControlGroup") else { return Vec::new() };
-        let Some(group) = shown.get("ControlGroup").strip_prefix('/') else { return Vec::new() };
+        let Ok(properties) = self.show("ControlGroup") else { return Vec::new() };
+        let Some(group) = properties.get("ControlGroup").strip_prefix('/') else {
+            return Vec::new();
+        };
         cgroup::processes(&Path::new(cgroup::ROOT).join(group))
     }
 
@@ -146,8 +148,8 @@ impl Unit {
 
     /// Asks systemd for some properties of the unit, whose `names` are separated by commas.
     pub fn show(&self, names: &str) -> io::Result<Properties> {
-        let shown = systemctl(&["show", "--property", names, "--", &self.0])?;
-        let pairs = shown.lines().filter_map(|line| line.split_once('='));
+        let properties = systemctl(&["show", "--property", names, "--", &self.0])?;
+        let pairs = properties.lines().filter_map(|line| line.split_once('='));
         Ok(Properties(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()))
     }
 
@@ -204,8 +206,8 @@ impl Unit {
 
     /// The units that want or require this one.
     fn wanting(&self) -> io::Result<Vec<Self>> {
-        let shown = self.show("WantedBy,RequiredBy")?;
-        Ok(shown
+        let properties = self.show("WantedBy,RequiredBy")?;
+        Ok(properties
             .0
             .values()
             .flat_map(|all| all.split_whitespace())
@@ -250,9 +252,10 @@ impl Unit {
     /// Reloads systemd unless it has the present version of a file of this unit. A reload takes seconds on a slow
     /// machine, and each application would ask for one at boot. `NeedDaemonReload` misses a new drop-in.
     pub fn load(&self, file_name: &str) -> io::Result<()> {
-        let shown = self.show("NeedDaemonReload,FragmentPath,DropInPaths")?;
-        let mut files = shown.get("DropInPaths").split(' ').chain([shown.get("FragmentPath")]);
-        if shown.get("NeedDaemonReload") == "no"
+        let properties = self.show("NeedDaemonReload,FragmentPath,DropInPaths")?;
+        let mut files =
+            properties.get("DropInPaths").split(' ').chain([properties.get("FragmentPath")]);
+        if properties.get("NeedDaemonReload") == "no"
             && files.any(|it| Path::new(it).ends_with(file_name))
         {
             return Ok(());

@@ -14,8 +14,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::unit::{DROP_IN, DropIn, Unit, WRITES_DROP_IN, systemctl, write_unit_file};
-use super::unit::{Properties, path_in, words};
+use super::unit::{
+    DROP_IN, DropIn, Properties, Unit, WRITES_DROP_IN, path_in, systemctl, words, write_unit_file,
+};
 use crate::accounts::User;
 use crate::confinement::Writable;
 use crate::health::{Condition, ConditionQuery, Stage};
@@ -94,9 +95,10 @@ impl Units {
 
     /// The user of the main service. Returns `None` if systemd makes one up for each start.
     pub fn user(&self) -> Option<User> {
-        let shown =
+        let properties =
             self.main.show("User,DynamicUser").ok().filter(|it| it.get("DynamicUser") != "yes")?;
-        User::named(Some(shown.get("User")).filter(|name| !name.is_empty()).unwrap_or("0")).ok()
+        User::named(Some(properties.get("User")).filter(|name| !name.is_empty()).unwrap_or("0"))
+            .ok()
     }
 
     /// The users that the services name.
@@ -109,8 +111,8 @@ impl Units {
 
     /// The directories that the services declare as caches, which anybody may empty (`systemd.exec(5)`).
     pub fn caches(&self) -> Vec<PathBuf> {
-        let shown = self.all().filter_map(|unit| unit.show("CacheDirectory").ok());
-        let names = shown.flat_map(|it| words(it.get("CacheDirectory")));
+        let properties = self.all().filter_map(|unit| unit.show("CacheDirectory").ok());
+        let names = properties.flat_map(|it| words(it.get("CacheDirectory")));
         let both = |name: String| {
             ["/var/cache", "/var/cache/private"].map(|top| Path::new(top).join(path_in(&name)))
         };
@@ -160,9 +162,9 @@ impl Units {
     fn started(&self) -> io::Result<Vec<&str>> {
         let mut names = vec![self.main.0.as_str()];
         for unit in &self.others {
-            let shown = unit.show("TriggeredBy")?;
+            let properties = unit.show("TriggeredBy")?;
             let is_listed = |name: &str| self.others.iter().any(|other| other.0 == name);
-            if !shown.get("TriggeredBy").split(' ').any(is_listed) {
+            if !properties.get("TriggeredBy").split(' ').any(is_listed) {
                 names.push(&unit.0);
             }
         }
@@ -191,9 +193,9 @@ impl Units {
 
     /// Asks systemd about the main service.
     pub fn main_state(&self) -> io::Result<MainState> {
-        let shown = self.main.show("ActiveState,SubState,MainPID,NRestarts")?;
-        let state = shown.get("ActiveState");
-        let is_restarting = shown.get("SubState").contains("auto-restart");
+        let properties = self.main.show("ActiveState,SubState,MainPID,NRestarts")?;
+        let state = properties.get("ActiveState");
+        let is_restarting = properties.get("SubState").contains("auto-restart");
         let text = format!("{} is {state}", self.main.0);
         Ok(MainState {
             condition: match state {
@@ -201,8 +203,8 @@ impl Units {
                 "activating" | "deactivating" if !is_restarting => Condition::Restarting(text),
                 _ => Condition::Down(text),
             },
-            pid: shown.get("MainPID").parse().unwrap_or(0),
-            restarts: shown.get("NRestarts").parse().unwrap_or(0),
+            pid: properties.get("MainPID").parse().unwrap_or(0),
+            restarts: properties.get("NRestarts").parse().unwrap_or(0),
             has_crashed: is_restarting || state == "failed",
             is_inactive: state == "inactive",
         })
@@ -233,7 +235,7 @@ impl Units {
             processes.extend(its);
         }
         let expected = observed.ports_of("").copied().collect();
-        Ok(condition.or_worse(Condition::of_ports(
+        Ok(condition.or_worse(Condition::from_ports(
             &self.main.0,
             &expected,
             &listening_ports(&processes, &observed.port_numbers()),
@@ -248,8 +250,8 @@ impl Units {
         let mut next = 0;
         while let Some(unit) = all.get(next) {
             next += 1;
-            let shown = unit.show("ConsistsOf,TriggeredBy,Wants,Requires")?;
-            let names = |property| shown.get(property).split_whitespace();
+            let properties = unit.show("ConsistsOf,TriggeredBy,Wants,Requires")?;
+            let names = |property| properties.get(property).split_whitespace();
             let is_wanted =
                 |name: &str| names("Wants").chain(names("Requires")).any(|it| it == name);
             for member in names("ConsistsOf")
@@ -277,9 +279,10 @@ impl Units {
             .all()
             .filter(|unit| unit.is_service())
             .filter_map(|unit| unit.show(&format!("Type,{property}")).ok());
-        let own = servers
-            .filter(|shown| shown.get("Type") != "oneshot" && shown.get(property) != default);
-        own.map(|shown| timespan(shown.get(property))).max()
+        let own = servers.filter(|properties| {
+            properties.get("Type") != "oneshot" && properties.get(property) != default
+        });
+        own.map(|properties| timespan(properties.get(property))).max()
     }
 
     /// The units that make these start at boot.
@@ -308,14 +311,14 @@ impl Units {
     /// if systemd sets the owner itself, as it does for a state directory.
     pub(crate) fn owner_of(&self, path: &Path) -> io::Result<Option<User>> {
         let services = self.all().filter(|unit| unit.is_service());
-        let shown =
+        let properties =
             services.map(|unit| unit.show("User,DynamicUser,StateDirectory,WorkingDirectory"));
-        let shown = shown.collect::<io::Result<Vec<_>>>()?;
-        if shown.iter().flat_map(Properties::state_directories).any(|state| state == path) {
+        let properties = properties.collect::<io::Result<Vec<_>>>()?;
+        if properties.iter().flat_map(Properties::state_directories).any(|state| state == path) {
             return Ok(None);
         }
         let works_there = |one: &&Properties| one.working_directory().starts_with(path);
-        let owner = shown.iter().find(works_there).or(shown.first());
+        let owner = properties.iter().find(works_there).or(properties.first());
         let owner =
             owner.filter(|one| !one.get("User").is_empty() && one.get("DynamicUser") != "yes");
         owner.map(|one| User::named(one.get("User"))).transpose()
@@ -326,9 +329,9 @@ impl Units {
     /// observed.
     pub fn give(&self, directory: &Path, path: &Path) -> io::Result<()> {
         let Some(User { uid, gid, .. }) = self.owner_of(path)? else { return Ok(()) };
-        let found = directory.metadata()?;
+        let metadata = directory.metadata()?;
         // A directory of root is given away only while it is new, because root's files in it may be meant to be root's.
-        if found.uid() == 0 {
+        if metadata.uid() == 0 {
             // The directory of --data-at may already contain the other replicated directories.
             let mut entries = directory.read_dir()?.flatten();
             let is_new = entries.all(|entry| entry.file_name() == HOST_DIRECTORY);

@@ -104,7 +104,9 @@ impl<'a> Types<'a> {
 
     /// The offset of a field in bits. It also looks into the members that have no name.
     fn bits_before(&self, structure: &[u8], field: &str) -> Option<u32> {
-        kind_of(structure).filter(|kind| matches!(*kind, STRUCT | UNION))?;
+        if !matches!(kind_of(structure)?, STRUCT | UNION) {
+            return None;
+        }
         structure.chunks(ENTRY_BYTES).skip(1).find_map(|member| {
             // The highest byte may have the size of a bit field.
             let bits = word(member, 2)? & 0xff_ffff;
@@ -137,35 +139,36 @@ pub fn check() -> io::Result<()> {
 
 impl Layouts {
     /// Reads the offsets of the running kernel. This call blocks.
-    pub fn of_kernel() -> io::Result<Self> {
+    pub fn read() -> io::Result<Self> {
         let file = fs::read(DESCRIPTION).map_err(unreadable)?;
         let types = Types::parse(&file).ok_or_else(|| unreadable("its format is unknown"))?;
-        let of = |structure, field| types.offset(structure, field);
+        let offset = |structure, field| types.offset(structure, field);
         Ok(Self {
-            task_real_parent: of("task_struct", "real_parent")?,
-            task_tgid: of("task_struct", "tgid")?,
-            task_comm: of("task_struct", "comm")?,
-            task_fs: of("task_struct", "fs")?,
-            task_files: of("task_struct", "files")?,
-            task_cgroups: of("task_struct", "cgroups")?,
-            fs_root: of("fs_struct", "root")?,
-            fs_pwd: of("fs_struct", "pwd")?,
-            files_fdt: of("files_struct", "fdt")?,
-            fdtable_fd: of("fdtable", "fd")?,
-            file_f_path: of("file", "f_path")?,
-            path_mnt: of("path", "mnt")?,
-            path_dentry: of("path", "dentry")?,
-            dentry_d_parent: of("dentry", "d_parent")?,
-            dentry_d_name_name: of("dentry", "d_name")? + of("qstr", "name")?,
-            vfsmount_mnt_root: of("vfsmount", "mnt_root")?,
-            mount_mnt: of("mount", "mnt")?,
-            mount_mnt_parent: of("mount", "mnt_parent")?,
-            mount_mnt_mountpoint: of("mount", "mnt_mountpoint")?,
-            css_set_dfl_cgrp: of("css_set", "dfl_cgrp")?,
-            cgroup_self_parent: of("cgroup", "self")? + of("cgroup_subsys_state", "parent")?,
-            cgroup_kn: of("cgroup", "kn")?,
-            kernfs_node_id: of("kernfs_node", "id")?,
-            kernfs_node_name: of("kernfs_node", "name")?,
+            task_real_parent: offset("task_struct", "real_parent")?,
+            task_tgid: offset("task_struct", "tgid")?,
+            task_comm: offset("task_struct", "comm")?,
+            task_fs: offset("task_struct", "fs")?,
+            task_files: offset("task_struct", "files")?,
+            task_cgroups: offset("task_struct", "cgroups")?,
+            fs_root: offset("fs_struct", "root")?,
+            fs_pwd: offset("fs_struct", "pwd")?,
+            files_fdt: offset("files_struct", "fdt")?,
+            fdtable_fd: offset("fdtable", "fd")?,
+            file_f_path: offset("file", "f_path")?,
+            path_mnt: offset("path", "mnt")?,
+            path_dentry: offset("path", "dentry")?,
+            dentry_d_parent: offset("dentry", "d_parent")?,
+            dentry_d_name_name: offset("dentry", "d_name")? + offset("qstr", "name")?,
+            vfsmount_mnt_root: offset("vfsmount", "mnt_root")?,
+            mount_mnt: offset("mount", "mnt")?,
+            mount_mnt_parent: offset("mount", "mnt_parent")?,
+            mount_mnt_mountpoint: offset("mount", "mnt_mountpoint")?,
+            css_set_dfl_cgrp: offset("css_set", "dfl_cgrp")?,
+            cgroup_self_parent: offset("cgroup", "self")?
+                + offset("cgroup_subsys_state", "parent")?,
+            cgroup_kn: offset("cgroup", "kn")?,
+            kernfs_node_id: offset("kernfs_node", "id")?,
+            kernfs_node_name: offset("kernfs_node", "name")?,
         })
     }
 }

@@ -92,7 +92,7 @@ impl FailedWrites {
             }
         };
         let ring = Ring::new()?;
-        let program = program::failed_writes(&Layouts::of_kernel()?, selection, ring.as_fd());
+        let program = program::failed_writes(&Layouts::read()?, selection, ring.as_fd());
         let attachment = bpf::attach(bpf::load(&program)?.as_fd(), c"sys_exit")?;
         Ok(Self { ring, _attachment: attachment })
     }

@@ -15,12 +15,12 @@ use super::assembler::Register::{Frame, R0, R1, R2, R3, R6, R7, R8, R9};
 use super::assembler::{Assembler, Helper, Instruction, Label, Register, Test};
 use super::layouts::Layouts;
 
-/// Where `struct pt_regs` has the number of a call and its first five arguments (`asm/ptrace.h`).
-const REGISTERS: (i32, [i32; 5]) = if cfg!(target_arch = "aarch64") {
-    (280, [272, 8, 16, 24, 32])
-} else {
-    (120, [112, 104, 96, 56, 72])
-};
+/// Where `struct pt_regs` has the number of a call (`asm/ptrace.h`).
+const NUMBER_OFFSET: i32 = if cfg!(target_arch = "aarch64") { 280 } else { 120 };
+
+/// Where it has the first five arguments.
+const ARGUMENT_OFFSETS: [i32; 5] =
+    if cfg!(target_arch = "aarch64") { [272, 8, 16, 24, 32] } else { [112, 104, 96, 56, 72] };
 
 /// A call of `open` with one of these flags is a write.
 const WRITING_FLAGS: i32 = libc::O_WRONLY | libc::O_RDWR | libc::O_CREAT | libc::O_TRUNC;
@@ -238,10 +238,10 @@ impl Program<'_> {
 
     /// Exits unless the call changes a path. Saves the change, the directory and the address of the path on the stack.
     fn select_call(&mut self) {
-        let (of_number, arguments) = REGISTERS;
+        let arguments = ARGUMENT_OFFSETS;
         let found = self.code.label();
         self.code.load(R6, R1, 0);
-        self.read(R7, R6, of_number);
+        self.read(R7, R6, NUMBER_OFFSET);
         for Call { number, directory, path, effect } in CALLS.iter().chain(OLDER_CALLS).copied() {
             let other = self.code.label();
             self.code.jump_if(R7, Test::Unequal32, number as i32, other);
