@@ -6,7 +6,7 @@
 //! - An *obstacle* is a reason why the application could not start here, such as a missing device or an older image. A
 //!   machine with one is no *standby*, so the leader does not move the application to it.
 //! - A *gap* is something that a failover would lose or that the guard does not control, such as a database outside the
-//!   replicated mount. It is only reported.
+//!   replicated mount. It does not keep the application from running.
 //!
 //! The supervisor also calls [`check_start`] right before each start.
 
@@ -54,7 +54,7 @@ const DELAY_AFTER_CHANGE: Duration = Duration::from_secs(1);
 const EMPTY_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// What the guard had to undo is reported for this long, so that an alert fires.
-const REFUSAL_REPORT_TIME: Duration = Duration::from_mins(20);
+const UNDONE_REPORT_TIME: Duration = Duration::from_mins(20);
 
 /// What the application needs of a machine, by its Compose files and by what `app add` has seen of it.
 fn all_needs(settings: &Settings, payload: &Payload) -> Vec<needs::Need> {
@@ -104,6 +104,51 @@ fn changed_copy(payload: &Payload) -> Option<String> {
     ))
 }
 
+/// On a machine with an instance, records the software that runs in the application's directory. On a standby, fails if
+/// its own software does not match that record, and returns a note for the user if only its settings differ.
+/// This call blocks.
+fn compare_software(
+    settings: &Settings,
+    payload: &Payload,
+    has_instance: bool,
+    is_ready: bool,
+) -> Result<Option<String>, GuardError> {
+    // An instance among several records its software only at its start, or they would overwrite each other's.
+    if settings.every_machine && has_instance {
+        return Ok(None);
+    }
+    // Root may state a new version while the instance runs.
+    if is_ready {
+        app_version::record(settings)?;
+        programs::record(settings)?;
+    }
+    if !has_instance {
+        payload.check_parents()?;
+    }
+    let Some((own, last)) = payload.software() else { return Ok(None) };
+    let Some(observed) = payload.mode.observation() else { return Ok(None) };
+    if has_instance {
+        return payload.record_software().map(|()| None);
+    }
+    own.check_versions(&last, &settings.data())?;
+    own.check_settings(&last, observed)
+}
+
+/// Whether the application's directory has no file of the application, although it should. This call blocks.
+fn lacks_data(settings: &Settings, payload: &Payload) -> bool {
+    let guards_own_files = [
+        images::RECORD_FILE,
+        owners::RECORD_FILE,
+        software::RECORD_FILE,
+        app_version::RECORD_FILE,
+        programs::RECORD_FILE,
+    ]
+    .map(|name| settings.data().join(name));
+    let is_stateless =
+        payload.mode.policy().may_lack_data && payload.places.is_empty() && !payload.is_plain();
+    !is_stateless && !has_files(&settings.data(), &guards_own_files)
+}
+
 /// An instance that is ready for clients.
 #[derive(Clone, Copy)]
 struct ReadyInstance {
@@ -123,7 +168,7 @@ pub struct Inspector<'a> {
     settings: &'a Arc<Settings>,
     /// The command, the units or the Compose project.
     payload: &'a Arc<Payload>,
-    /// Has the guard's report, which the inspector reads and changes.
+    /// The link to the leader. The inspector reads and changes its report.
     heartbeat: &'a Heartbeat,
     address: Option<&'a FloatingAddress>,
     /// The networks whose clients a firewall keeps from reaching the instance from their own addresses. They become a
@@ -205,7 +250,7 @@ impl<'a> Inspector<'a> {
     /// containers that were started without the guard, and records the software with which the instance runs.
     async fn inspect(&mut self, instance: &InstanceReport) -> Result<(), GuardError> {
         let payload = self.payload;
-        let is_active = matches!(instance, InstanceReport::Running { .. });
+        let has_instance = matches!(instance, InstanceReport::Running { .. });
         if let Some(project) = payload.project() {
             let stopped = project
                 .retire_unguarded(RetireScope::Running, payload.installation.is_some())
@@ -236,33 +281,10 @@ impl<'a> Inspector<'a> {
         if let Some(address) = self.address {
             self.address_conflict.check(address, self.settings, &*self.heartbeat.node).await?;
         }
-        let data = self.settings.data();
         let payload = Arc::clone(payload);
         let settings = Arc::clone(self.settings);
         let is_ready = matches!(instance, InstanceReport::Running { is_ready: true, .. });
-        // A machine with an instance records its software in the application's directory. A standby compares its own
-        // with that record, and may return a note for the user.
-        let compare = move || {
-            // An instance among several records its software only at its start, or they would overwrite each other's.
-            if settings.every_machine && is_active {
-                return Ok(None);
-            }
-            // Root may state a new version while it runs.
-            if is_ready {
-                app_version::record(&settings)?;
-                programs::record(&settings)?;
-            }
-            if !is_active {
-                payload.check_parents()?;
-            }
-            let Some((own, last)) = payload.software() else { return Ok(None) };
-            let Some(observed) = payload.mode.observation() else { return Ok(None) };
-            if is_active {
-                return payload.record_software().map(|()| None);
-            }
-            own.check_versions(&last, &data)?;
-            own.check_settings(&last, observed)
-        };
+        let compare = move || compare_software(&settings, &payload, has_instance, is_ready);
         let note = blocking::check("compare the settings", compare).await?;
         let notes = note.into_iter().chain(self.dropped_clients.note());
         let notes: Vec<_> = notes.map(|it| one_line(&it)).collect();
@@ -270,10 +292,10 @@ impl<'a> Inspector<'a> {
         // The application's ports have to be free, unless this machine's own instance has them or has just had them.
         let is_unused = self.last_instance.is_none_or(|at| at.elapsed() > PORT_LINGER_TIME);
         let mut ports = all_needs(self.settings, self.payload);
-        ports.retain(|need| need.is_used_by_instance() && is_unused && !is_active);
+        ports.retain(|need| need.is_used_by_instance() && is_unused && !has_instance);
         let checked = needs::check(ports, None).await;
         // An instance may have begun or ended meanwhile.
-        if is_active || self.heartbeat.report.borrow().instance != *instance {
+        if has_instance || self.heartbeat.report.borrow().instance != *instance {
             self.last_instance = Some(Instant::now());
             return Ok(());
         }
@@ -287,7 +309,7 @@ impl<'a> Inspector<'a> {
             let description = format!("{why}, which the guard has undone");
             self.undone = Some(UndoneChange { description, at: Instant::now() });
         }
-        self.undone.take_if(|change| change.at.elapsed() > REFUSAL_REPORT_TIME);
+        self.undone.take_if(|change| change.at.elapsed() > UNDONE_REPORT_TIME);
         gaps.extend(self.undone.iter().map(|change| change.description.clone()));
         let payload = Arc::clone(self.payload);
         gaps.extend(spawn_blocking(move || changed_copy(&payload)).await.unwrap_or_default());
@@ -313,6 +335,7 @@ impl<'a> Inspector<'a> {
             self.left_behind = LeftBehind::new();
             self.heartbeat.update_findings(|findings| findings.left_behind.clear());
         }
+        // The remaining gaps can only be seen while an instance is ready.
         let Some(ReadyInstance { since: ready_since, .. }) = self.ready else { return gaps };
         if let Some(address) = self.address
             && self.heartbeat.active_until().is_some()
@@ -326,21 +349,7 @@ impl<'a> Inspector<'a> {
         let settings = Arc::clone(self.settings);
         let payload = Arc::clone(self.payload);
         let is_due = !self.has_seen_files && ready_since.elapsed() >= EMPTY_TIME_MAX;
-        let look = move || {
-            // The guard's own files in the application's directory do not count as data.
-            let records = [
-                images::RECORD_FILE,
-                owners::RECORD_FILE,
-                software::RECORD_FILE,
-                app_version::RECORD_FILE,
-                programs::RECORD_FILE,
-            ]
-            .map(|it| settings.data().join(it));
-            let has_no_data = payload.mode.policy().may_lack_data
-                && payload.places.is_empty()
-                && !payload.is_plain();
-            is_due && !has_no_data && !has_files(&settings.data(), &records)
-        };
+        let look = move || is_due && lacks_data(&settings, &payload);
         let is_empty = spawn_blocking(look).await.unwrap_or_default();
         self.has_seen_files |= is_due && !is_empty;
         let left = self.left_behind.look(self.settings, self.payload).await;

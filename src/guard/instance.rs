@@ -73,8 +73,8 @@ pub fn environment(settings: &Settings, epoch: u64) -> [(&'static str, OsString)
     ]
 }
 
-/// Kills the units or containers that the last guard of an application has left, and unmounts their data. This call
-/// blocks.
+/// Kills the units or containers that the last guard of an application has left, and unmounts their data.
+/// This call blocks.
 pub fn clean_up(application: &str) -> io::Result<()> {
     if let Some(payload) = Payload::installed(application)? {
         payload.kill();
@@ -93,8 +93,8 @@ pub fn kill_leftovers(settings: &Settings) {
     }
 }
 
-/// Prepares the application's directory on the mount for a start, and records there which version runs on it. This call
-/// blocks.
+/// Prepares the application's directory on the mount for a start, and records there which version runs on it.
+/// This call blocks.
 pub fn make_directory(settings: &Settings, payload: &Payload) -> io::Result<()> {
     // Otherwise the instance would begin with an empty directory on the local disk.
     if !is_mounted(&settings.mount) {

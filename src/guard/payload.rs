@@ -297,8 +297,8 @@ impl Payload {
         own.record(&self.data).map_err(GuardError::system("record the versions of the packages"))
     }
 
-    /// Reads the payload that a guard has installed on this machine since the last boot, if there is one. This call
-    /// blocks.
+    /// Reads the payload that a guard has installed on this machine since the last boot, if there is one.
+    /// This call blocks.
     pub fn installed(application: &str) -> io::Result<Option<Self>> {
         match fs::read(guard_directory(application).join(PAYLOAD_FILE)) {
             Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
@@ -364,8 +364,8 @@ impl Payload {
         places.filter_map(|place| place.original.as_deref())
     }
 
-    /// Fails if the directories above the usual paths would open private data to all users of this machine. This call
-    /// blocks.
+    /// Fails if the directories above the usual paths would open private data to all users of this machine.
+    /// This call blocks.
     pub fn check_parents(&self) -> Result<(), GuardError> {
         let Some(observed) = self.mode.adopted() else { return Ok(()) };
         self.own_paths().try_for_each(|path| observed.parents.check_private(path))

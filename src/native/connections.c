@@ -3,8 +3,8 @@
  *
  * Normally a commit keeps the write lock until the *daemon* behind the mount has its *verdict*: the Raft log's decision that the
  * transaction is committed or refused. In a *group*, a commit returns from its last write before that, so the next writer can go
- * on, and all of them share one round of replication (the crate commit, its group commits). Its connection waits for the verdict
- * after it has released the write lock, and reports the verdict as the result of COMMIT.
+ * on, and all of them share one round of replication (src/commit/database/group_commits.rs). Its connection waits for the
+ * verdict after it has released the write lock, and reports the verdict as the result of COMMIT.
  *
  * The daemon lets nobody read the frames of a group before their verdict. Only a *member* of the group may, while it holds the
  * write lock. The library cannot see statements, so a connection is a member only if its program makes this promise:
@@ -29,9 +29,9 @@ enum { SHM_LOCK = 2, SHM_EXCLUSIVE = 8, SHM_REGION_BYTES = 32768 };
 /* From linux/magic.h, which musl's headers lack. */
 enum { FUSE_SUPER_MAGIC = 0x65735546 };
 
-/* What a read of the WAL asks of the daemon, in the high bits of its offset (the daemon's WalRead). PROVISIONAL reads frames that
- * have no verdict yet. The others wait for the verdict up to a frame: after a commit, before a query's rows are seen, or after a
- * write transaction without a commit. */
+/* What a read of the WAL asks of the daemon, in the high bits of its offset (WalRead, src/commit/file_api.rs). PROVISIONAL
+ * reads frames that have no verdict yet. The others wait for the verdict up to a frame: after a commit, before a query's rows are
+ * seen, or after a write transaction without a commit. */
 enum request { PROVISIONAL = 1, COMMIT = 2, QUERY = 3, ROLLBACK = 4 };
 enum { REQUEST_SHIFT = 52 };
 

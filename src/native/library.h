@@ -29,7 +29,7 @@
 enum { WRITE = 120, READ0 = 123, READERS = 5, DMS = 128 };
 
 /* The indexes of 32-bit words in the wal-index: iChange and mxFrame of WalIndexHdr (wal.c), and two words whose bytes SQLite
- * locks but never reads or writes (WalCkptInfo). The daemon knows the last two as well (the crate store, its live WAL). */
+ * locks but never reads or writes (WalCkptInfo). The daemon knows the last two as well (src/store/live_wal.rs). */
 enum { CHANGE_WORD = 2, LAST_FRAME_WORD = 4, QUEUE_WORD = 30, GROUP_WORD = 31 };
 
 /* The bits of the group word. The holder of the write lock sets the first, and the daemon the second. */

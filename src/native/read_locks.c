@@ -3,8 +3,8 @@
  *
  * A read lock that the daemon has granted stays with the program when SQLite releases it, and a word of shared memory says that
  * it is idle. SQLite's next lock only changes that word back. The daemon takes an idle lock away when it is in somebody's way.
- * These words are the *lock cache*, a small file that the daemon offers beside each wal-index, and that both sides map (the
- * crate logic has the daemon's side, with its cached locks). The write lock stays in the same way, but only after a commit, and
+ * These words are the *lock cache*, a small file that the daemon offers beside each wal-index, and that both sides map
+ * (src/logic/locks/cached.rs is the daemon's side). The write lock stays in the same way, but only after a commit, and
  * only if the daemon has offered that.
  *
  * # Rules

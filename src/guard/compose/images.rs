@@ -173,8 +173,8 @@ fn recorded(data: &Path) -> Images {
     serde_json::from_slice(&bytes).unwrap_or_default()
 }
 
-/// Fails if one of the images is older than the one that has last run on the application's directory `data`. This call
-/// blocks.
+/// Fails if one of the images is older than the one that has last run on the application's directory `data`.
+/// This call blocks.
 pub fn check_age(images: &Images, data: &Path) -> Result<(), GuardError> {
     let Some(service) = first_older(images, data) else { return Ok(()) };
     Err(GuardError::Obstacle(format!(
@@ -192,8 +192,8 @@ pub fn first_older<'a>(images: &'a Images, data: &Path) -> Option<&'a String> {
     images.iter().find(is_older).map(|(service, _)| service)
 }
 
-/// Records that these images run on the application's directory `data`, and remembers those that they replace. This
-/// call blocks.
+/// Records that these images run on the application's directory `data`, and remembers those that they replace.
+/// This call blocks.
 pub fn record(images: &Images, data: &Path) -> io::Result<()> {
     let mut all = recorded(data);
     for (service, image) in images {

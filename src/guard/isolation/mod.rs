@@ -102,8 +102,8 @@ pub struct Isolation {
 /// The ports that lead into a clone. They are bound before the watchdog enters the isolation.
 pub struct Bridges(Vec<Bridge>);
 
-/// Creates the mounts and directories that a clone needs before its start. It does nothing for other applications. This
-/// call blocks.
+/// Creates the mounts and directories that a clone needs before its start. It does nothing for other applications.
+/// This call blocks.
 pub fn prepare(settings: &Settings) -> io::Result<()> {
     // A project sees only what it binds, which may be on the mount.
     let hidden = matches!(settings.workload, Workload::Units { .. }).then_some(&*settings.mount);

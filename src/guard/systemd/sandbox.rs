@@ -100,8 +100,8 @@ impl Unit {
         self.show_unconfined(&format!("{PROPERTIES},ProtectSystem,ProtectHome"))
     }
 
-    /// Whether the unit's own sandbox refuses a write to this path, so that the confinement is not to blame. This call
-    /// blocks.
+    /// Whether the unit's own sandbox refuses a write to this path, so that the confinement is not to blame.
+    /// This call blocks.
     pub fn closes_by_itself(&self, path: &Path) -> bool {
         self.sandbox().is_ok_and(|properties| is_closed(&properties, path))
     }
