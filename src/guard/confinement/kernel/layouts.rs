@@ -1,17 +1,23 @@
-//! Finds the fields of the running kernel's structures in its own description of them (`Documentation/bpf/btf.rst`).
+//! Finds the offsets of fields in the running kernel's structures, from its BPF Type Format
+//! (`Documentation/bpf/btf.rst`).
+//!
+//! The guard's BPF program, which reports the failed writes of a confined application, follows pointers from the
+//! current task to its directories and its control group. The offsets differ between kernels, so they are read once
+//! before the program is built.
 
 use std::fs;
 use std::io;
 
 const DESCRIPTION: &str = "/sys/kernel/btf/vmlinux";
 
+/// The kinds of type that have members (`BTF_KIND_STRUCT`, `BTF_KIND_UNION`).
 const STRUCT: u32 = 4;
 const UNION: u32 = 5;
 
-/// A type begins with three words, and so many has each member of a structure.
+/// The size of the head of a type, and also of each member of a structure: three words.
 const ENTRY_BYTES: usize = 12;
 
-/// The offsets in bytes. Each is named after its structure and its field.
+/// The offsets of the fields that the program reads, in bytes. Each is named after its structure and its field.
 #[derive(Debug)]
 pub struct Layouts {
     pub task_real_parent: i32,
@@ -40,14 +46,17 @@ pub struct Layouts {
     pub kernfs_node_name: i32,
 }
 
+/// The kernel's types, as slices of its BTF file.
 struct Types<'a> {
     /// The bytes of each type. The first one has the number 1.
     all: Vec<&'a [u8]>,
-    /// Those of the structures that have a name.
+    /// The name and the bytes of each structure.
     named: Vec<(&'a [u8], &'a [u8])>,
+    /// The section with all names, each of which ends with a zero byte.
     names: &'a [u8],
 }
 
+/// The word of 32 bits with this index.
 fn word(bytes: &[u8], index: usize) -> Option<u32> {
     bytes.get(index * 4..)?.first_chunk().copied().map(u32::from_ne_bytes)
 }
@@ -56,7 +65,8 @@ fn kind_of(entry: &[u8]) -> Option<u32> {
     Some(word(entry, 1)? >> 24 & 0x7f)
 }
 
-/// Returns `None` for a kind that is unknown.
+/// The length of the type at the beginning of `entry`, which depends on its kind (`BTF_KIND_*`) and its number of
+/// members. Returns `None` for a kind that is unknown.
 fn size_of_type(entry: &[u8]) -> Option<usize> {
     let count = (word(entry, 1)? & 0xff_ffff) as usize;
     let rest = match kind_of(entry)? {
@@ -71,9 +81,11 @@ fn size_of_type(entry: &[u8]) -> Option<usize> {
 }
 
 impl<'a> Types<'a> {
-    /// It stops at a kind of type that is unknown. The kernel's central structures are among the first.
+    /// Splits the file into its types. It stops at a kind that is unknown, which does no harm because the kernel's
+    /// central structures are among the first.
     fn parse(file: &'a [u8]) -> Option<Self> {
         let number = |index| word(file, index).map(|it| it as usize);
+        // Word 1 of the header is its length. The offset and the length of the types, and of the names, follow.
         let section = |index| file.get(number(1)? + number(index)?..)?.get(..number(index + 1)?);
         let mut types = Self { all: Vec::new(), named: Vec::new(), names: section(4)? };
         let mut rest = section(2)?;
@@ -90,9 +102,11 @@ impl<'a> Types<'a> {
         self.names.get(word(entry, 0)? as usize..)?.split(|byte| *byte == 0).next()
     }
 
-    /// It also looks into the members that have no name.
+    /// The offset of a field in bits. It also looks into the members that have no name.
     fn bits_before(&self, structure: &[u8], field: &str) -> Option<u32> {
-        kind_of(structure).filter(|kind| matches!(*kind, STRUCT | UNION))?;
+        if !matches!(kind_of(structure)?, STRUCT | UNION) {
+            return None;
+        }
         structure.chunks(ENTRY_BYTES).skip(1).find_map(|member| {
             // The highest byte may have the size of a bit field.
             let bits = word(member, 2)? & 0xff_ffff;
@@ -105,6 +119,7 @@ impl<'a> Types<'a> {
         })
     }
 
+    /// The offset of a field in bytes, by the names of its structure and of itself.
     fn offset(&self, structure: &str, field: &str) -> io::Result<i32> {
         let mut named = self.named.iter().filter(|(name, _)| *name == structure.as_bytes());
         let bits = named.find_map(|(_, entry)| self.bits_before(entry, field));
@@ -123,36 +138,37 @@ pub fn check() -> io::Result<()> {
 }
 
 impl Layouts {
-    /// Blocks.
-    pub fn of_kernel() -> io::Result<Self> {
+    /// Reads the offsets of the running kernel. This call blocks.
+    pub fn read() -> io::Result<Self> {
         let file = fs::read(DESCRIPTION).map_err(unreadable)?;
         let types = Types::parse(&file).ok_or_else(|| unreadable("its format is unknown"))?;
-        let of = |structure, field| types.offset(structure, field);
+        let offset = |structure, field| types.offset(structure, field);
         Ok(Self {
-            task_real_parent: of("task_struct", "real_parent")?,
-            task_tgid: of("task_struct", "tgid")?,
-            task_comm: of("task_struct", "comm")?,
-            task_fs: of("task_struct", "fs")?,
-            task_files: of("task_struct", "files")?,
-            task_cgroups: of("task_struct", "cgroups")?,
-            fs_root: of("fs_struct", "root")?,
-            fs_pwd: of("fs_struct", "pwd")?,
-            files_fdt: of("files_struct", "fdt")?,
-            fdtable_fd: of("fdtable", "fd")?,
-            file_f_path: of("file", "f_path")?,
-            path_mnt: of("path", "mnt")?,
-            path_dentry: of("path", "dentry")?,
-            dentry_d_parent: of("dentry", "d_parent")?,
-            dentry_d_name_name: of("dentry", "d_name")? + of("qstr", "name")?,
-            vfsmount_mnt_root: of("vfsmount", "mnt_root")?,
-            mount_mnt: of("mount", "mnt")?,
-            mount_mnt_parent: of("mount", "mnt_parent")?,
-            mount_mnt_mountpoint: of("mount", "mnt_mountpoint")?,
-            css_set_dfl_cgrp: of("css_set", "dfl_cgrp")?,
-            cgroup_self_parent: of("cgroup", "self")? + of("cgroup_subsys_state", "parent")?,
-            cgroup_kn: of("cgroup", "kn")?,
-            kernfs_node_id: of("kernfs_node", "id")?,
-            kernfs_node_name: of("kernfs_node", "name")?,
+            task_real_parent: offset("task_struct", "real_parent")?,
+            task_tgid: offset("task_struct", "tgid")?,
+            task_comm: offset("task_struct", "comm")?,
+            task_fs: offset("task_struct", "fs")?,
+            task_files: offset("task_struct", "files")?,
+            task_cgroups: offset("task_struct", "cgroups")?,
+            fs_root: offset("fs_struct", "root")?,
+            fs_pwd: offset("fs_struct", "pwd")?,
+            files_fdt: offset("files_struct", "fdt")?,
+            fdtable_fd: offset("fdtable", "fd")?,
+            file_f_path: offset("file", "f_path")?,
+            path_mnt: offset("path", "mnt")?,
+            path_dentry: offset("path", "dentry")?,
+            dentry_d_parent: offset("dentry", "d_parent")?,
+            dentry_d_name_name: offset("dentry", "d_name")? + offset("qstr", "name")?,
+            vfsmount_mnt_root: offset("vfsmount", "mnt_root")?,
+            mount_mnt: offset("mount", "mnt")?,
+            mount_mnt_parent: offset("mount", "mnt_parent")?,
+            mount_mnt_mountpoint: offset("mount", "mnt_mountpoint")?,
+            css_set_dfl_cgrp: offset("css_set", "dfl_cgrp")?,
+            cgroup_self_parent: offset("cgroup", "self")?
+                + offset("cgroup_subsys_state", "parent")?,
+            cgroup_kn: offset("cgroup", "kn")?,
+            kernfs_node_id: offset("kernfs_node", "id")?,
+            kernfs_node_name: offset("kernfs_node", "name")?,
         })
     }
 }
