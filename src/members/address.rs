@@ -1,4 +1,8 @@
-//! Checks and changes the addresses at which the members reach each other.
+//! Checks and changes the addresses at which the members of the cluster reach each other.
+//!
+//! The leader calls [`check`] before it adds a node, and before it changes a member's address. A change comes from
+//! `litefs-py member address`, or from a node whose configuration has a new address. It is written into the *registry*, the
+//! list of intended members in the replicated state, which Raft's membership then follows.
 
 use super::membership::Membership;
 use super::roster::Known;
@@ -11,6 +15,7 @@ use litefs_py_mesh::Peer;
 /// Checks whether the other members could reach this address, without connecting to it. `node` is the member that moves
 /// there, or `None` for a new one.
 pub fn check(known: &Known, node: Option<NodeId>, address: &str) -> Result<(), MemberRefusal> {
+    // Who could connect to such an address: nobody (`0.0.0.0`), this machine alone (loopback), or other machines.
     let reach = Reach::of(address);
     if reach == Reach::Nobody {
         return refused(format!(
@@ -50,7 +55,7 @@ fn refused(why: String) -> Result<(), MemberRefusal> {
 }
 
 impl Membership {
-    /// On the leader: changes a member's address. The caller holds `busy`.
+    /// On the leader: changes a member's address. The caller holds `busy`, the lock that allows one change at a time.
     pub(super) async fn set_address(
         &self,
         name: &str,
@@ -71,7 +76,7 @@ impl Membership {
         let there = Peer { id, name: name.clone(), address: address.clone() };
         // An unreachable member may be moving to that address. A connected member has to answer at the new address, so
         // that a typing error cannot disconnect it.
-        let answers = if id == self.me {
+        let answers = if id == self.own_id {
             // In some networks a node cannot connect to itself, so its own configuration is trusted instead.
             let own = self
                 .config
@@ -88,6 +93,7 @@ impl Membership {
                  announces the new address by itself once its own configuration has it"
             )));
         }
+        // The member keeps its role. One that the registry does not list yet gets the role that it has in Raft.
         let part = self.raft.state().registry().part(id);
         let votes = if known.voters.contains(&id) { Part::Voter } else { Part::Learner };
         let record = Node { name: name.clone(), address, part: part.unwrap_or(votes) };

@@ -1,7 +1,9 @@
-//! Carries out operators' requests about members, tokens and the CA. Any node accepts them, and forwards them to the
-//! leader.
+//! Carries out operators' requests about members, join tokens and the cluster's CA, such as `litefs-py member remove`.
 //!
-//! A change that would cost the cluster its quorum is refused before it begins.
+//! The API of any node passes a [`MemberRequest`] to [`MembershipManager::ask`], which forwards it to the leader. The leader
+//! refuses a change that would cost the cluster its quorum. Otherwise it writes the change into the *registry*, which is the
+//! list of intended members and of tokens in the replicated state. `settle` then adjusts Raft's membership as far as that is
+//! safe at the moment, and the rest continues in the background. A member's [`Part`] is its role in the registry.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -26,11 +28,13 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest that a token may be valid: a month.
 const TOKEN_SECONDS_MAX: u64 = 31 * 24 * 3600;
 
-/// These requests are decided with [`Membership::busy`] held.
-fn changes_a_member(wish: &MemberRequest) -> bool {
+/// Whether a request changes the members, so that it is carried out with `busy` held, one at a time.
+fn changes_a_member(request: &MemberRequest) -> bool {
     use MemberRequest::{Add, AddWitness, Demote, Promote, Remove, RemoveWitness, SetAddress};
-    matches!(wish, Add { .. } | Remove { .. } | Promote { .. } | Demote { .. } | SetAddress { .. })
-        || matches!(wish, AddWitness { .. } | RemoveWitness)
+    matches!(
+        request,
+        Add { .. } | Remove { .. } | Promote { .. } | Demote { .. } | SetAddress { .. }
+    ) || matches!(request, AddWitness { .. } | RemoveWitness)
 }
 
 impl Membership {
@@ -38,45 +42,53 @@ impl Membership {
     ///
     /// # Errors
     /// Nothing was changed.
-    pub async fn ask(&self, wish: MemberRequest, time: Duration) -> Result<Told, MemberRefusal> {
+    pub async fn ask(&self, request: MemberRequest, time: Duration) -> Result<Told, MemberRefusal> {
         let deadline = Instant::now() + time;
-        let name = self.roster.now().name_of(self.me);
-        let leaves = matches!(&wish, MemberRequest::Remove { name: removed } if *removed == name);
+        let name = self.roster.now().name_of(self.own_id);
+        let leaves =
+            matches!(&request, MemberRequest::Remove { name: removed } if *removed == name);
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            match self.ask_once(&wish, left).await {
+            match self.ask_once(&request, left).await {
                 Err(MemberRefusal::NoLeader(_)) if left > RETRY_DELAY => sleep(RETRY_DELAY).await,
                 // The leader closes its connection to a node that it removed, possibly before it has answered.
                 Err(MemberRefusal::Unavailable(_)) if leaves && self.hears_of_removal().await => {
-                    return Ok(Told::Done { name, id: self.me });
+                    return Ok(Told::Done { name, id: self.own_id });
                 }
-                told => return told,
+                outcome => return outcome,
             }
         }
     }
 
+    /// Waits a few seconds for a member to tell this node that it was removed, and returns whether one did.
     async fn hears_of_removal(&self) -> bool {
         let mut removed = self.removed.subscribe();
         timeout(REMOVAL_TIMEOUT, removed.wait_for(Option::is_some)).await.is_ok()
     }
 
-    async fn ask_once(&self, wish: &MemberRequest, time: Duration) -> Result<Told, MemberRefusal> {
+    /// Makes one attempt with the present leader. `NoLeader` means that the request was not carried out, and may be repeated.
+    async fn ask_once(
+        &self,
+        request: &MemberRequest,
+        time: Duration,
+    ) -> Result<Told, MemberRefusal> {
         let leader = self.leader()?;
-        if leader == self.me {
-            return self.decide_within(wish.clone(), time).await;
+        if leader == self.own_id {
+            return self.decide_within(request.clone(), time).await;
         }
-        let request = (wish.clone(), time.as_millis() as u64);
-        match AdministerCall::call(&self.mesh, leader, &request, time).await {
-            Ok(told) => told,
+        let message = (request.clone(), time.as_millis() as u64);
+        match AdministerCall::call(&self.mesh, leader, &message, time).await {
+            Ok(outcome) => outcome,
             Err(why) if why.never_arrived() => Err(MemberRefusal::NoLeader(why.to_string())),
             Err(why) => Err(unavailable(why)),
         }
     }
 
-    /// On the leader: carries out what an operator asked for.
+    /// On the leader: carries out what an operator asked for. A change that has begun but is not done after `time` is
+    /// reported as accepted.
     pub(super) async fn decide_within(
         &self,
-        wish: MemberRequest,
+        request: MemberRequest,
         time: Duration,
     ) -> Result<Told, MemberRefusal> {
         self.until_leading().await;
@@ -86,11 +98,11 @@ impl Membership {
         let deadline = Instant::now() + time;
         // A request that never got its turn must not be reported as accepted.
         let turn =
-            async { if changes_a_member(&wish) { Some(self.busy.lock().await) } else { None } };
+            async { if changes_a_member(&request) { Some(self.busy.lock().await) } else { None } };
         let late =
             |_| unavailable("the leader is busy with another change of the members; try again");
         let _one_change = timeout_at(deadline, turn).await.map_err(late)?;
-        let decided = timeout_at(deadline, self.decide(wish)).await;
+        let decided = timeout_at(deadline, self.decide(request)).await;
         decided.unwrap_or_else(|_| {
             Ok(Told::Accepted {
                 what: "the change was not done in time; it continues in the background".into(),
@@ -98,8 +110,8 @@ impl Membership {
         })
     }
 
-    async fn decide(&self, wish: MemberRequest) -> Result<Told, MemberRefusal> {
-        match wish {
+    async fn decide(&self, request: MemberRequest) -> Result<Told, MemberRefusal> {
+        match request {
             MemberRequest::ListTokens => Ok(Told::Tokens { tokens: self.tokens() }),
             MemberRequest::CreateToken { learner, ttl_seconds } => {
                 self.create_token(learner, ttl_seconds).await
@@ -109,9 +121,9 @@ impl Membership {
                 Ok(Told::Revoked { id })
             }
             MemberRequest::Add { name, address, learner } => self.add(name, address, learner).await,
-            MemberRequest::Remove { name } => self.set_part(&name, Part::Removed).await,
-            MemberRequest::Promote { name } => self.set_part(&name, Part::Voter).await,
-            MemberRequest::Demote { name } => self.set_part(&name, Part::Learner).await,
+            MemberRequest::Remove { name } => self.set_role(&name, Part::Removed).await,
+            MemberRequest::Promote { name } => self.set_role(&name, Part::Voter).await,
+            MemberRequest::Demote { name } => self.set_role(&name, Part::Learner).await,
             MemberRequest::SetAddress { name, address } => self.set_address(&name, address).await,
             MemberRequest::AddWitness { address, token } => self.add_witness(address, &token).await,
             MemberRequest::RemoveWitness => self.remove_witness().await,
@@ -121,6 +133,7 @@ impl Membership {
         }
     }
 
+    /// Lists the join tokens, without their secrets.
     fn tokens(&self) -> Vec<TokenStatus> {
         let state = self.raft.state();
         let registry = state.registry();
@@ -140,6 +153,7 @@ impl Membership {
         tokens.collect()
     }
 
+    /// Creates a token with which one new node can join, as a voter or as a `learner`. The log gets only its secret's hash.
     async fn create_token(&self, learner: bool, ttl_seconds: u64) -> Result<Told, MemberRefusal> {
         if ttl_seconds == 0 || ttl_seconds > TOKEN_SECONDS_MAX {
             let hours = TOKEN_SECONDS_MAX / 3600;
@@ -157,6 +171,7 @@ impl Membership {
         Ok(Told::Token { token: token.to_string(), id, expires_seconds: expires })
     }
 
+    /// Adds a member without a token, for a node that already has a certificate.
     async fn add(
         &self,
         name: String,
@@ -180,7 +195,7 @@ impl Membership {
     }
 
     /// Makes a member a voter or a learner, or removes it. Asking for its present role cancels a change that waits.
-    async fn set_part(&self, name: &str, part: Part) -> Result<Told, MemberRefusal> {
+    async fn set_role(&self, name: &str, part: Part) -> Result<Told, MemberRefusal> {
         let known = self.current_members().await;
         let id = known.by_name(name);
         let id =
@@ -206,7 +221,7 @@ impl Membership {
             }
             _ => {}
         }
-        if id == self.me && part != Part::Voter {
+        if id == self.own_id && part != Part::Voter {
             // Another node has to lead first. The caller then asks that one.
             let to = self.hand_over(&known.voters).await.map_err(unavailable)?;
             tracing::info!(to = known.name_of(to), "handed over before leaving");
@@ -216,6 +231,7 @@ impl Membership {
         }
         let member = known.members.get(&id);
         let address = member.map_or_default(|member| member.address.clone());
+        // A voter is first marked as leaving. It stays a full member until its removal is safe.
         let record = if part == Part::Removed && votes && !is_removed {
             Node::leaving(known.name_of(id))
         } else {
@@ -238,6 +254,7 @@ impl Membership {
         Ok(Told::Done { name: name.to_owned(), id })
     }
 
+    /// Refuses to make a member a voter if no majority of the resulting voters is reachable.
     fn check_quorum_with(
         &self,
         known: &Known,
@@ -256,6 +273,7 @@ impl Membership {
         )))
     }
 
+    /// Refuses to take a member's vote away if no majority of the remaining voters is reachable.
     fn check_quorum_without(
         &self,
         known: &Known,

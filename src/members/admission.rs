@@ -1,4 +1,8 @@
-//! Lets new nodes in by their tokens, and renews the certificates of members.
+//! Admits new nodes to the cluster, and renews the certificates of members.
+//!
+//! `litefs-py join` connects to any member, with a single-use *token* that an operator has created and a certificate signing
+//! request. The member forwards that to the leader. The leader checks the token, signs the certificate with the cluster's CA,
+//! and adds the node to the *registry*, which is the list of intended members and of tokens in the replicated state.
 
 use std::time::Duration;
 
@@ -17,6 +21,7 @@ use litefs_py_mesh::{Admission, CLOCK_OFF, Call, JoinAnswer, JoinRequest, secret
 /// How long the leader may take to decide about a new node: less than the node waits for its answer.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// The addition to the refusal of a name that belongs to a member which is being removed.
 const STILL_LEAVING: &str = "; its removal still waits, and litefs-py status says why. A node with another name and \
                              address can join now";
 
@@ -27,7 +32,7 @@ impl Membership {
             Ok(leader) => leader,
             Err(error) => return JoinAnswer::Retry(error.to_string()),
         };
-        if leader == self.me {
+        if leader == self.own_id {
             return self.admit(request).await;
         }
         let answer = JoinCall::call(&self.mesh, leader, &request, JOIN_TIMEOUT).await;
@@ -39,7 +44,7 @@ impl Membership {
         if !self.leads() {
             return JoinAnswer::Retry("the leader has just changed; try again".into());
         }
-        let admitted = timeout(JOIN_TIMEOUT, self.let_in(&request)).await;
+        let admitted = timeout(JOIN_TIMEOUT, self.try_admit(&request)).await;
         match admitted.unwrap_or_else(|_| Err(unavailable("not decided in time; try again"))) {
             Ok(answer) => answer,
             Err(MemberRefusal::NoLeader(why) | MemberRefusal::Unavailable(why)) => {
@@ -52,7 +57,8 @@ impl Membership {
         }
     }
 
-    async fn let_in(&self, request: &JoinRequest) -> Result<JoinAnswer, MemberRefusal> {
+    /// Checks the request, signs the certificate, and adds the node as a member.
+    async fn try_admit(&self, request: &JoinRequest) -> Result<JoinAnswer, MemberRefusal> {
         let _one_change = self.busy.lock().await;
         let refused = |why: &dyn std::fmt::Display| MemberRefusal::Refused(why.to_string());
         let state = self.raft.state();
@@ -62,6 +68,7 @@ impl Membership {
             return Err(MemberRefusal::Refused("the token's secret is wrong".into()));
         }
         check_member(&request.name, &request.address)?;
+        // The new node must first confirm that it will run the cluster's replication engine, the built-in one or LiteFS.
         let engine = self.engine_to_confirm()?;
         if request.engine != Some(engine) {
             return Ok(JoinAnswer::Engine(engine));
@@ -122,7 +129,7 @@ impl Membership {
         })))
     }
 
-    /// On the leader: signs a new certificate for a member whose own expires soon.
+    /// On the leader: signs a new certificate for a member whose own expires soon. Returns the certificate chain as PEM.
     pub(super) fn renew(&self, from: NodeId, request_pem: &str) -> Result<String, MemberRefusal> {
         let refused = |why: &str| MemberRefusal::Refused(why.to_owned());
         if !self.leads() {
@@ -165,7 +172,7 @@ mod tests {
     use litefs_py_base::EntryId;
     use litefs_py_logic::cluster::Node;
 
-    /// authenticated-access: a used token repeats its answer to the same node, and gives nobody another node's name.
+    /// A used token repeats its answer to the same node, and gives nobody another node's name.
     #[test]
     fn an_answer_is_repeated_for_the_same_name_only() {
         let mut state = State::default();

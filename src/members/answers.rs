@@ -34,7 +34,7 @@ impl Membership {
         EngineCall::NUMBER,
     ];
 
-    /// Answers another node.
+    /// Decodes a call of node `from` by its number, and returns the encoded answer.
     pub async fn answer(
         &self,
         from: NodeId,
@@ -47,11 +47,11 @@ impl Membership {
                 SwitchoverCall::write_answer(&self.answer_switchover(to, asked).await?)
             }
             AdministerCall::NUMBER => {
-                let (wish, ms) = AdministerCall::read_request(request)?;
-                let told = self.decide_within(wish, Duration::from_millis(ms)).await;
-                AdministerCall::write_answer(&told)
+                let (request, ms) = AdministerCall::read_request(request)?;
+                let outcome = self.decide_within(request, Duration::from_millis(ms)).await;
+                AdministerCall::write_answer(&outcome)
             }
-            IdentityCall::NUMBER => IdentityCall::write_answer(&self.certificates.shown()),
+            IdentityCall::NUMBER => IdentityCall::write_answer(&self.certificates.report()),
             LeaveCall::NUMBER => {
                 self.note_removal_by(from);
                 LeaveCall::write_answer(&())

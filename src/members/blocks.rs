@@ -1,4 +1,11 @@
-//! Makes sure that a change of the members loses no blocks of large files.
+//! Makes sure that a change of the voters loses no large files.
+//!
+//! The content of a large file is not in the Raft log. It is stored as *blocks*, which the nodes copy to a quorum themselves.
+//! The *tree*, the internal database of all files, names the blocks, and numbers their *publications* in order. A node's
+//! *progress* is the number up to which it has all blocks.
+//!
+//! So before the leader changes the voters, it waits here until a quorum of the new ones has every block. Otherwise the cluster
+//! could outlive its large files. The leader's part in `litefs-py files upgrade` is here too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,13 +27,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) enum Shortage {
     /// These nodes may lack blocks. Each comes with its progress, if it has answered.
     On(BTreeMap<NodeId, Option<i64>>),
+    /// This node does not serve its files yet.
     Starting,
+    /// The tree cannot be read or written.
     Tree(FileError),
 }
 
 impl Membership {
-    /// The index of the first set of voters in which a quorum has all blocks so far. Writers notice nothing of this
-    /// question, so a node that cannot store blocks does not hold them up.
+    /// Returns the index of the first set of voters in which a quorum has all blocks so far. Writers notice nothing of this
+    /// check, so a node that cannot store blocks does not hold them up.
     pub(super) async fn first_with_blocks(&self, choices: &[Voters]) -> Result<usize, Shortage> {
         let Some(files) = self.files.get() else {
             let has_tree =
@@ -37,15 +46,16 @@ impl Membership {
             .await
     }
 
-    /// Rule 66: succeeds if a quorum of these nodes has every block, and will get every later one. Otherwise the
-    /// cluster could outlive its large files.
+    /// Announces the new voters in the tree, so that writers send every later block to a quorum of them too. Succeeds if a
+    /// quorum of them has all earlier blocks.
     pub(super) async fn prepare_voters(&self, voters: &Voters) -> Result<(), Shortage> {
         let Some(files) = self.files.get() else { return Ok(()) };
         let needed = files.retention.announce_voters(voters).await.map_err(Shortage::Tree)?;
         self.wait_for_blocks(std::slice::from_ref(voters), needed).await.map(drop)
     }
 
-    /// `needed` is the number of a publication, or `None` for a cluster without a tree.
+    /// Waits briefly until a quorum of one of the `choices` has reached the progress `needed`, and returns the index of that
+    /// choice. `needed` is `None` in a cluster without a tree.
     async fn wait_for_blocks(
         &self,
         choices: &[Voters],
@@ -53,6 +63,7 @@ impl Membership {
     ) -> Result<usize, Shortage> {
         let Some(needed) = needed else { return Ok(0) };
         let present = self.raft.membership().borrow().voters.clone();
+        // If nothing was published, only the new voters have to answer.
         let asked = choices.iter().flatten().filter(|id| needed > 0 || !present.contains(id));
         let mut lacking: BTreeMap<_, _> = asked.map(|id| (*id, None)).collect();
         let deadline = Instant::now() + FETCH_TIMEOUT;
@@ -62,9 +73,9 @@ impl Membership {
             };
             let questions: Vec<_> = lacking.into_keys().map(ask).collect();
             lacking = join_all(questions).await.into_iter().collect();
-            lacking.retain(|_, progress| *progress < Some(needed));
+            lacking.retain(|_, progress| progress.is_none_or(|progress| progress < needed));
             let is_ready = |voters: &Voters| {
-                // A version without blocks never answers, and must not begin to vote.
+                // A release that knows no blocks never answers, and such a node must not begin to vote.
                 voters.difference(&present).all(|id| lacking.get(id) != Some(&None))
                     && QuorumSet::of(voters.iter().copied()).is_met(|id| !lacking.contains_key(&id))
             };
@@ -78,6 +89,7 @@ impl Membership {
         }
     }
 
+    /// Tells the operator why the change to these voters has to wait.
     pub(super) fn explain(&self, shortage: &Shortage, voters: &Voters) -> String {
         let lacking = match shortage {
             Shortage::On(lacking) => lacking,
@@ -95,14 +107,15 @@ impl Membership {
         format!("a quorum of the new voters needs all large files, but {}", faults.join(" and "))
     }
 
-    /// Rule 119: a member that is being removed need not say which blocks it has, or a dead one could never be
-    /// replaced.
+    /// Tells the block store which members are being removed. Such a member need not say which blocks it has, or a dead one
+    /// could never be replaced.
     pub(super) fn tell_blocks_who_leaves(&self) {
         let state = self.raft.state();
         let leaving = state.registry().nodes().iter().filter(|(_, node)| !node.stays());
         self.blocks.set_leaving(leaving.map(|(id, _)| *id).collect());
     }
 
+    /// Tells the tree that these are the voters and that no change is under way, which withdraws an earlier announcement.
     pub(super) async fn settle_voters(&self, voters: &BTreeSet<NodeId>) {
         if let Some(files) = self.files.get()
             && let Err(error) = files.retention.settle_voters(voters).await
@@ -111,6 +124,7 @@ impl Membership {
         }
     }
 
+    /// On the leader: reports how far the files of an older format are converted, and rebuilds the tree once all are.
     pub(super) async fn upgrade_files(&self) -> Result<Told, MemberRefusal> {
         let Some(files) = self.files.get() else {
             return Err(if self.config.has_files() {

@@ -1,8 +1,11 @@
-//! The periodic maintenance of the membership.
+//! The background tasks that keep a node's membership in the cluster in order. The node starts each public one once.
 //!
-//! Every node follows the log's list of members, renews its certificate, announces its address, and notices when
-//! it was removed. The leader also finishes changes of the members, continues a rotation of the CA, and compares
-//! clocks.
+//! Every node follows the Raft log's list of members, renews its certificate, announces its address, and notices when it was
+//! removed. The leader also finishes changes of the members, continues a rotation of the cluster's CA, and compares clocks.
+//!
+//! The *roster* is this node's own list of the members, and the *mesh* is its set of TLS connections to them. The *registry* in
+//! the replicated state has the intended members, the removed ones and the CA. The [`Arbiter`] hands out the databases' write
+//! locks on the leader.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +17,7 @@ use super::admission::check_clock;
 use super::endpoints::{HereCall, LeaveCall, RenewCall};
 use super::founding;
 use super::membership::{Membership, unavailable};
-use super::returning::Refusal;
+use super::returning::StrangerRefusal;
 use super::roster::Known;
 use super::rotation::RotationDelay;
 use litefs_py_base::NodeId;
@@ -48,7 +51,7 @@ pub async fn follow_members(membership: Arc<Membership>, arbiter: Arc<Arbiter>) 
     if known.index.is_some() && membership.raft.applied().borrow().is_some() {
         founding::remember(&membership.config, &known);
     }
-    let mut refusal = Refusal::default();
+    let mut refusal = StrangerRefusal::default();
     loop {
         changes.mark_unchanged();
         let before = membership.roster.now();
@@ -63,6 +66,7 @@ pub async fn follow_members(membership: Arc<Membership>, arbiter: Arc<Arbiter>) 
     }
 }
 
+/// Updates the roster if Raft's members or the registry's removed nodes differ from it.
 async fn follow_once(membership: &Membership, arbiter: &Arbiter) {
     let before = membership.roster.now();
     let same_members = membership.raft.membership().borrow().index == before.index;
@@ -85,7 +89,7 @@ async fn act_on_roster(membership: &Membership, arbiter: &Arbiter, before: &Know
     }
     tell_mesh(membership);
     let gone = before.members.keys().filter(|id| !known.members.contains_key(id));
-    let gone: Vec<NodeId> = gone.copied().filter(|id| *id != membership.me).collect();
+    let gone: Vec<NodeId> = gone.copied().filter(|id| *id != membership.own_id).collect();
     if membership.leads() {
         // Every member refuses their connections from now on, so this is their last chance to hear of it.
         let calls =
@@ -109,17 +113,19 @@ fn removed(membership: &Membership) -> BTreeMap<NodeId, String> {
     removed.map(|(id, node)| (*id, node.name.clone())).collect()
 }
 
-/// Gives the mesh the list of members that it exchanges with other nodes when they connect.
+/// Tells the mesh what it has to exchange with other nodes when they connect: the log index of this node's list of members, the
+/// removed members, and the cluster's version.
 pub fn tell_mesh(membership: &Membership) {
     let known = membership.roster.now();
     let applied = membership.raft.applied().borrow().map(|entry| entry.index);
     // An entry that is not applied yet may never be committed.
-    let index = known.index.filter(|index| applied >= Some(*index));
+    let index = known.index.filter(|index| applied.is_some_and(|applied| applied >= *index));
     let version = membership.raft.cluster_version();
     membership.mesh.set_log_members(LogMembers { index, removed: known.removed.clone(), version });
 }
 
-/// Waits for a member that says this node was removed: this node was away, and does not know it from its own log.
+/// Waits until another member says that this node was removed, and then tells the node to stop. A node that was away cannot
+/// learn that from its own log.
 pub async fn listen_for_removal(membership: Arc<Membership>) {
     let mut removed_by = membership.mesh.removed_by();
     if let Ok(by) = removed_by.wait_for(Option::is_some).await
@@ -141,6 +147,7 @@ async fn is_current(membership: &Membership) -> bool {
 pub async fn keep_certificate(membership: Arc<Membership>) {
     let renew = || async {
         update_trusted_cas(&membership);
+        // An expired certificate is replaced by an interim one first, so that the node can reach the leader.
         membership.bridge_expiry();
         renew_certificate_if_due(&membership).await
     };
@@ -207,11 +214,12 @@ async fn renew_certificate_if_due(membership: &Membership) -> Result<(), MemberR
     Ok(())
 }
 
+/// Creates a new key, asks the leader to sign a certificate for it, and begins to use both.
 async fn renew(membership: &Membership) -> Result<(), MemberRefusal> {
     let (key_pem, request) = request_certificate().map_err(unavailable)?;
     let leader = membership.leader()?;
-    let chain_pem = if leader == membership.me {
-        membership.renew(membership.me, &request)?
+    let chain_pem = if leader == membership.own_id {
+        membership.renew(membership.own_id, &request)?
     } else {
         let answer = RenewCall::call(&membership.mesh, leader, &request, CERTIFICATE_INTERVAL);
         answer.await.map_err(unavailable)?
@@ -220,22 +228,26 @@ async fn renew(membership: &Membership) -> Result<(), MemberRefusal> {
     membership.certificates.show(&membership.mesh, identity).map_err(unavailable)
 }
 
+/// Logs a warning for each member whose clock is far from this node's. The answer about its certificates includes its time.
 async fn compare_clocks(membership: &Membership) {
-    for node in membership.roster.others(membership.me) {
-        if let Ok(shown) = membership.ask_certificates(node).await {
-            check_clock(&membership.roster.now().name_of(node), shown.unix_ms);
+    for node in membership.roster.others(membership.own_id) {
+        if let Ok(report) = membership.ask_certificates(node).await {
+            check_clock(&membership.roster.now().name_of(node), report.unix_ms);
         }
     }
 }
 
-/// Tells the cluster this node's address, if its configuration has a new one. The address that was announced last
-/// is kept in a file: an operator may have changed it in the log since. Returns false while the log does not list this node.
+/// Tells the cluster this node's address, if its configuration has a new one. Returns `false` while the log does not list this
+/// node, so that the caller tries again.
+///
+/// The address that was announced last is kept in a file. So an unchanged configuration does not undo a change that an operator
+/// has made in the log since.
 async fn announce_address(membership: &Membership) -> Result<bool, MemberRefusal> {
-    let Membership { me, config, mesh, roster, .. } = membership;
+    let Membership { own_id, config, mesh, roster, .. } = membership;
     let own = config.members.iter().find(|member| member.id == config.node.id);
     let known = roster.now();
     let Some(own) = own else { return Ok(false) };
-    let Some(listed) = known.members.get(me) else { return Ok(false) };
+    let Some(listed) = known.members.get(own_id) else { return Ok(false) };
     if known.index.is_none() {
         return Ok(false);
     }
@@ -247,7 +259,7 @@ async fn announce_address(membership: &Membership) -> Result<bool, MemberRefusal
     }
     if listed.address != own.address {
         // The log can change only with a majority, and there may be none until the others find this node.
-        let others = roster.others(*me).into_iter().filter(|id| membership.mesh.is_up(*id));
+        let others = roster.others(*own_id).into_iter().filter(|id| membership.mesh.is_up(*id));
         let calls = others.map(|id| HereCall::call(mesh, id, &own.address, HERE_TIMEOUT));
         futures::future::join_all(calls).await;
         let name = listed.name.clone();

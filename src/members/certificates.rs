@@ -1,5 +1,14 @@
-//! This node's certificate, and the CAs that it trusts. They are read at the start from the files that the
-//! configuration names. When one changes while the node runs, the mesh uses it at once and its file is rewritten.
+//! This node's TLS certificate, and the CAs that it trusts.
+//!
+//! They are read at the start from the files that the configuration names. They change while the node runs, when the leader
+//! renews the certificate or rotates the cluster's CA. The *mesh*, the set of TLS connections between the nodes, then uses the
+//! new ones at once, and their files are rewritten. The CA's key is normally part of the replicated state, so each node has it.
+//!
+//! # Rules
+//! - **An interim certificate bridges an expiry.** A node whose certificate has expired signs an interim one with the CA's key in
+//!   its state. It keeps that in memory, and stores only what the leader signs for a member. Without it, a node that was off for
+//!   three months cannot ask for a renewal, and a cluster that was off has no leader to ask. If it were stored, a clock that was
+//!   once far ahead would decide how long the node's certificate lasts.
 
 use std::ops::Range;
 use std::path::Path;
@@ -19,56 +28,60 @@ use litefs_py_mesh::{
 
 /// What a node reports to the leader about its certificates.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Shown {
+pub struct CertificateReport {
     /// The SHA-256 of each CA certificate that it trusts.
     pub trusted: Vec<[u8; 32]>,
-    /// The CA that signed its own certificate.
+    /// The SHA-256 of the CA that signed its own certificate, if that is a trusted one.
     pub signed_by: Option<[u8; 32]>,
     /// The node's clock, in milliseconds since 1970.
     pub unix_ms: u64,
 }
 
+/// The certificate, key and trusted CAs of this node.
 pub struct Certificates {
     settings: TlsSettings,
     name: String,
     cluster: String,
-    current: Mutex<Loaded>,
-    /// A certificate, and the CA that is known to have signed it.
+    current: Mutex<Credentials>,
+    /// The PEM texts of a certificate and of the CA that is known to have signed it, as a cache.
     verified: Mutex<Option<[String; 2]>>,
 }
 
+/// The credentials in use.
 #[derive(Clone)]
-struct Loaded {
+struct Credentials {
+    /// The lasting certificate and its key, even while an interim one is presented.
     identity: Identity,
     ca_pem: String,
     interim: Interim,
 }
 
-/// Rule 116: a certificate that the node has signed itself, and shows in place of its expired one. It is never stored,
-/// so a clock that was wrong leaves no trace, and a lasting certificate comes only from the leader.
+/// Whether the node presents an interim certificate, which it has signed itself in place of its expired one.
 #[derive(Clone)]
 enum Interim {
     Unused,
-    /// With the time in which it is valid.
-    Shown(Range<SystemTime>),
-    /// The node has no CA's key, and its log has said so.
+    /// The node presents one, which is valid in this time.
+    Presented(Range<SystemTime>),
+    /// The node cannot sign one, and has logged why.
     Impossible,
 }
 
 impl Certificates {
+    /// Reads the files that the configuration names.
+    ///
     /// # Errors
     /// A file cannot be read.
     pub fn read(config: &Config) -> Result<Self, TlsFileError> {
         let settings = config.mesh.tls.clone();
         let identity = Identity { chain_pem: read(&settings.cert)?, key_pem: read(&settings.key)? };
         let ca_pem = read(&settings.ca)?;
-        let current = Mutex::new(Loaded { identity, ca_pem, interim: Interim::Unused });
+        let current = Mutex::new(Credentials { identity, ca_pem, interim: Interim::Unused });
         let name = config.node.name.clone();
         let cluster = config.cluster.clone();
         Ok(Self { settings, name, cluster, current, verified: Mutex::default() })
     }
 
-    fn current(&self) -> Loaded {
+    fn current(&self) -> Credentials {
         self.current.lock().clone()
     }
 
@@ -80,21 +93,23 @@ impl Certificates {
         self.current().ca_pem
     }
 
+    /// How long a newly signed certificate is valid.
     pub fn validity(&self) -> Duration {
         self.settings.validity
     }
 
-    /// The CA's certificate and key, if the configuration names the key.
+    /// The CA's certificate and key as PEM, or `None` if the configuration names no key.
     pub fn configured_ca(&self) -> Option<Result<(String, String), TlsFileError>> {
         let key = self.settings.ca_key.as_deref()?;
         Some(read(key).map(|key| (self.ca_pem(), key)))
     }
 
-    pub fn shown(&self) -> Shown {
+    /// Describes this node's certificates for the leader.
+    pub fn report(&self) -> CertificateReport {
         let now = self.current();
         let cas = split(&now.ca_pem);
         let signer = cas.iter().find(|ca| self.is_signed_by(&now, ca));
-        Shown {
+        CertificateReport {
             trusted: cas.iter().filter_map(|ca| ca_sha256(ca).ok()).collect(),
             signed_by: signer.and_then(|ca| ca_sha256(ca).ok()),
             unix_ms: unix_ms(),
@@ -112,8 +127,8 @@ impl Certificates {
             || !self.is_known_to_be_signed_by(&now, signing_ca)
     }
 
-    /// A signature is verified only once, because that would be a tenth of the work of an idle node.
-    fn is_known_to_be_signed_by(&self, loaded: &Loaded, ca_pem: &str) -> bool {
+    /// Like [`Self::is_signed_by`], but remembers a success. Verifying each time would be a tenth of the work of an idle node.
+    fn is_known_to_be_signed_by(&self, loaded: &Credentials, ca_pem: &str) -> bool {
         let pair = Some([loaded.identity.chain_pem.clone(), ca_pem.to_owned()]);
         let mut verified = self.verified.lock();
         if *verified != pair && self.is_signed_by(loaded, ca_pem) {
@@ -122,7 +137,7 @@ impl Certificates {
         *verified == pair
     }
 
-    fn is_signed_by(&self, loaded: &Loaded, ca_pem: &str) -> bool {
+    fn is_signed_by(&self, loaded: &Credentials, ca_pem: &str) -> bool {
         is_signed_by(&loaded.identity.chain_pem, ca_pem, &self.name, &self.cluster)
     }
 
@@ -132,7 +147,10 @@ impl Certificates {
     /// The text holds no CA, or none that signed this node's certificate. Nothing changed.
     pub fn trust(&self, mesh: &Mesh, ca_pem: &str) -> Result<(), MeshError> {
         let identity = self.identity();
-        self.change(mesh, &Loaded { identity, ca_pem: ca_pem.to_owned(), interim: Interim::Unused })
+        self.change(
+            mesh,
+            &Credentials { identity, ca_pem: ca_pem.to_owned(), interim: Interim::Unused },
+        )
     }
 
     /// Uses this certificate from now on.
@@ -141,10 +159,11 @@ impl Certificates {
     /// No trusted CA signed it, or it is not for this node. Nothing changed.
     pub fn show(&self, mesh: &Mesh, identity: Identity) -> Result<(), MeshError> {
         let ca_pem = self.ca_pem();
-        self.change(mesh, &Loaded { identity, ca_pem, interim: Interim::Unused })
+        self.change(mesh, &Credentials { identity, ca_pem, interim: Interim::Unused })
     }
 
-    /// Shows an interim certificate for as long as the stored one is not valid by its dates. `own_cas` may sign it.
+    /// Presents an interim certificate for as long as the stored one is not valid by its dates. `own_cas` returns the CAs whose
+    /// keys this node has. The caller repeats this periodically.
     pub fn bridge_expiry(&self, mesh: &Mesh, own_cas: impl FnOnce() -> Vec<Root>) {
         let loaded = self.current();
         let now = SystemTime::now();
@@ -152,12 +171,12 @@ impl Certificates {
         let is_out_of_date = dates.is_ok_and(|dates| !dates.contains(&now));
         let next = match &loaded.interim {
             Interim::Unused if !is_out_of_date => return,
-            // The clock was wrong.
+            // The stored certificate is valid again, so the clock was wrong.
             _ if !is_out_of_date => {
                 mesh.set_identity(&loaded.identity, &loaded.ca_pem).map(|()| Interim::Unused)
             }
-            Interim::Shown(dates) if dates.contains(&now) => return,
-            _ => self.show_interim(mesh, &loaded, &own_cas()),
+            Interim::Presented(dates) if dates.contains(&now) => return,
+            _ => self.present_interim(mesh, &loaded, &own_cas()),
         };
         self.current.lock().interim = next.unwrap_or_else(|error| {
             tracing::error!(%error, "cannot replace this node's expired certificate");
@@ -165,10 +184,11 @@ impl Certificates {
         });
     }
 
-    fn show_interim(
+    /// Signs an interim certificate with one of these CAs, and gives it to the mesh.
+    fn present_interim(
         &self,
         mesh: &Mesh,
-        loaded: &Loaded,
+        loaded: &Credentials,
         cas: &[Root],
     ) -> Result<Interim, MeshError> {
         // The others may have finished a rotation, in which this node has got a certificate of the next CA.
@@ -194,10 +214,11 @@ impl Certificates {
         tracing::warn!(
             "this node's certificate has expired; it shows an interim one until the leader has renewed it"
         );
-        Ok(Interim::Shown(dates))
+        Ok(Interim::Presented(dates))
     }
 
-    fn change(&self, mesh: &Mesh, next: &Loaded) -> Result<(), MeshError> {
+    /// Gives the mesh new credentials, and rewrites those files whose content has changed.
+    fn change(&self, mesh: &Mesh, next: &Credentials) -> Result<(), MeshError> {
         mesh.set_identity(&next.identity, &next.ca_pem)?;
         let before = std::mem::replace(&mut *self.current.lock(), next.clone());
         let write = |path: &Path, old: &str, new: &str, private: bool| {

@@ -1,10 +1,13 @@
-//! The calls that nodes make about the members. [`super::answers`] has their handler.
+//! The calls that the nodes make to each other about members and leaders, and the handler that answers them.
+//!
+//! Each call has a fixed number, and an encoding for its request and its answer. The *mesh*, which is the set of TLS
+//! connections between the nodes, passes each call with one of these numbers to [`MembershipManager::answer`].
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::certificates::Shown;
+use super::certificates::CertificateReport;
 use super::proposing::ChangeFailure;
 use super::roster::Known;
 use litefs_py_base::NodeId;
@@ -15,33 +18,33 @@ use litefs_py_logic::cluster::{Change, Registration};
 use litefs_py_mesh::{JoinAnswer, JoinRequest, calls};
 
 calls! {
-    /// Hand the leadership over to this node or to any, and answer with the new leader. The text says who asked.
+    /// Asks the leader to hand over to this node or to any, and returns the new leader. The text says who asked.
     pub SwitchoverCall = 65: Postcard<(Option<NodeId>, String)> => Postcard<NodeId>;
-    /// Carry out an operator's request about the members, within this many milliseconds.
+    /// Asks the leader to carry out an operator's request about the members, within this many milliseconds.
     pub AdministerCall = 67: Json<(MemberRequest, u64)> => Json<Result<Told, MemberRefusal>>;
-    /// Which certificate do you show, and which CAs do you trust?
-    pub IdentityCall = 68: Postcard<()> => Json<Shown>;
-    /// You were removed from the cluster.
+    /// Asks which CA has signed the node's certificate, and which CAs it trusts.
+    pub IdentityCall = 68: Postcard<()> => Json<CertificateReport>;
+    /// Tells a node that it was removed from the cluster.
     pub LeaveCall = 69: Postcard<()> => Postcard<()>;
-    /// Sign this request, because my certificate expires soon. Both texts are PEM.
+    /// Asks the leader to sign a certificate request, because the caller's certificate expires soon. Both texts are PEM.
     pub RenewCall = 70: Raw<String> => Raw<String>;
-    /// A node wants to join.
+    /// Forwards the request of a new node to the leader.
     pub JoinCall = 71: Json<JoinRequest> => Json<JoinAnswer>;
-    /// I can be reached at this address.
+    /// Tells a node the new address at which the caller can be reached.
     pub HereCall = 73: Raw<String> => Postcard<()>;
-    /// Why do changes of the members wait?
+    /// Asks the leader why changes of the members wait, for each member.
     pub WaitingCall = 74: Postcard<()> => Postcard<BTreeMap<NodeId, String>>;
-    /// Could you use this witness? If not, why?
+    /// Asks a node to try this witness, the third voter of a two-node cluster. The answer is the error, if there is one.
     pub WitnessCall = 75: Json<Registration> => Json<Option<String>>;
-    /// Which members have you applied?
+    /// Asks a node for its list of the members, if it knows that list to be committed.
     pub MembersCall = 76: Postcard<()> => Json<Option<Known>>;
-    /// I hand the leadership over, and this is why.
+    /// Announces that the caller is about to hand the leadership over, and why.
     pub HandOverCall = 80: Json<Handover> => Postcard<()>;
-    /// Who led, and when?
-    pub HistoryCall = 81: Postcard<()> => Json<Report>;
-    /// Put this change into the log, and answer with an index at which it is applied.
+    /// Asks a node for the changes of the leader that it knows of.
+    pub HistoryCall = 81: Postcard<()> => Json<LeaderReport>;
+    /// Asks the leader to put this change into the log, and returns an index at which it is applied.
     pub ProposeCall = 100: Postcard<Change> => Postcard<Result<u64, ChangeFailure>>;
-    /// Which engine do you run?
+    /// Asks a node which replication engine it runs.
     pub EngineCall = 135: Postcard<()> => Json<EngineKind>;
 }
 
@@ -50,12 +53,13 @@ calls! {
 pub struct Handover {
     pub term: u64,
     pub cause: Cause,
+    /// Who has asked for the handover, for the history.
     pub asked: Option<String>,
 }
 
 /// What a node answers when it is asked who led, and when.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Report {
+pub struct LeaderReport {
     /// The node's term, if it leads.
     pub leading: Option<u64>,
     pub changes: Vec<LeaderChange>,

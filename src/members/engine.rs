@@ -1,7 +1,11 @@
-//! Keeps all members on the cluster's engine.
+//! Keeps all members on the same replication *engine*, which is either the built-in one or LiteFS.
 //!
-//! The log decides ([`ClusterEngine`]). A node with another engine stops, and never becomes a voter. If both engines have
-//! written, no node can know whose data count. So nobody writes until the operator has given all members the same engine.
+//! Each node has an engine in its configuration, and each engine has its own data. The Raft log decides which is the cluster's
+//! ([`ClusterEngine`]): it is *open* at first, *observed* when the entries show that one engine has written, and *recorded* once
+//! an entry names it. A node with another engine stops, and never becomes a voter.
+//!
+//! If both engines have written, the engine is *disputed*, and no node can know whose data count. So nobody writes until the
+//! operator has given all members the same engine.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,11 +23,12 @@ use litefs_py_config::EngineKind;
 use litefs_py_logic::cluster::{Change, ClusterEngine};
 use litefs_py_mesh::Call;
 
-/// How often the log is looked at until the engine is recorded. A transaction can change what it says, and wakes nobody.
+/// How often the log is checked until the engine is recorded. A transaction can change the result, but causes no notification.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Membership {
-    /// Compares this node's engine with what it has applied of the log. During a dispute, its mount is read-only.
+    /// Fails if the log, as far as it is applied, shows another engine than this node's. It also suspends or resumes the writes
+    /// to this node's mount, which is read-only during a dispute.
     pub fn check_engine(&self) -> Result<(), OtherEngine> {
         let (engine, own) = (self.raft.state().engine(), self.config.engine);
         if engine.admits(own) {
@@ -45,7 +50,7 @@ impl Membership {
         }
     }
 
-    /// The problem of a cluster in which both engines have written.
+    /// The problem to show in the status while the engine is disputed, or `None` otherwise.
     pub fn engine_dispute(&self) -> Option<SafetyProblem> {
         (self.raft.state().engine() == ClusterEngine::Disputed).then(|| {
             let text = "members have run both engines, and each engine has its own data, so no node accepts writes";
@@ -56,7 +61,7 @@ impl Membership {
         })
     }
 
-    /// Runs until the log has recorded the engine, or shows another one than this node's.
+    /// The task that gets the engine recorded. It runs until the log has done so, or shows another engine than this node's.
     pub async fn follow_engine(self: Arc<Self>) {
         // A part of the log can show one engine although the whole shows both.
         self.raft.catch_up().await;
@@ -86,14 +91,15 @@ impl Membership {
         }
     }
 
-    /// Whether it is up to this node to make its engine that of the cluster.
+    /// Whether it is up to this node to record its engine as the cluster's. The founder does so in a new cluster, and otherwise
+    /// the leader. A dispute ends only when all members run the leader's engine.
     async fn may_record(&self, engine: ClusterEngine) -> bool {
         match engine {
             ClusterEngine::Open => self.config.bootstrap,
             ClusterEngine::Observed(_) => self.leads(),
             ClusterEngine::Disputed if self.leads() => {
                 let members = self.raft.membership().borrow().members.clone();
-                let others = members.into_keys().filter(|node| *node != self.me);
+                let others = members.into_keys().filter(|node| *node != self.own_id);
                 let obstacles = join_all(others.map(|node| self.engine_obstacle(node))).await;
                 obstacles.iter().all(Option::is_none)
             }
@@ -101,7 +107,7 @@ impl Membership {
         }
     }
 
-    /// Why another member is not known to run this node's engine.
+    /// Asks another member for its engine. Returns `None` if it is this node's, and otherwise a reason for the operator.
     pub(super) async fn engine_obstacle(&self, node: NodeId) -> Option<String> {
         let own = self.config.engine;
         match EngineCall::call(&self.mesh, node, &(), ANSWER_TIMEOUT).await {
@@ -111,7 +117,7 @@ impl Membership {
         }
     }
 
-    /// The engine that a new node has to confirm.
+    /// The engine that a new node has to confirm before it may join. Nobody may join during a dispute.
     pub(super) fn engine_to_confirm(&self) -> Result<EngineKind, MemberRefusal> {
         if let Some(problem) = self.engine_dispute() {
             return Err(MemberRefusal::Refused(problem.to_string()));

@@ -1,4 +1,4 @@
-//! Makes sure that a cluster is founded only once.
+//! Makes sure that a cluster is founded only once. A second founding would begin an empty Raft log beside the real one.
 //!
 //! What a node finds at its start decides whether it may found a cluster ([`first_step`]):
 //!
@@ -14,7 +14,7 @@
 //! never founds another cluster, even without its data directory. The file also lists the members, for a node that
 //! has lost its data and has to find them.
 //!
-//! A machine that was restored from a backup, with all its files, passes this check: `stale_copy.rs` is for that.
+//! A machine that was restored from a backup, with all its files, passes this check. `stale_copy.rs` deals with that.
 
 use std::path::{Path, PathBuf};
 
@@ -25,25 +25,28 @@ use litefs_py_base::durable;
 use litefs_py_config::Config;
 use litefs_py_store::off_worker;
 
-/// The file beside the certificate.
+/// The content of the founding file, which is beside the node's certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Founded {
+struct FoundingFile {
     cluster: String,
     node: u64,
+    /// The members as this node knew them last.
     known: Known,
 }
 
-/// The path of that file: there is one for each certificate.
+/// The path of the founding file that belongs to this certificate.
 #[must_use]
+// RENAME file_of -> founding_file_path
 pub fn file_of(certificate: &Path) -> PathBuf {
     certificate.with_extension("cluster")
 }
 
-/// The members of the cluster, if it was created before.
+/// Reads the members from the founding file. Returns `None` if there is no such file for this cluster and node, which means
+/// that the cluster was not founded before, as far as this node knows.
 pub fn remembered(config: &Config) -> Option<Known> {
     let path = file_of(&config.mesh.tls.cert);
     let bytes = std::fs::read(&path).ok()?;
-    match serde_json::from_slice::<Founded>(&bytes) {
+    match serde_json::from_slice::<FoundingFile>(&bytes) {
         Ok(founded) if founded.cluster == config.cluster && founded.node == config.node.id => {
             Some(founded.known)
         }
@@ -55,12 +58,12 @@ pub fn remembered(config: &Config) -> Option<Known> {
     }
 }
 
-/// Writes the file, if it does not say the same already.
+/// Writes the founding file with these members, unless it says the same already. A failure is only logged.
 pub fn remember(config: &Config, known: &Known) {
     let path = file_of(&config.mesh.tls.cert);
     let cluster = config.cluster.clone();
     let node = config.node.id;
-    let founded = Founded { cluster, node, known: known.clone() };
+    let founded = FoundingFile { cluster, node, known: known.clone() };
     let written = serde_json::to_vec_pretty(&founded).map_err(std::io::Error::from);
     let written = written.and_then(|bytes| {
         off_worker(|| match std::fs::read(&path) {
@@ -79,10 +82,12 @@ pub fn remember(config: &Config, known: &Known) {
 
 /// What a node finds at its start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+// RENAME Found -> StartupState
 pub struct Found {
     pub has_log: bool,
-    /// `bootstrap: true`.
+    /// Whether the configuration says `bootstrap: true`.
     pub is_configured: bool,
+    /// Whether the founding file exists.
     pub was_founded: bool,
     /// How many other voters this node knows.
     pub others: usize,
@@ -91,13 +96,15 @@ pub struct Found {
 /// What the node does at its start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FirstStep {
+    /// Continues with its log.
     Continue,
     /// Founds a new cluster, unless another node does.
     Found,
+    /// Waits for the other members.
     Wait,
     /// Gets the data from the other members.
     Fetch,
-    /// An operator has to decide.
+    /// Does not start, because an operator has to decide.
     Stop,
 }
 
@@ -109,6 +116,7 @@ pub fn known_members(config: &Config) -> Vec<(String, String)> {
     known.members.values().map(|member| (member.name.clone(), member.address.clone())).collect()
 }
 
+/// Decides what a starting node does, by the table at the top of this file.
 #[must_use]
 pub fn first_step(found: Found) -> FirstStep {
     match found {
@@ -131,7 +139,7 @@ mod tests {
     const NOT_FOUNDED: bool = false;
     const NO_LOG: bool = false;
 
-    /// one-history: no combination of lost data, restored data and restarts founds a second cluster.
+    /// No combination of lost data, restored data and restarts founds a second cluster.
     #[test]
     fn a_cluster_is_founded_once() {
         let all = |has_log, is_configured, was_founded, others| {

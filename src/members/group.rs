@@ -1,5 +1,11 @@
-//! Implements the write path's [`Group`] with `raft` and `mesh`. It tracks who leads, whether a quorum is reachable,
-//! and how far this node lags behind its leader.
+//! Presents the cluster to the *write path*, the code that commits SQLite transactions, by implementing its [`Group`] trait.
+//!
+//! [`NodeGroup`] forwards proposals and calls to Raft and to the *mesh*, which is the set of TLS connections between the nodes.
+//! It also measures three things in the background: who leads, whether this node is in touch with a quorum, and how far it lags
+//! behind its leader. Writers and health checks use those.
+//!
+//! A *staged* file has the pages of a transaction that is too large for a log entry. The *tree* is the internal database that
+//! stores the ordinary files.
 
 use std::io;
 use std::sync::Arc;
@@ -26,10 +32,10 @@ use litefs_py_supervision::Tasks;
 /// How often the node checks its contact with the leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A leader is up to date if a majority has answered it within this time: some heartbeats.
+/// A leader is up to date if a majority has answered it within this time, which is a few heartbeats.
 const QUORUM_FRESH: Duration = Duration::from_millis(300);
 
-/// An answer that took longer was held up by an outage, not by distance.
+/// The most that is allowed for a round trip. An answer that took longer was held up by an outage, not by distance.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
 
 /// The time at which a heartbeat was sent is computed from its age, so it varies by up to this much.
@@ -38,9 +44,11 @@ const CLOCK_NOISE: Duration = Duration::from_millis(1);
 /// Without an answer of the other nodes for this long, no application gets the write lock.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The write path is started before Raft, which replays its log into it. Until Raft runs, nobody leads.
+/// The cluster as the write path of this node sees it. It exists before Raft runs, because Raft replays its log into the write
+/// path. Until [`Self::follow`] connects Raft, nobody leads.
 pub struct NodeGroup {
-    me: NodeId,
+    own_id: NodeId,
+    /// This node's list of the members.
     roster: Arc<Roster>,
     mesh: Mesh,
     raft: RaftPort,
@@ -49,25 +57,26 @@ pub struct NodeGroup {
     heartbeat: Duration,
     election_timeout_min: Duration,
     lag_meter: Mutex<LagMeter>,
-    /// When it last had a leader in reach, or led a majority.
+    /// When this node last had a connection to a leader, or led a majority.
     in_touch: Mutex<Option<Instant>>,
     /// When a majority last answered this node, or elected a leader.
-    heard: Mutex<Option<Instant>>,
-    /// On a leader: how long a majority took to answer the last heartbeat.
+    last_majority: Mutex<Option<Instant>>,
+    /// On a leader, the time that a majority took to answer the last heartbeat.
     round_trip: Mutex<Duration>,
+    /// Lets the backup hold back the leader's proposals for a moment.
     pub pause: CommitPause,
 }
 
 impl NodeGroup {
     pub fn new(
-        me: NodeId,
+        own_id: NodeId,
         roster: Arc<Roster>,
         mesh: Mesh,
         staged: Arc<dyn StagedFiles>,
         config: &Config,
     ) -> Arc<Self> {
         Arc::new(Self {
-            me,
+            own_id,
             roster,
             mesh,
             raft: RaftPort::new(staged),
@@ -76,14 +85,14 @@ impl NodeGroup {
             election_timeout_min: config.raft.election_timeout_min,
             lag_meter: Mutex::default(),
             in_touch: Mutex::new(None),
-            heard: Mutex::new(None),
+            last_majority: Mutex::new(None),
             round_trip: Mutex::default(),
             pause: CommitPause::default(),
         })
     }
 
-    /// How far this node's log lags behind: 0 on a leader with a quorum, and on a node that has applied everything
-    /// that its leader has committed. `None`: it was never up to date.
+    /// How far this node's log lags behind, or `None` if it was never up to date. It is 0 on a leader with a quorum, and on a
+    /// node that has applied everything that its leader has committed.
     pub fn lag(&self) -> Option<Duration> {
         let last = self.lag_meter.lock().up_to_date();
         // Even a follower that is up to date needs this long to find that out.
@@ -91,7 +100,7 @@ impl NodeGroup {
         last.map(|at| at.elapsed().checked_sub(delay).unwrap_or_default())
     }
 
-    /// How long ago a majority last answered, as far as this node can tell.
+    /// How long ago a majority last answered, or `None` if none has. A follower counts its connection to the leader as that.
     pub fn quorum_age(&self) -> Option<Duration> {
         let raft = self.raft.get()?;
         if raft.leadership().borrow().me_leading {
@@ -108,15 +117,16 @@ impl NodeGroup {
         usual.max(self.election_timeout_min)
     }
 
-    fn touch(&self) {
+    fn note_contact(&self) {
         *self.in_touch.lock() = Some(Instant::now());
     }
 
-    fn hear_majority(&self) {
-        self.touch();
-        *self.heard.lock() = Some(Instant::now());
+    fn note_majority(&self) {
+        self.note_contact();
+        *self.last_majority.lock() = Some(Instant::now());
     }
 
+    /// Samples Raft's status forever, and updates the times of the last contact and the lag.
     async fn measure_contact(self: Arc<Self>, raft: Arc<RaftNode>) {
         // On a leader: when the heartbeat was sent that a majority acknowledged last.
         let mut acknowledged = None;
@@ -124,7 +134,7 @@ impl NodeGroup {
             let status = raft.status();
             let now = Instant::now();
             match status.leader {
-                Some(leader) if leader == self.me => {
+                Some(leader) if leader == self.own_id => {
                     let age = raft.quorum_age();
                     let sent = age.and_then(|age| now.checked_sub(age));
                     // A new answer counts however old its heartbeat is.
@@ -132,15 +142,16 @@ impl NodeGroup {
                         acknowledged = sent;
                         let round_trip = age.unwrap_or_default().saturating_sub(POLL_INTERVAL);
                         *self.round_trip.lock() = round_trip.min(ROUND_TRIP_MAX);
-                        self.hear_majority();
+                        self.note_majority();
                     }
                     if self.quorum_age().is_some_and(|age| age < QUORUM_FRESH) {
                         self.lag_meter.lock().note_quorum(now);
                     }
                     self.lag_meter.lock().forget_reports();
                 }
+                // This node follows a leader to which it is connected.
                 Some(leader) if self.mesh.peer_state(leader) == Some(PeerEventKind::Up) => {
-                    self.touch();
+                    self.note_contact();
                     let applied = status.applied.map(|entry| entry.index);
                     if let Some(committed) = raft.leader_committed() {
                         self.lag_meter.lock().note_report(committed, applied);
@@ -168,8 +179,8 @@ impl NodeGroup {
             loop {
                 let mapped = leadership_of(*leadership.borrow_and_update());
                 // A majority has just elected the leader, so this node is in touch with one.
-                if mapped.ready || mapped.leader.is_some_and(|leader| leader != group.me) {
-                    group.hear_majority();
+                if mapped.ready || mapped.leader.is_some_and(|leader| leader != group.own_id) {
+                    group.note_majority();
                 }
                 group.leadership.send_if_modified(|known| {
                     let changed = *known != mapped;
@@ -186,11 +197,11 @@ impl NodeGroup {
 
 impl Group for NodeGroup {
     fn me(&self) -> NodeId {
-        self.me
+        self.own_id
     }
 
     fn others(&self) -> Vec<NodeId> {
-        self.roster.others(self.me)
+        self.roster.others(self.own_id)
     }
 
     fn quorum_set(&self) -> QuorumSet {
@@ -202,18 +213,22 @@ impl Group for NodeGroup {
     }
 
     fn reaches(&self, node: NodeId) -> bool {
-        node == self.me || self.mesh.peer_state(node) == Some(PeerEventKind::Up)
+        node == self.own_id || self.mesh.peer_state(node) == Some(PeerEventKind::Up)
     }
 
     fn in_touch(&self) -> bool {
         self.in_touch.lock().is_some_and(|at| at.elapsed() < CONTACT_TIMEOUT)
     }
 
-    /// A follower counts as in touch while its connection to the leader is open. This uses the heartbeats instead.
+    /// The time by which the next sign of a quorum is overdue, or the maximum if this node is out of touch. Unlike `in_touch`,
+    /// this goes by the leader's heartbeats, and not by an open connection.
     fn silence(&self) -> Duration {
         let heartbeat = self.raft.get().and_then(|raft| raft.leader_committed()).map(|(at, _)| at);
-        let heard = self.heard.lock().max(heartbeat).filter(|_| self.in_touch());
-        heard.map_or(Duration::MAX, |at| at.elapsed().saturating_sub(self.heartbeat))
+        let last_majority = self.last_majority.lock().max(heartbeat);
+        match last_majority {
+            Some(at) if self.in_touch() => at.elapsed().saturating_sub(self.heartbeat),
+            _ => Duration::MAX,
+        }
     }
 
     fn sync_latency(&self) -> Duration {
@@ -237,12 +252,13 @@ impl Group for NodeGroup {
                 self.resize_for(raft, commit).await?;
             }
             let is_own_tree =
-                command.id().node == self.me && command.databases().any(DatabaseName::is_tree);
+                command.id().node == self.own_id && command.databases().any(DatabaseName::is_tree);
+            // A pause holds back only commands that change data: transactions, and batches of file changes.
             if !command.commits().is_empty() || command.batch().is_some() {
                 self.pause.pass(is_own_tree).await;
             }
-            // Only the applied log shows what became of it. An earlier verdict could turn out false (Rule 6).
-            Ok(raft.submit(self.me, term, command).await?)
+            // The outcome is not returned, because only the applied log shows it. An earlier answer could turn out false.
+            Ok(raft.submit(self.own_id, term, command).await?)
         })
     }
 

@@ -1,7 +1,9 @@
-//! The history of the cluster, in a small file of the data directory: who led when and why, and all other incidents.
+//! Keeps the history of the cluster for operators: who led when and why, and other *incidents*, such as a lost quorum.
 //!
-//! The file has a line of JSON for each change of the leader and for each other incident. It is always replaced as a
-//! whole. A line that cannot be read is skipped: the history is for people, and the other nodes have it too.
+//! The history is not in the Raft log. Each node records what it sees, and merges what the other nodes report. It is stored in
+//! a small file of the data directory, with a line of JSON for each change of the leader and for each other incident. The file
+//! is always replaced as a whole. A line that cannot be read is skipped, because the history is only for people, and the other
+//! nodes have it too.
 
 use std::fs;
 use std::io;
@@ -18,19 +20,21 @@ use litefs_py_base::history::{Cause, LeaderChange};
 use litefs_py_events::incidents::List;
 use litefs_py_events::incidents::planned::Work;
 
-/// How many changes of the leader are kept: some 100 KB.
+/// How many changes of the leader are kept, which makes about 100 KB.
 const CHANGES_MAX: usize = 500;
 
 /// How much earlier than the election a node may have noticed that the quorum is back.
 const ELECTION_MS_MAX: i64 = 2000;
 
+/// The history in memory. Changes reach the file only with [`Self::save`].
 pub struct History {
     path: PathBuf,
-    /// Sorted by term, oldest first.
+    /// The changes of the leader, sorted by term, oldest first.
     changes: Mutex<Vec<LeaderChange>>,
+    /// All other incidents.
     incidents: Mutex<List>,
     news: watch::Sender<()>,
-    /// Held while the file is written.
+    /// A lock that is held while the file is written.
     saving: tokio::sync::Mutex<()>,
 }
 
@@ -55,8 +59,9 @@ impl History {
         history
     }
 
-    /// The changes of the leader, oldest first. A leader that has lost its quorum goes on calling itself the leader, so
-    /// the time without one is that of the incident.
+    /// The changes of the leader, oldest first. A leader that has lost its quorum goes on calling itself the leader, which makes
+    /// the recorded time without a leader too short. So for the election that ends such an outage, this counts that time from
+    /// the beginning of the outage's incident.
     pub fn changes(&self) -> Vec<LeaderChange> {
         let mut changes = self.changes.lock().clone();
         let list = self.incidents.lock();
@@ -114,7 +119,7 @@ impl History {
         result
     }
 
-    /// Marks the problems of a status that follow from planned or ordinary work.
+    /// Marks those problems of a status that follow from planned or ordinary work, such as a requested handover.
     pub fn explain(&self, status: &Status, problems: Vec<SafetyProblem>) -> Vec<SafetyProblem> {
         let last_change = self.last_change();
         let list = &*self.incidents.lock();
@@ -123,12 +128,12 @@ impl History {
         problems.into_iter().map(|problem| work.explain(problem)).collect()
     }
 
-    /// Is notified whenever anything has changed.
+    /// Notifies whenever the history has changed.
     pub fn news(&self) -> watch::Receiver<()> {
         self.news.subscribe()
     }
 
-    /// Replaces the file.
+    /// Replaces the file. A failure is only logged.
     pub async fn save(&self) {
         let _alone = self.saving.lock().await;
         let written = async {
@@ -149,7 +154,8 @@ impl History {
     }
 }
 
-/// The leader's own report is preferred. Of two other reports, every node picks the same one.
+/// Compares two reports of the same term. The leader's own is preferred. Of two others, every node picks the same one, by the
+/// name of the node that has reported it.
 fn is_better(change: &LeaderChange, than: &LeaderChange) -> bool {
     let rank = |change: &LeaderChange| (!change.is_first_hand(), change.told_by.clone());
     rank(change) < rank(than)

@@ -6,20 +6,21 @@ use std::time::Instant;
 /// When this many reports of the leader are stored, every second one is dropped.
 const REPORTS_MAX: usize = 4096;
 
+/// Measures how far a node lags, as the last moment at which the leader had committed no more than the node has applied by now.
 #[derive(Debug, Default)]
 pub struct LagMeter {
-    /// What is not applied yet, and when the leader last reported it.
+    /// The leader's commit indexes that this node has not applied yet, each with the time when the leader last reported it.
     reports: VecDeque<(Instant, u64)>,
     up_to_date: Option<Instant>,
 }
 
 impl LagMeter {
-    /// As of when this node was last up to date. It never moves backwards.
+    /// The moment as of which this node is up to date, or `None` if it never was. It never moves backwards.
     pub fn up_to_date(&self) -> Option<Instant> {
         self.up_to_date
     }
 
-    /// On a follower. `committed` is the leader's last report: its time, and the committed index.
+    /// On a follower: notes the leader's last report, which is a time and a commit index, and this node's applied index.
     pub fn note_report(&mut self, committed: (Instant, u64), applied: Option<u64>) {
         // While the leader commits nothing, only the time of its last report moves on.
         self.reports.pop_back_if(|last| last.1 == committed.1);
@@ -27,18 +28,19 @@ impl LagMeter {
             self.reports = self.reports.iter().step_by(2).copied().collect();
         }
         self.reports.push_back(committed);
+        let is_applied = |index| applied.is_some_and(|applied| applied >= index);
         let reached =
-            std::iter::from_fn(|| self.reports.pop_front_if(|report| applied >= Some(report.1)));
+            std::iter::from_fn(|| self.reports.pop_front_if(|report| is_applied(report.1)));
         // The last report of a deposed leader is from before its own term.
         self.up_to_date = self.up_to_date.max(reached.last().map(|(at, _)| at));
     }
 
-    /// On a leader, which is up to date while a quorum answers it.
+    /// On a leader: notes that a quorum answers it, which means that it is up to date.
     pub fn note_quorum(&mut self, now: Instant) {
         self.up_to_date = Some(now);
     }
 
-    /// The node no longer follows the leader that has made the reports.
+    /// Drops the reports, because the node has stopped following the leader that has made them.
     pub fn forget_reports(&mut self) {
         self.reports.clear();
     }

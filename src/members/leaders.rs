@@ -1,5 +1,5 @@
-//! Follows who leads, and finds out why the leader changed: for the log, for `/history`, and for other nodes that
-//! ask.
+//! Follows who leads the Raft group, and finds out why the leader changed: for the node's log, for the [`History`] that operators
+//! see, and for other nodes that ask. It also starts planned handovers, so that it can announce their cause.
 //!
 //! The new leader knows the cause best, because it saw the old leader disappear or was told of the handover. The other
 //! nodes ask it, and use their own observations until it answers.
@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::Instant;
 
-use super::endpoints::{HandOverCall, Handover, HistoryCall, Report};
+use super::endpoints::{HandOverCall, Handover, HistoryCall, LeaderReport};
 use super::history::History;
 use super::roster::Roster;
 use litefs_py_base::NodeId;
@@ -35,39 +35,56 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long an announced handover may take. An older announcement explains no change of the leader.
 const HANDOVER_VALID: Duration = Duration::from_secs(30);
 
+/// Watches the leadership and the connections to the other nodes, and records each change of the leader with its cause.
+// RENAME Leaders -> LeaderTracker
 pub struct Leaders {
-    me: NodeId,
+    own_id: NodeId,
     roster: Arc<Roster>,
     /// How long a leader is silent before another node asks for votes.
     election_timeout: Duration,
-    /// The node started with an empty log.
+    /// Whether the node started with an empty log.
     new_log: bool,
-    /// The term that the node knew when it started. Its leader may be gone for a long time.
+    /// The term that the node knew when it started. The leader of that term may have been gone for a long time.
     term_at_start: u64,
-    /// A term whose leader has confirmed that it leads.
+    /// The last term whose leader has told this process that it leads.
     confirmed_term: AtomicU64,
     raft: Arc<RaftNode>,
     mesh: Mesh,
     pub history: Arc<History>,
-    /// The last announced handover: which node announced it, and when.
-    handover: Mutex<Option<(NodeId, Handover, Instant)>>,
+    /// The last handover that a leader has announced.
+    handover: Mutex<Option<Announcement>>,
+    /// The number of leaders that this process has seen.
     changes: AtomicU64,
     tasks: Tasks,
 }
 
-/// What this node has seen of the present leader.
+/// A leader's announcement that it hands over, and when that was made or has arrived.
+struct Announcement {
+    from: NodeId,
+    handover: Handover,
+    at: Instant,
+}
+
+/// A lost connection to another node.
+#[derive(Clone, Copy)]
+struct Disconnection {
+    since: Instant,
+    /// Whether the node's process is known to be dead, because its machine refuses connections.
+    is_dead: bool,
+}
+
+/// What this node has seen of the present leader and of the connections.
 #[derive(Default)]
 struct Observed {
     /// The leader and its term.
     leader: Option<(NodeId, u64)>,
-    /// Nodes that are disconnected: since when, and whether the process is known to be dead.
-    disconnected: HashMap<NodeId, (Instant, bool)>,
+    disconnected: HashMap<NodeId, Disconnection>,
     no_leader_since: Option<Instant>,
 }
 
 impl Leaders {
     pub fn new(
-        me: NodeId,
+        own_id: NodeId,
         roster: Arc<Roster>,
         election_timeout: Duration,
         history: History,
@@ -79,7 +96,7 @@ impl Leaders {
         let status = raft.status();
         let new_log = status.last_log.is_none_or(|index| index <= 1);
         Arc::new(Self {
-            me,
+            own_id,
             roster,
             election_timeout,
             new_log,
@@ -103,8 +120,8 @@ impl Leaders {
         self.roster.now().name_of(id)
     }
 
-    /// On the leader: hands leadership over, to the given node or to the one whose log is furthest. The others are
-    /// told why beforehand; it does not matter if that does not arrive.
+    /// On the leader: hands the leadership over to the given node, or to the voter whose log is furthest, and returns the new
+    /// leader. The others are told the cause and who has `asked` beforehand, and it does not matter if that does not arrive.
     ///
     /// # Errors
     /// The handover failed, and this node still leads.
@@ -121,8 +138,8 @@ impl Leaders {
         };
         let to = to.or_else(furthest).ok_or(RaftError::NoLeader)?;
         let handover = Handover { term: status.term, cause, asked };
-        *self.handover.lock() = Some((self.me, handover.clone(), Instant::now()));
-        for other in status.voters.into_iter().filter(|id| *id != self.me && *id != to) {
+        self.handover_announced(self.own_id, handover.clone());
+        for other in status.voters.into_iter().filter(|id| *id != self.own_id && *id != to) {
             let mesh = self.mesh.clone();
             let handover = handover.clone();
             self.tasks.spawn(async move {
@@ -135,28 +152,29 @@ impl Leaders {
         self.raft.transfer_leadership(to).await?;
         // The leadership follows Raft's metrics a moment later, and may still name this node.
         let mut leadership = self.raft.leadership();
-        let followed = leadership.wait_for(|now| to == self.me || now.leader != Some(self.me));
+        let followed =
+            leadership.wait_for(|now| to == self.own_id || now.leader != Some(self.own_id));
         let _ = tokio::time::timeout(CALL_TIMEOUT, followed).await;
         Ok(leadership.borrow().leader.unwrap_or(to))
     }
 
-    /// Another node, which leads, announces that it hands over.
+    /// Notes that the leader `from` is about to hand over.
     pub(super) fn handover_announced(&self, from: NodeId, handover: Handover) {
-        *self.handover.lock() = Some((from, handover, Instant::now()));
+        *self.handover.lock() = Some(Announcement { from, handover, at: Instant::now() });
     }
 
     /// The answer to another node that asks who led, and when.
-    pub(super) fn report(&self) -> Report {
+    pub(super) fn report(&self) -> LeaderReport {
         let leadership = *self.raft.leadership().borrow();
         let leading = leadership.me_leading.then_some(leadership.term);
-        Report { leading, changes: self.history.changes() }
+        LeaderReport { leading, changes: self.history.changes() }
     }
 
-    /// Runs until the node stops.
+    /// Watches for changes of the leader and of the connections, until the node stops.
     pub async fn follow(self: Arc<Self>) {
         let mut leadership = self.raft.leadership();
         let mut events = self.mesh.peer_events();
-        for node in self.roster.others(self.me) {
+        for node in self.roster.others(self.own_id) {
             if self.mesh.peer_state(node) == Some(PeerEventKind::Up) {
                 self.tasks.spawn(Arc::clone(&self).catch_up(node));
             }
@@ -164,7 +182,7 @@ impl Leaders {
         let mut observed =
             Observed { no_leader_since: Some(Instant::now()), ..Observed::default() };
         loop {
-            // A lost connection comes before the election that it led to.
+            // A lost connection has to be noted before the election that it led to.
             while let Ok(event) = events.try_recv() {
                 self.connection_changed(event.node, event.kind, &mut observed);
             }
@@ -189,6 +207,7 @@ impl Leaders {
         }
     }
 
+    /// Logs and remembers a change of the connection to another node.
     fn connection_changed(
         self: &Arc<Self>,
         node: NodeId,
@@ -201,32 +220,35 @@ impl Leaders {
         match kind {
             PeerEventKind::Up => {
                 self.tasks.spawn(Arc::clone(self).catch_up(node));
-                if let Some((since, _)) = observed.disconnected.remove(&node) {
+                if let Some(Disconnection { since, .. }) = observed.disconnected.remove(&node) {
                     let seconds = since.elapsed().as_secs_f64();
                     tracing::info!("connected to {name} again, after {seconds:.1} s");
                 }
             }
             PeerEventKind::Broken => {
                 tracing::info!("the connection to {name} broke");
-                observed.disconnected.entry(node).or_insert_with(|| (Instant::now(), false));
+                let broken = || Disconnection { since: Instant::now(), is_dead: false };
+                observed.disconnected.entry(node).or_insert_with(broken);
             }
             // A node that was not started yet refuses connections, too: that is not worth a message.
             PeerEventKind::Refused => {
-                if let Some((_, is_dead)) = observed.disconnected.get_mut(&node) {
+                if let Some(Disconnection { is_dead, .. }) = observed.disconnected.get_mut(&node) {
                     tracing::warn!("{name} is lost: its process has ended");
                     *is_dead = true;
                 } else if led {
-                    observed.disconnected.insert(node, (Instant::now(), true));
+                    let died = Disconnection { since: Instant::now(), is_dead: true };
+                    observed.disconnected.insert(node, died);
                 }
             }
         }
     }
 
+    /// Records and logs a new leader. `observed` still describes the time before it.
     async fn leader_changed(self: &Arc<Self>, leader: NodeId, term: u64, observed: &Observed) {
         self.changes.fetch_add(1, Ordering::Relaxed);
         let known = self.history.last_change().filter(|last| last.term >= term);
         match known {
-            // It has led since before this process started, or another node has already reported it.
+            // The leader's own report is in the history: it led before this process started, or the report came first.
             Some(known) if known.is_first_hand() => {
                 if observed.leader.is_none() {
                     tracing::info!(term, "{} leads", self.name(leader));
@@ -235,7 +257,7 @@ impl Leaders {
                 }
                 return;
             }
-            Some(known) if leader != self.me => {
+            Some(known) if leader != self.own_id => {
                 self.tasks.spawn(Arc::clone(self).ask_why(leader, term, known));
                 return;
             }
@@ -245,31 +267,32 @@ impl Leaders {
         if self.history.merge_changes([change.clone()]) {
             self.history.save().await;
         }
-        if leader == self.me {
+        if leader == self.own_id {
             log(&change);
         } else {
             self.tasks.spawn(Arc::clone(self).ask_why(leader, term, change));
         }
     }
 
-    /// Why the leader changed, as far as this node can see.
+    /// Works out why the leader changed and how long there was none, from what this node has observed.
     fn explain(&self, leader: NodeId, term: u64, observed: &Observed) -> LeaderChange {
-        let handover = self.handover.lock().take().filter(|(from, handover, at)| {
+        let handover = self.handover.lock().take().filter(|Announcement { from, handover, at }| {
             observed.leader == Some((*from, handover.term)) && at.elapsed() < HANDOVER_VALID
         });
+        // A leader that this process knows only from its stored vote does not count as the predecessor.
         let is_confirmed = |term: u64| {
             term > self.term_at_start || term == self.confirmed_term.load(Ordering::Relaxed)
         };
         let predecessor = observed.leader.filter(|(_, term)| is_confirmed(*term));
         let gone = predecessor.and_then(|(id, _)| observed.disconnected.get(&id).copied());
-        let asked = handover.as_ref().and_then(|(_, handover, _)| handover.asked.clone());
+        let asked = handover.as_ref().and_then(|announced| announced.handover.asked.clone());
         let cause = match (handover, predecessor, gone) {
-            (Some((_, handover, _)), ..) => handover.cause,
+            (Some(announced), ..) => announced.handover.cause,
             // A leader that did not hand over is replaced only once it has lost its majority.
-            (None, Some((before, _)), _) if before == self.me => Cause::NoQuorum,
-            (None, Some(_), Some((_, true))) => Cause::Died,
+            (None, Some((before, _)), _) if before == self.own_id => Cause::NoQuorum,
+            (None, Some(_), Some(Disconnection { is_dead: true, .. })) => Cause::Died,
             (None, Some(_), _) => Cause::Silent,
-            (None, None, _) if leader != self.me => Cause::Unseen,
+            (None, None, _) if leader != self.own_id => Cause::Unseen,
             (None, None, _) if self.new_log && self.history.last_change().is_none() => Cause::First,
             (None, None, _) => Cause::NoQuorum,
         };
@@ -278,14 +301,14 @@ impl Leaders {
         // The others notice a silent leader only after an election timeout.
         let silence = if cause == Cause::Silent { self.election_timeout } else { Duration::ZERO };
         let since = match (gone, observed.no_leader_since) {
-            (Some((at, _)), _) => Some(at.elapsed()),
+            (Some(gone), _) => Some(gone.since.elapsed()),
             (None, Some(at)) => Some(at.elapsed() + silence),
             (None, None) if cause == Cause::Silent => Some(silence),
             (None, None) => None,
         };
         // A process that has seen no leader does not know how long there had been none before its start.
-        let since = since
-            .filter(|_| predecessor.is_some() && !matches!(cause, Cause::First | Cause::Unseen));
+        let is_measured = predecessor.is_some() && !matches!(cause, Cause::First | Cause::Unseen);
+        let since = if is_measured { since } else { None };
         LeaderChange {
             term,
             leader: self.name(leader),
@@ -295,7 +318,7 @@ impl Leaders {
             asked,
             without_leader_ms: since
                 .map(|since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX)),
-            told_by: self.name(self.me),
+            told_by: self.name(self.own_id),
         }
     }
 
@@ -322,10 +345,11 @@ impl Leaders {
         self.fetch_history(node).await;
     }
 
-    /// The changes that another node knows of; none, if it does not answer.
+    /// Fetches the changes that another node knows of, merges them into the history, and returns them. There are none if the
+    /// node does not answer.
     async fn fetch_history(&self, node: NodeId) -> Vec<LeaderChange> {
         let report = HistoryCall::call(&self.mesh, node, &(), CALL_TIMEOUT).await;
-        let Report { leading, changes } = report.unwrap_or_default();
+        let LeaderReport { leading, changes } = report.unwrap_or_default();
         if let Some(term) = leading {
             self.confirmed_term.store(term, Ordering::Relaxed);
         }

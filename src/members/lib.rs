@@ -1,11 +1,13 @@
 //! The members of the cluster: who belongs to it, who leads it, and how both change.
 //!
-//! [`Roster`] is this node's list of the members, and [`Leaders`] notes in the [`History`] who leads. [`NodeGroup`] presents both to the
-//! write path. [`Peers`] is how the rest of the node reaches the members. [`Membership`] changes them: it carries out
-//! operators' requests, admits new nodes and renews certificates. Background work runs as [`Tasks`].
+//! - [`Roster`] is this node's list of the members. [`make_mesh`] connects to them over TLS, with the [`Certificates`].
+//! - [`Peers`] is how the rest of the node reaches the members, and proposes changes of the replicated state.
+//! - [`NodeGroup`] presents the members, the leader and Raft to the code that commits transactions.
+//! - [`LeaderTracker`] notes in the [`History`] who leads, and why the leader has changed.
+//! - [`MembershipManager`] changes the members. It carries out operators' requests, admits new nodes and renews certificates.
 //!
-//! Promises: a cluster is founded only once, and a node that is a stale copy stops (one-history). The leader refuses a
-//! change that would cost the cluster its quorum. A change that has to wait holds up no other.
+//! A cluster is founded only once, and a node that is a stale copy stops, so there is only one history of the data. The leader
+//! refuses a change that would cost the cluster its quorum. A change that has to wait holds up no other.
 #![forbid(unsafe_code)]
 
 mod address;

@@ -1,8 +1,13 @@
-//! The state that this node needs to change the members, and the steps that all changes have in common.
+//! Defines the [`MembershipManager`], which changes the members of the cluster, and the steps that all changes have in common.
+//! The other files of this crate add its methods for each kind of change.
 //!
-//! The leader makes every change. It first writes the intended members into the registry, with a log entry. Then it
-//! adjusts Raft's membership, step by step ([`Membership::reconcile`]). After a failover, the next leader
-//! continues the change.
+//! There are three lists of members:
+//! - The *registry* in the replicated state says who should be one. It also has the join tokens and the cluster's CA.
+//! - Raft's membership says who is one.
+//! - The *roster* is this node's own copy of that, by which the *mesh* keeps TLS connections to the other nodes.
+//!
+//! The leader makes every change. It first writes the intended members into the registry, with a log entry. Then it adjusts
+//! Raft's membership step by step ([`MembershipManager::reconcile`]). After a failover, the next leader continues the change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -11,7 +16,7 @@ use std::time::Duration;
 use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 
-use super::certificates::{Certificates, Shown};
+use super::certificates::{CertificateReport, Certificates};
 use super::endpoints::IdentityCall;
 use super::leaders::Leaders;
 use super::other_engine::OtherEngine;
@@ -31,7 +36,7 @@ use litefs_py_raft::{ProposeError, RaftError, RaftNode};
 /// How long another node, or this node's own log, may take to answer.
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The files, once the node serves them.
+/// The service for the ordinary files of the mount. It is set some time after the start, once the node serves them.
 pub type LateFiles = Arc<OnceLock<Arc<Files>>>;
 
 /// Changes who belongs to the cluster. It carries out operators' requests, admits new nodes, renews certificates and hands the
@@ -50,12 +55,13 @@ pub type LateFiles = Arc<OnceLock<Arc<Files>>>;
 /// - Only the leader changes the members, and it makes one change at a time, with `busy` held.
 /// - The registry in the log says who should be a member, and Raft's membership follows it. So a change that a failover
 ///   interrupts is continued by the next leader.
-/// - A change of the voters begins only if a quorum of the new voters is reachable. That quorum needs every block first, or
-///   the cluster could outlive its large files (Rule 66).
+/// - A change of the voters begins only if a quorum of the new voters is reachable. That quorum first needs every *block* of the
+///   large files, which are replicated outside the log, or the cluster could outlive those files.
 /// - A leader hands over before it loses its own vote.
 /// - A member's number is never used again.
+// RENAME Membership -> MembershipManager
 pub struct Membership {
-    pub(super) me: NodeId,
+    pub(super) own_id: NodeId,
     /// The configuration that this node was started with.
     pub(super) config: Config,
     pub(super) peers: Peers,
@@ -67,21 +73,23 @@ pub struct Membership {
     pub(super) databases: Arc<AllDatabases>,
     pub(super) blocks: Arc<Blocks>,
     pub(super) files: LateFiles,
-    /// Held while the members are changed on this leader: one change at a time.
+    /// The lock that the leader holds while it changes the members, so that it makes one change at a time.
     pub(super) busy: Mutex<()>,
     /// For each member whose change waits, the reason that the leader found last.
     pub(super) wait_reasons: parking_lot::Mutex<BTreeMap<NodeId, String>>,
-    /// Set to the reason when this node is removed from the cluster.
+    /// The reason why this node has to stop, once it is removed from the cluster or found to be a stale copy.
     pub(super) removed: watch::Sender<Option<String>>,
-    /// Set when the cluster turns out to have another engine.
+    /// The error with which this node has to stop, if the cluster turns out to have another replication engine.
     pub(super) other_engine: watch::Sender<Option<OtherEngine>>,
 }
 
+/// Makes the refusal for a failure that may pass, so that the request can be repeated.
 #[allow(clippy::needless_pass_by_value)] // for `map_err`
 pub fn unavailable(why: impl ToString) -> MemberRefusal {
     MemberRefusal::Unavailable(why.to_string())
 }
 
+/// Loads the CA that signs the cluster's certificates at present.
 pub fn ca_of(authority: &Authority) -> Result<Ca, MemberRefusal> {
     let root = &authority.signs;
     let place = "the cluster's CA";
@@ -99,7 +107,7 @@ impl Membership {
         blocks: Arc<Blocks>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            me: peers.me(),
+            own_id: peers.me(),
             config,
             peers: peers.clone(),
             mesh: peers.mesh,
@@ -122,18 +130,20 @@ impl Membership {
         Arc::clone(&self.files)
     }
 
-    /// Gets the reason when this node is removed from the cluster.
+    /// Watches for the reason why this node has to stop, which is `None` while it is a member.
     pub fn removal(&self) -> watch::Receiver<Option<String>> {
         self.removed.subscribe()
     }
 
+    /// Tells the node to stop, because another member says that it was removed.
     pub(super) fn note_removal_by(&self, member: NodeId) {
         let by = self.roster.now().name_of(member);
         let why = format!("{by} says that this node was removed from the cluster");
         self.removed.send_replace(Some(why));
     }
 
-    /// Whether a majority of the voters is connected to this node, or it casts the witness's vote.
+    /// Whether a majority of the voters is connected to this node. One of two nodes is a majority by itself while it has
+    /// borrowed the vote of the witness, their third voter.
     pub fn reaches_majority(&self) -> bool {
         let voters = self.raft.membership().borrow().voters.clone();
         self.raft.works_alone() || self.mesh.reaches_majority(&voters)
@@ -150,7 +160,7 @@ impl Membership {
         leader.ok_or_else(|| MemberRefusal::NoLeader("no leader is known; try again".to_owned()))
     }
 
-    /// A node that was just elected leads only once it has applied the first entry of its term.
+    /// Waits briefly if this node was just elected, until it has applied the first entry of its term and [`Self::leads`].
     pub async fn until_leading(&self) {
         let mut leadership = self.raft.leadership();
         let settled = leadership.wait_for(|now| !now.me_leading || now.first_entry_applied);
@@ -158,7 +168,7 @@ impl Membership {
         let _ = timeout(ANSWER_TIMEOUT, settled).await;
     }
 
-    /// The members as the log lists them now. The roster follows the log a moment later, and an operator who makes
+    /// Returns the roster once it has caught up with Raft's membership, which it follows a moment later. An operator who makes
     /// two changes in a row must not meet the old list.
     pub(super) async fn current_members(&self) -> Arc<Known> {
         let mut list = self.roster.changes();
@@ -192,10 +202,13 @@ impl Membership {
         })
     }
 
-    /// Asks a node which certificate it shows, and which CAs it trusts.
-    pub(super) async fn ask_certificates(&self, node: NodeId) -> Result<Shown, CallError> {
-        if node == self.me {
-            return Ok(self.certificates.shown());
+    /// Asks a node which CA has signed its certificate, and which CAs it trusts.
+    pub(super) async fn ask_certificates(
+        &self,
+        node: NodeId,
+    ) -> Result<CertificateReport, CallError> {
+        if node == self.own_id {
+            return Ok(self.certificates.report());
         }
         IdentityCall::call(&self.mesh, node, &(), ANSWER_TIMEOUT).await
     }
@@ -224,15 +237,16 @@ impl Membership {
         Ok(authority)
     }
 
-    /// Hands the leadership over to the furthest of these voters, because this node is being removed or demoted.
+    /// Hands the leadership over to the one of these voters whose log is furthest, because this node is being removed or demoted.
     pub(super) async fn hand_over(&self, voters: &BTreeSet<NodeId>) -> Result<NodeId, RaftError> {
         let peers = self.raft.status().peers.into_iter();
-        let peers =
-            peers.filter(|(id, _)| *id != self.me && voters.contains(id) && self.mesh.is_up(*id));
+        let peers = peers
+            .filter(|(id, _)| *id != self.own_id && voters.contains(id) && self.mesh.is_up(*id));
         let (to, _) = peers
             .max_by_key(|(_, peer)| peer.matched)
             .ok_or_else(|| RaftError::Membership("no voter that could lead is reachable".into()))?;
-        let asked = format!("a change of the members, on {}", self.roster.now().name_of(self.me));
+        let asked =
+            format!("a change of the members, on {}", self.roster.now().name_of(self.own_id));
         self.leaders.hand_over(Some(to), Cause::Switchover, Some(asked)).await
     }
 }

@@ -1,4 +1,4 @@
-//! The mesh of connections to the members on the roster.
+//! Sets up the *mesh*, which is the set of mutual TLS connections between the nodes.
 
 use super::certificates::Certificates;
 use super::roster::Roster;
@@ -6,6 +6,7 @@ use litefs_py_base::NodeId;
 use litefs_py_config::Config;
 use litefs_py_mesh::{Mesh, MeshConfig, MeshError, Peer};
 
+/// Creates this node's mesh for the members on its roster. The addresses in the configuration are tried as first contacts.
 pub fn make_mesh(
     config: &Config,
     roster: &Roster,

@@ -2,7 +2,7 @@
 
 use litefs_py_config::EngineKind;
 
-/// This node's engine is not that of its cluster.
+/// The error with which a node stops if its engine is not that of its cluster.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error(
     "this node belongs to a cluster with the engine {cluster}, and its configuration says engine: {own}; its data are \

@@ -1,4 +1,4 @@
-//! Watches whether the other nodes' processes are alive.
+//! Watches whether the other nodes' processes are alive, and tells Raft and the [`Arbiter`], which hands out the write locks.
 //!
 //! A refused connection shows that a process is dead. Its write locks are freed unless its next daemon starts at once.
 //! If it was the leader, nobody has to wait for its lease. A node that is only silent loses its locks after a timeout.
@@ -18,7 +18,7 @@ use litefs_py_raft::RaftNode;
 /// How often the node looks for peers that have been silent for too long.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Runs until the node stops.
+/// Passes the changes of the connections on, until the node stops.
 pub async fn watch_peers(mesh: Mesh, raft: Arc<RaftNode>, arbiter: Arc<Arbiter>) {
     let mut events = mesh.peer_events();
     let mut silent_since: HashMap<NodeId, Instant> = HashMap::new();

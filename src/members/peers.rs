@@ -1,4 +1,8 @@
-//! The members as this node reaches them: who they are, which of them are connected, and calls to them.
+//! The cluster as the other parts of the node use it, through one handle, [`Peers`].
+//!
+//! It says who the members are and which of them are connected, and makes calls to them over the *mesh*, the set of TLS
+//! connections between the nodes. From any node, it puts a [`Change`] of the cluster's metadata into the Raft log. It also
+//! checks the *cluster version*, which is raised once all members run a new release, and which new features have to wait for.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +20,7 @@ use litefs_py_mesh::{
 };
 use litefs_py_raft::RaftNode;
 
+/// A handle of the other members and of the Raft log. It is cheap to clone.
 #[derive(Clone)]
 pub struct Peers {
     pub(super) mesh: Mesh,
@@ -34,6 +39,8 @@ impl Peers {
         Self { mesh, roster, raft, group }
     }
 
+    /// The id of this node.
+    // RENAME me -> own_id
     pub fn me(&self) -> NodeId {
         self.mesh.me().id
     }
@@ -55,12 +62,12 @@ impl Peers {
         self.roster.other_voters(node)
     }
 
-    /// Whether the cluster has a witness with a vote, which [`Known::voters`] does not list.
+    /// Whether the cluster has a voting witness, the third voter of two nodes, which [`MemberList::voters`] does not list.
     pub fn witness_votes(&self) -> bool {
         self.raft.membership().borrow().witness.is_some()
     }
 
-    /// Whose answers this node needs for what a quorum keeps outside the log.
+    /// The nodes that must confirm data which is replicated outside the log, such as the blocks of large files.
     pub fn quorum(&self) -> QuorumSet {
         self.group.write_quorum_set()
     }
@@ -75,11 +82,13 @@ impl Peers {
         self.mesh.peer_events()
     }
 
+    /// Opens a stream to another node. `purpose` selects the handler there.
     pub async fn connect(&self, node: NodeId, purpose: Purpose) -> Result<Connection, MeshError> {
         self.mesh.connect(node, purpose).await
     }
 }
 
+/// Lets the typed calls of the `mesh` crate go through [`Peers`].
 impl Transport for Peers {
     type Error = CallError;
 

@@ -39,7 +39,7 @@ impl From<ChangeFailure> for ApplicationError {
     }
 }
 
-/// On the leader. Returns an index at which the change is applied.
+/// On the leader: proposes a change, and returns an index at which it is applied.
 pub(super) async fn propose_here(raft: &RaftNode, change: Change) -> Result<u64, ChangeFailure> {
     // A new leader may not have applied the entry that raised the version.
     let mut leadership = raft.leadership();
@@ -54,7 +54,7 @@ pub(super) async fn propose_here(raft: &RaftNode, change: Change) -> Result<u64,
 }
 
 impl Peers {
-    /// Has the leader put a change into the log, at most once. Returns when this node has applied it, with an index at which
+    /// Asks the leader to put a change into the log, at most once. Returns when this node has applied it, with an index at which
     /// it is applied. `feature` names the change in the message about an unfinished upgrade.
     pub async fn propose(
         &self,
@@ -77,6 +77,7 @@ impl Peers {
         Ok(index)
     }
 
+    /// Makes one attempt with the present leader. Only after `NoLeader` is it safe to try again.
     async fn propose_once(&self, change: &Change, timeout: Duration) -> Result<u64, ChangeFailure> {
         let leader = self.raft.leadership().borrow().leader;
         let leader = leader.filter(|leader| self.is_up(*leader)).ok_or(ChangeFailure::NoLeader)?;

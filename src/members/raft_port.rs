@@ -1,4 +1,4 @@
-//! The calls that the write path makes to Raft. The node's group and the simulation's group both use them.
+//! The calls to Raft that the *write path*, the code that commits transactions, makes. The real node and the simulation share them.
 
 use std::io;
 use std::sync::{Arc, OnceLock};
@@ -8,8 +8,8 @@ use litefs_py_base::{DatabaseName, Incarnation, NodeId};
 use litefs_py_commit::peers::{GroupError, Leadership};
 use litefs_py_raft::{self as raft, IncomingDatabase, RaftNode, StagedFiles, StagedName};
 
-/// The write path starts before Raft, because Raft replays its log into it. Until Raft is connected, calls fail with
-/// [`GroupError::Starting`]. [`litefs_py_commit::peers::Group`] describes the calls.
+/// A handle of Raft that can be created before Raft runs. The write path starts first, because Raft replays its log into it.
+/// Until Raft is connected, calls fail with [`GroupError::Starting`]. [`litefs_py_commit::peers::Group`] describes the calls.
 pub struct RaftPort {
     raft: OnceLock<Arc<RaftNode>>,
     staged: Arc<dyn StagedFiles>,
@@ -20,7 +20,7 @@ impl RaftPort {
         Self { raft: OnceLock::new(), staged }
     }
 
-    /// Returns false if Raft was connected before.
+    /// Connects the running Raft node. Returns `false` if one was connected before.
     pub fn connect(&self, raft: &Arc<RaftNode>) -> bool {
         self.raft.set(Arc::clone(raft)).is_ok()
     }

@@ -1,4 +1,9 @@
-//! The leader takes the [`steps`] that are possible, and tells every node why the others wait.
+//! On the leader: brings Raft's membership into line with the *registry*, the list of intended members in the replicated state.
+//!
+//! [`MembershipManager::reconcile`] runs after each operator's request, and once a second. [`steps`] computes what could be done
+//! next, and this file checks what is safe and does it. A change of the voters waits until the new voters have caught up, a
+//! quorum of them is reachable, and that quorum has all *blocks* of the large files, which are replicated outside the log. The
+//! leader notes for each member why its change waits, and the other nodes fetch those reasons for `litefs-py status`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,14 +22,18 @@ use litefs_py_raft::{self as raft, FormerVoters, RaftError};
 /// How long one change of Raft's membership may take.
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// For each member whose change has to wait, the reason.
 type Reasons = BTreeMap<NodeId, String>;
 
-async fn in_time(step: impl Future<Output = Result<(), RaftError>>) -> Result<(), MemberRefusal> {
+/// Runs a change of Raft's membership, and fails after [`STEP_TIMEOUT`].
+async fn with_step_timeout(
+    step: impl Future<Output = Result<(), RaftError>>,
+) -> Result<(), MemberRefusal> {
     let done = timeout(STEP_TIMEOUT, step).await;
     done.unwrap_or(Err(RaftError::Timeout(STEP_TIMEOUT))).map_err(unavailable)
 }
 
-/// Gives the reason to those members of a change that have none yet.
+/// Notes `why` for each member that differs between the two sets of voters, unless it has a reason already.
 fn note(reasons: &mut Reasons, present: &Voters, next: &Voters, why: &str) {
     for id in present.symmetric_difference(next) {
         reasons.entry(*id).or_insert_with(|| why.to_owned());
@@ -39,12 +48,14 @@ impl Membership {
         Ok(())
     }
 
-    /// Brings Raft's membership to what the registry says, as far as that is possible now. The caller holds `busy`.
+    /// Brings Raft's membership to what the registry says, as far as that is possible at the moment. The caller holds `busy`,
+    /// the lock that allows one change at a time.
     pub(super) async fn reconcile(&self) -> Result<(), MemberRefusal> {
         while self.leads() {
             let present = self.raft.membership().borrow().clone();
             let mut reasons = Reasons::new();
             let step = steps::next(self.raft.state().registry().nodes(), &present);
+            // Steps that never wait come first, then the voters, and last the vote of a two-node cluster's witness.
             let changed = match step {
                 Some(step) => self.take(step).await.map(|()| true),
                 None => match self.change_voters(&present, &mut reasons).await {
@@ -65,23 +76,27 @@ impl Membership {
         Ok(())
     }
 
+    /// Carries out one step in Raft.
     async fn take(&self, step: Step) -> Result<(), MemberRefusal> {
         tracing::info!(?step, "changing the members");
         match step {
-            Step::AddLearner(id, member) => in_time(self.raft.add_learner(id, member)).await,
-            Step::Move(id, member) => in_time(self.raft.set_member(id, member)).await,
+            Step::AddLearner(id, member) => {
+                with_step_timeout(self.raft.add_learner(id, member)).await
+            }
+            Step::Move(id, member) => with_step_timeout(self.raft.set_member(id, member)).await,
             Step::Voters { voters, keep } => {
                 let former = if keep { FormerVoters::Learners } else { FormerVoters::Removed };
-                in_time(self.raft.set_voters(voters, former)).await
+                with_step_timeout(self.raft.set_voters(voters, former)).await
             }
             Step::RemoveLearner(id) => {
                 self.make_removal_final(id).await?;
-                in_time(self.raft.remove_learner(id)).await
+                with_step_timeout(self.raft.remove_learner(id)).await
             }
         }
     }
 
-    /// Makes the first change of the voters that is safe now. Returns whether there was one.
+    /// Makes the first change of the voters that is safe at the moment, and returns whether there was one. If that change takes
+    /// this node's vote away, it hands the leadership over instead, and the next leader makes the change.
     async fn change_voters(
         &self,
         present: &raft::Membership,
@@ -98,7 +113,7 @@ impl Membership {
                     break;
                 }
             };
-            let why = if !voters.contains(&self.me) {
+            let why = if !voters.contains(&self.own_id) {
                 match self.hand_over(&(&voters & &present.voters)).await {
                     Ok(_) => return Ok(false),
                     Err(error) => format!("another node has to lead first: {error}"),
@@ -106,6 +121,7 @@ impl Membership {
             } else if let Err(shortage) = self.prepare_voters(&voters).await {
                 self.explain(&shortage, &voters)
             } else {
+                // The former voters stay as learners, unless all of them are being removed.
                 let mut keep = voters.is_superset(&present.voters);
                 for id in &present.voters - &voters {
                     self.make_removal_final(id).await?;
@@ -119,7 +135,8 @@ impl Membership {
         Ok(false)
     }
 
-    /// The sets of voters to which the Raft log allows a change now.
+    /// Returns the sets of voters that could come next, the best first. In each, a majority is reachable, and the new voters
+    /// have caught up and run the cluster's replication engine. The members whose change is in none of them get a reason.
     async fn choices_with_quorum(
         &self,
         present: &raft::Membership,
@@ -147,7 +164,8 @@ impl Membership {
         choices
     }
 
-    /// If the node is leaving, the members refuse it from now on, and it sets its data aside when it hears of that.
+    /// Marks a leaving node as removed in the registry. The members refuse it from then on, and it sets its data aside when it
+    /// hears of that.
     async fn make_removal_final(&self, node: NodeId) -> Result<(), MemberRefusal> {
         let record = self.raft.state().registry().nodes().get(&node).cloned();
         let Some(record) = record.filter(|record| record.part == Part::Leaving) else {

@@ -17,12 +17,16 @@ use litefs_py_raft::RaftNode;
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl NodeGroup {
-    /// Proposes a change of the page size, if the transaction's page size differs from the database's.
+    /// On the leader: proposes a change of the page size, if a transaction's page size differs from its database's.
+    ///
+    /// The state machine accepts only transactions with the page size that it knows, so [`Change::Resize`] has to come first.
+    /// If the transaction then never arrives, the next one changes the size back in the same way.
     pub(super) async fn resize_for(
         &self,
         raft: &RaftNode,
         commit: &Commit,
     ) -> Result<(), GroupError> {
+        // This is `None` if the page size stays, and otherwise says whether the database is at the transaction's base.
         let is_due = |raft: &RaftNode| {
             let state = raft.state();
             let present = state.database(&commit.database)?;

@@ -1,4 +1,5 @@
-//! The list of members, as this node knows it: first from the configuration, then from the Raft log.
+//! The *roster*, which is this node's list of the cluster's members: first from the configuration, then from the Raft log. The
+//! node connects to the members on it, and refuses all other nodes.
 //!
 //! The log's list is kept in the data directory, so that a node that was away finds the others at its next start,
 //! whatever its configuration still says. Names and addresses in the log count; the configuration's addresses are
@@ -27,28 +28,33 @@ pub const MEMBERS_FILE: &str = "members";
 
 /// The members at one moment.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+// RENAME Known -> MemberList
 pub struct Known {
     pub members: BTreeMap<NodeId, Named>,
     pub voters: BTreeSet<NodeId>,
-    /// The entry of the log that the list is from. `None`: it is from the configuration.
+    /// The index of the log entry that the list is from, or `None` if it is wholly or partly from the configuration.
     pub index: Option<u64>,
     /// Former members, with the names that they had.
     #[serde(default)]
     pub removed: BTreeMap<NodeId, String>,
 }
 
+/// The name and address of one member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+// RENAME Named -> RosterEntry
 pub struct Named {
     pub name: String,
     pub address: String,
 }
 
 impl Known {
+    /// Finds a member by its name, ignoring case.
     pub fn by_name(&self, name: &str) -> Option<NodeId> {
         let same = |(_, member): &(_, &Named)| member.name.eq_ignore_ascii_case(name);
         self.members.iter().find(same).map(|(id, _)| *id)
     }
 
+    /// The name of a member, or its number if it is not on the list.
     pub fn name_of(&self, id: NodeId) -> String {
         self.members.get(&id).map_or_else(|| id.to_string(), |member| member.name.clone())
     }
@@ -74,6 +80,7 @@ impl Known {
     }
 }
 
+/// The present [`MemberList`] of this node, and the file in which it is stored.
 pub struct Roster {
     path: PathBuf,
     /// The members that the configuration lists.
@@ -82,8 +89,8 @@ pub struct Roster {
 }
 
 impl Roster {
-    /// Reads the list from `path`. `remembered` is the copy beside the certificate, for a node that has lost its
-    /// data directory.
+    /// Reads the list from `path`. If there is none, it uses `remembered`, which is the copy that is kept beside the certificate
+    /// for a node that has lost its data directory, and otherwise the configuration.
     pub fn open(config: &Config, path: PathBuf, remembered: Option<Known>) -> Self {
         let configured: BTreeMap<NodeId, Named> = config
             .members
@@ -108,6 +115,7 @@ impl Roster {
         self.configured.iter().map(|(id, member)| (*id, member.address.clone())).collect()
     }
 
+    /// The present list.
     pub fn now(&self) -> Arc<Known> {
         Arc::clone(&self.known.borrow())
     }
@@ -117,13 +125,14 @@ impl Roster {
         self.known.subscribe()
     }
 
-    pub fn others(&self, me: NodeId) -> Vec<NodeId> {
-        self.known.borrow().members.keys().copied().filter(|id| *id != me).collect()
+    /// All members except the given one.
+    pub fn others(&self, own_id: NodeId) -> Vec<NodeId> {
+        self.known.borrow().members.keys().copied().filter(|id| *id != own_id).collect()
     }
 
-    /// The others that vote.
-    pub fn other_voters(&self, me: NodeId) -> Vec<NodeId> {
-        self.known.borrow().voters.iter().copied().filter(|id| *id != me).collect()
+    /// All voters except the given one.
+    pub fn other_voters(&self, own_id: NodeId) -> Vec<NodeId> {
+        self.known.borrow().voters.iter().copied().filter(|id| *id != own_id).collect()
     }
 
     /// Adopts the log's list, and returns whether anything changed. `current` is true if this node has applied
@@ -149,6 +158,7 @@ impl Roster {
         };
         match before.index {
             Some(newer) if index < newer && !current => return false,
+            // The node knows only its configuration, and the log's list may be old. So it uses the union of both.
             None if !current => {
                 // A node that was removed and let in again has two numbers. Only one can be reached by the name.
                 known.members.retain(|id, member| {
@@ -169,8 +179,8 @@ impl Roster {
         true
     }
 
-    /// Adopts the committed list of another member if it is newer, and returns whether it was. Rule 117: this node
-    /// would otherwise refuse the members that have joined during its absence.
+    /// Adopts the committed list of another member if it is newer, and returns whether it was. This node would otherwise refuse
+    /// the members that have joined during its absence.
     pub fn adopt(&self, mut known: Known) -> bool {
         let before = self.now();
         if known.index <= before.index {
@@ -181,6 +191,7 @@ impl Roster {
         true
     }
 
+    /// Publishes a new list, and stores it if it is from the log.
     fn replace(&self, known: Known) {
         if known.index.is_some()
             && let Err(error) = self.keep(&known)

@@ -1,21 +1,26 @@
-//! Replaces the cluster's CA while the cluster runs ([`litefs_py_logic::cluster::Authority`]).
+//! On the leader: replaces the CA that signs the nodes' certificates, while the cluster runs (`litefs-py ca rotate`).
 //!
-//! First all members get the new CA, and trust it beside the old one. Then the new CA signs, and all members renew
-//! their certificates. Finally the old CA is removed. Each step begins only when every member is ready for it.
+//! The CA and the step of its rotation are in the replicated state ([`Authority`]), so a new leader continues the rotation.
+//! 1. *Spreading*: all members get the new CA, and trust it beside the old one.
+//! 2. *Renewing*: the new CA signs, and all members renew their certificates.
+//! 3. The old CA is removed.
+//!
+//! Each member does its part by itself when it sees the state. The leader asks them once a second, and begins the next step only
+//! when every member is ready for it.
 
 use std::time::{Duration, Instant};
 
-use super::certificates::Shown;
+use super::certificates::CertificateReport;
 use super::membership::{Membership, unavailable};
 use litefs_py_base::hex;
 use litefs_py_base::members::{CaStep, MemberRefusal, Told, WaitsFor};
 use litefs_py_logic::cluster::{Authority, Change, Root, Rotation};
 use litefs_py_mesh::{Ca, ca_sha256};
 
-/// The log names members that have not been ready for this long.
+/// A warning names the members that have not been ready for this long.
 const DELAY_REPORTED_AFTER: Duration = Duration::from_secs(10);
 
-/// Which members delay a rotation, so that the log names each set of them once.
+/// Remembers which members delay a rotation, so that a warning names each set of them only once.
 #[derive(Debug, Default)]
 pub struct RotationDelay {
     since: Option<Instant>,
@@ -23,7 +28,7 @@ pub struct RotationDelay {
 }
 
 impl RotationDelay {
-    /// Returns whether the log should name these members.
+    /// Notes the members for which the rotation waits at present, and returns whether a warning should name them.
     fn update(&mut self, waits_for: &[WaitsFor], now: Instant) -> bool {
         if waits_for.is_empty() {
             *self = Self::default();
@@ -41,6 +46,7 @@ impl RotationDelay {
 }
 
 impl Membership {
+    /// Creates the new CA, and begins the first step.
     pub(super) async fn start_rotation(&self) -> Result<Told, MemberRefusal> {
         let _one_change = self.busy.lock().await;
         let mut authority = self.authority().await?;
@@ -83,7 +89,7 @@ impl Membership {
         Ok(Told::Ca { sha256: hex(&sha256), step, waits_for })
     }
 
-    /// The members that are not ready for the next step.
+    /// Asks all members about their certificates, and returns those that are not ready for the next step, with the reasons.
     async fn not_ready(&self, authority: &Authority) -> Vec<WaitsFor> {
         let Some(rotation) = &authority.rotation else { return Vec::new() };
         let next = match rotation {
@@ -91,11 +97,11 @@ impl Membership {
             Rotation::Renewing { .. } => &authority.signs,
         };
         let Ok(hash) = ca_sha256(&next.certificate_pem) else { return Vec::new() };
-        let lacks = |shown: &Shown| match rotation {
-            Rotation::Spreading { .. } if !shown.trusted.contains(&hash) => {
+        let lacks = |report: &CertificateReport| match rotation {
+            Rotation::Spreading { .. } if !report.trusted.contains(&hash) => {
                 Some("it does not trust the new CA yet")
             }
-            Rotation::Renewing { .. } if shown.signed_by != Some(hash) => {
+            Rotation::Renewing { .. } if report.signed_by != Some(hash) => {
                 Some("it shows a certificate of the old CA")
             }
             _ => None,
@@ -103,7 +109,7 @@ impl Membership {
         let known = self.roster.now();
         let asked = known.members.iter().map(async |(id, member)| {
             let why = match self.ask_certificates(*id).await {
-                Ok(shown) => lacks(&shown)?.to_owned(),
+                Ok(report) => lacks(&report)?.to_owned(),
                 Err(error) => error.to_string(),
             };
             Some(WaitsFor { name: member.name.clone(), why })

@@ -1,8 +1,11 @@
 //! Stops a node whose machine is a copy: one that was cloned, or restored from an old backup.
 //!
-//! According to its files, such a node is a member. If it is the only one, it would form a quorum alone. The real
-//! members still connect to it. So a node that would decide alone first waits for such connections, and a leader stops
-//! when it hears of a newer log of its cluster ([`has_stale_log`]).
+//! According to its files, such a node is a member. Two things give it away:
+//! - If the original is running, it answers at this node's own address ([`MembershipManager::check_for_duplicate`]).
+//! - If the copy is from a time when the node was the only voter, it would form a quorum alone. But the members that have joined
+//!   since still connect to it. To the copy they are *strangers*, nodes of its cluster that are not on its list, and each names the
+//!   log entry by which it is a member. So a node that would decide alone first waits for such connections, and a leader stops
+//!   when it hears of a newer log of its cluster ([`has_stale_log`]).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,7 +41,7 @@ pub struct DuplicateNode {
 /// A stranger connects and names a committed entry that lists it and this node as members. A node that merely lags
 /// does not have that entry yet. But a leader has everything that is committed (Raft, section 5.4.3). So a leader
 /// that a majority still acknowledges after it heard of the entry, and that lacks it, has an old copy of the log.
-/// `heard`: how long ago it heard of the entry; `acknowledged`: how long ago a majority answered.
+/// `heard` is how long ago this node heard of the entry, and `acknowledged` is how long ago a majority answered it.
 #[must_use]
 fn has_stale_log(leads: bool, lacks_entry: bool, heard: Duration, acknowledged: Duration) -> bool {
     leads && lacks_entry && acknowledged <= heard
@@ -52,15 +55,15 @@ impl Membership {
     /// Such a process exists.
     pub async fn check_for_duplicate(&self) -> Result<(), DuplicateNode> {
         let known = self.roster.now();
-        let Some(me) = known.members.get(&self.me) else { return Ok(()) };
-        let name = me.name.clone();
-        let address = me.address.clone();
+        let Some(own) = known.members.get(&self.own_id) else { return Ok(()) };
+        let name = own.name.clone();
+        let address = own.address.clone();
         let asked =
             tokio::time::timeout(DUPLICATE_TIMEOUT, self.mesh.is_another_at(&address)).await;
         if asked == Ok(true) { Err(DuplicateNode { name, address }) } else { Ok(()) }
     }
 
-    /// Repeats the check, because the copy may be started later.
+    /// Repeats [`Self::check_for_duplicate`], because the copy may be started later. `failure` gets the reason to stop the node.
     pub async fn watch_for_duplicates(self: Arc<Self>, failure: Sender<Option<String>>) {
         loop {
             tokio::time::sleep(DUPLICATE_POLL_INTERVAL).await;
@@ -72,8 +75,9 @@ impl Membership {
         }
     }
 
-    /// Lets Raft found a cluster, vote for itself and lead, once it is clear that this node may. If `is_resuming`,
-    /// applications have had databases open since the previous daemon, so the data directory cannot be an old copy.
+    /// Lets Raft found a cluster, vote for itself and lead, once it is clear that this node is no stale copy. `failure` gets an
+    /// error of Raft. If `is_resuming`, applications have had databases open since the previous daemon, so the data directory
+    /// cannot be an old copy.
     pub async fn begin_or_fail(
         self: Arc<Self>,
         is_resuming: bool,
@@ -116,13 +120,14 @@ impl Membership {
     /// and it never gave that number to a node. A node that was just removed names an older entry.
     fn lacks_entry_of(&self, stranger: &Stranger) -> bool {
         let membership = self.raft.membership().borrow().clone();
-        Some(stranger.index) > membership.index
+        membership.index.is_none_or(|index| stranger.index > index)
             && !membership.members.contains_key(&stranger.node)
             && !self.raft.state().registry().nodes().contains_key(&stranger.node)
     }
 
+    /// Tells the node to stop, in the same way as after its removal.
     fn stop_as_stale(&self, stranger: &Stranger) {
-        let me = self.roster.now().name_of(self.me);
+        let me = self.roster.now().name_of(self.own_id);
         self.removed.send_replace(Some(format!(
             "{} (number {}) is a member by entry {} of the cluster's log, which this node's log lacks: its data is \
              an old copy, and the cluster went on without it. Remove it there first: litefs-py member remove {me}",

@@ -1,4 +1,7 @@
-//! The steps from the present members to those that the registry wants.
+//! Computes the steps from Raft's present membership to the wanted one, without any I/O. The leader carries them out.
+//!
+//! The wanted members come from the *registry* in the replicated state, in which each [`Node`] has a role, its [`Part`]. A member
+//! that the registry does not list stays as it is. A new member always begins as a learner.
 //!
 //! Only a change of the voters can have to wait, so all other steps come first. Raft changes the voters by way of a joint
 //! configuration (Raft paper, section 6), so several of them may change at once.
@@ -10,13 +13,14 @@ use litefs_py_base::members::MemberChange;
 use litefs_py_logic::cluster::{Node, Part};
 use litefs_py_raft::{Member, Membership};
 
+/// A set of voting nodes.
 pub type Voters = BTreeSet<NodeId>;
 
 /// What the leader does next.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
     AddLearner(NodeId, Member),
-    /// Only these vote. `keep`: a member that no longer votes stays as a learner.
+    /// Only these members vote. If `keep` is set, a member that loses its vote stays as a learner, and otherwise it is removed.
     Voters {
         voters: Voters,
         keep: bool,
@@ -26,11 +30,11 @@ pub enum Step {
     Move(NodeId, Member),
 }
 
-/// The next of the steps that wait for nothing.
+/// Returns the next of the steps that never have to wait, or `None` if only changes of the voters are left.
 pub fn next(wanted: &BTreeMap<NodeId, Node>, present: &Membership) -> Option<Step> {
     if present.joint {
-        // A former leader did not finish its change. Only these voters are known to have the blocks, so others could
-        // lose the large files (Rule 66).
+        // A former leader did not finish its change, so exactly that change is finished. Only its voters are known to have
+        // the large files, which are replicated outside the log. Any others could lose them.
         return Some(Step::Voters { voters: present.next_voters.clone(), keep: true });
     }
     let mut learners = present.members.keys().filter(|id| !present.voters.contains(id));
@@ -54,7 +58,7 @@ pub fn next(wanted: &BTreeMap<NodeId, Node>, present: &Membership) -> Option<Ste
     None
 }
 
-/// What has yet to happen to a member with this record.
+/// What has yet to happen to a member with this entry in the registry, given whether it `votes` at present.
 pub fn change_of(node: &Node, votes: bool) -> Option<MemberChange> {
     match node.part {
         _ if !node.stays() => Some(MemberChange::Removal),
@@ -72,10 +76,12 @@ pub fn changing(wanted: &BTreeMap<NodeId, Node>, present: &Membership) -> Vec<No
     changes.into_iter().map(|(_, id)| id).collect()
 }
 
-/// The sets of voters that may come next, the best first: with one of the changes, with two, and with all.
+/// Returns the sets of voters that may come next, the best first: with one of the `changing` members added or removed, with
+/// two, and with all.
 ///
-/// Two changes can be safe together when neither is alone. If one voter of three is dead and another lacks blocks, neither
-/// the two that are left nor four with a new one have a quorum with all blocks, but three with the new one do.
+/// Two changes can be safe together when neither is alone, because a quorum of the new voters needs all large files. If one voter
+/// of three is dead and another lacks files, neither the two that are left nor four with a new one have such a quorum, but three
+/// with the new one do.
 pub fn choices(voters: &Voters, changing: &[NodeId]) -> Vec<Voters> {
     let mut changes: Vec<Voters> = changing.iter().map(|id| [*id].into()).collect();
     for (index, one) in changing.iter().enumerate() {
@@ -177,7 +183,7 @@ mod tests {
         assert_eq!(choices(&ids(&[1]), &[NodeId(1), NodeId(2)]), [ids(&[1, 2])]);
     }
 
-    /// Rule 66: the remaining voters may lack blocks, which the removal would lose.
+    /// The remaining voters may lack blocks of large files, which the removal would lose.
     #[test]
     fn finishing_a_change_takes_no_waiting_removal_along() {
         let wanted = BTreeMap::from([(NodeId(2), node(Part::Removed))]);

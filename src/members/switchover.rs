@@ -1,4 +1,5 @@
-//! Switchovers: any node can be asked for one, and the leader does it.
+//! Carries out a *switchover*, which is a transfer of the Raft leadership that an operator asks for. Any node accepts the
+//! request, and the leader does it.
 //!
 //! Every node reports the same reason for a failure. The error distinguishes a request that cannot be met, such as for
 //! a node that does not vote, from a cluster that has no quorum at the moment.
@@ -16,11 +17,11 @@ use litefs_py_raft::RaftError;
 /// How long a leader that was elected in place of the chosen node may take to hand over to it.
 const SECOND_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What the leader's answer to another node begins with if the request cannot be met.
+/// The prefix of the leader's error message to another node if the request cannot be met.
 const REFUSED: &str = "refused: ";
 
 impl Membership {
-    /// Asks another node, which leads, to hand over.
+    /// Asks another node, which leads, to do [`Self::switch_over`].
     pub async fn ask_to_switch_over(
         &self,
         leader: NodeId,
@@ -42,7 +43,8 @@ impl Membership {
         self.switch_over(to, asked).await.map_err(to_message).map_err(HandlerError::failed)
     }
 
-    /// On the leader: hands over to the given voter, or to the one whose log is furthest.
+    /// On the leader: hands over to the given voter, or to the one whose log is furthest, and returns the new leader. `asked`
+    /// says who has asked for it, for the cluster's history.
     pub async fn switch_over(
         &self,
         to: Option<NodeId>,
@@ -53,18 +55,18 @@ impl Membership {
             return Err(SwitchoverError::Refused(why.into()));
         }
         let name = to.map_or_default(|to| self.roster.now().name_of(to));
-        if let Some(to) = to.filter(|to| *to != self.me) {
+        if let Some(to) = to.filter(|to| *to != self.own_id) {
             if !self.mesh.is_up(to) {
                 return Err(SwitchoverError::Refused(format!("{name} is not reachable")));
             }
-            // A frozen node stays connected for a while, but does not answer.
+            // A frozen node stays connected for a while, but does not answer. Any cheap call shows that.
             if let Err(why) = self.ask_certificates(to).await {
                 return Err(SwitchoverError::Refused(format!("{name} does not answer: {why}")));
             }
         }
         let hand_over = || self.leaders.hand_over(to, Cause::Switchover, Some(asked.clone()));
         let mut handed = hand_over().await;
-        if to != Some(self.me) && matches!(handed, Ok(leader) if leader == self.me) {
+        if to != Some(self.own_id) && matches!(handed, Ok(leader) if leader == self.own_id) {
             // The chosen node was too slow, and this one was elected again.
             handed = hand_over().await;
         }
@@ -76,7 +78,7 @@ impl Membership {
             error => SwitchoverError::Unavailable(error.to_string()),
         })?;
         let Some(to) = to.filter(|to| *to != leader) else { return Ok(leader) };
-        if self.mesh.is_up(to) && leader != self.me {
+        if self.mesh.is_up(to) && leader != self.own_id {
             // Another node was faster in the election, and can hand over in its turn.
             return self.ask_to_switch_over(leader, Some(to), &asked, SECOND_TIMEOUT).await;
         }
@@ -86,7 +88,7 @@ impl Membership {
     }
 }
 
-/// Encodes the error as the text that the mesh carries.
+/// Encodes the error as the text that a failed call carries.
 fn to_message(error: SwitchoverError) -> String {
     match error {
         SwitchoverError::Refused(why) => format!("{REFUSED}{why}"),

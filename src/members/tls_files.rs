@@ -12,6 +12,7 @@ pub struct TlsFileError {
     source: std::io::Error,
 }
 
+/// Reads a PEM file of the TLS settings.
 pub fn read(path: &Path) -> Result<String, TlsFileError> {
     let text = off_worker(|| std::fs::read(path)).and_then(|bytes| decode_pem(&bytes));
     text.map_err(|source| TlsFileError { path: path.display().to_string(), source })

@@ -11,12 +11,13 @@ use litefs_py_base::{ClusterVersion, NodeId, UpgradeUnfinished};
 const RAISE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Peers {
-    /// The version as far as this node has applied the log.
+    /// The cluster's version, as far as this node has applied the log.
     pub fn cluster_version(&self) -> ClusterVersion {
         self.raft.cluster_version()
     }
 
-    /// Checks that the cluster has the version that a feature needs, such as "litefs-py app rollback".
+    /// Checks that the cluster has the version that a feature needs, such as "litefs-py app rollback". Unless some member is
+    /// known to run an older release, this waits a few seconds for the version to be raised.
     pub async fn require(
         &self,
         needed: ClusterVersion,
@@ -26,7 +27,12 @@ impl Peers {
             return Ok(());
         }
         let mut changes = self.raft.changes();
-        let is_older = |node| self.mesh.release_of(node).is_some_and(|it| it.ok() < Some(needed));
+        let is_older = |node| match self.mesh.release_of(node) {
+            Some(Ok(newest)) => newest < needed,
+            // The member's release is refused.
+            Some(Err(_)) => true,
+            None => false,
+        };
         if !self.others().into_iter().any(is_older) {
             let raised = changes.wait_for(|()| self.cluster_version() >= needed);
             let _late = timeout(RAISE_TIMEOUT, raised).await.is_err();
@@ -34,8 +40,8 @@ impl Peers {
         self.cluster_version().require(needed, feature)
     }
 
-    /// Rule 150: a sentence for each member that keeps the version from being raised, or whose release is refused. A member
-    /// that does not answer may have gone back to the release before.
+    /// Returns a sentence for each member that keeps the version from being raised, or whose release is refused. A member that
+    /// does not answer is in the way too, because it may have gone back to the release before.
     pub fn upgrade_obstacles(&self) -> Vec<String> {
         let is_raised = self.cluster_version() >= ClusterVersion::NEWEST;
         let obstacle = |(node, name): (NodeId, String)| match self.mesh.release_of(node) {

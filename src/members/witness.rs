@@ -1,4 +1,8 @@
-//! Adds and removes the witness. That only registers it; `raft` then gives it a vote while two nodes vote.
+//! On the leader: adds, replaces and removes the *witness* at an operator's request.
+//!
+//! The witness is a third machine without data. It keeps a *record* of which of two nodes has borrowed its Raft vote, so that
+//! this node can commit while the other is down. This file only checks the witness and writes its [`Registration`], which has
+//! its address and access token, into the replicated state. The `raft` crate then gives it a vote while exactly two nodes vote.
 
 use std::time::Duration;
 
@@ -16,7 +20,7 @@ use litefs_py_logic::cluster::{Change, Registration};
 use litefs_py_mesh::Call;
 use litefs_py_witness::{Client, PORT_DEFAULT, Question, Token, Witness, WitnessError};
 
-/// This is longer than a member waits for the witness.
+/// How long another member may take to probe the witness. This is longer than that member waits for the witness.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(6);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -31,8 +35,9 @@ pub async fn probe(witness: &Registration) -> Result<(), WitnessError> {
 }
 
 impl Membership {
-    /// On the leader, which holds `busy`. With the token of the present witness, this changes its address. With another
-    /// one, it replaces a witness that has failed and cannot be removed.
+    /// Registers a witness, once all members have reached it. With the token of the present witness, this changes its address.
+    /// With another one, it replaces a witness that has failed and cannot be removed. The caller holds `busy`, the lock that
+    /// allows one change of the members at a time.
     pub(super) async fn add_witness(
         &self,
         address: String,
@@ -52,11 +57,14 @@ impl Membership {
         if let Some(replaced) = replaced {
             self.check_replaceable(replaced).await?;
         }
-        let moved = present.as_ref().filter(|_| replaced.is_none());
-        let id = moved.map_or_else(rand::random, |moved| moved.id);
+        // A witness that has only moved keeps the id by which it recognises this cluster.
+        let id = match &present {
+            Some(moved) if replaced.is_none() => moved.id,
+            _ => rand::random(),
+        };
         let witness = Registration { id, address: address.clone(), token };
         probe(&witness).await.map_err(|why| refused(&why))?;
-        let mut others = self.roster.others(self.me);
+        let mut others = self.roster.others(self.own_id);
         // A witness may move or be replaced while a node is down.
         others.retain(|node| present.is_none() || self.mesh.is_up(*node));
         let probes = join_all(others.into_iter().map(|node| self.probe_from(node, &witness)));
@@ -66,7 +74,7 @@ impl Membership {
         }
         self.raft.refresh_witness().await;
         self.settle().await?;
-        // The holder of the vote tells a new witness so.
+        // A replacement is usable only once the node that holds the vote has written that into the new record.
         let is_recorded = replaced.is_none() || self.wait_until_usable().await;
         let membership = self.raft.membership().borrow().clone();
         let note = match membership.voters.len() {
@@ -85,6 +93,7 @@ impl Membership {
         self.raft.membership().borrow().witness.is_some() && !self.raft.has_partner()
     }
 
+    /// Allows replacing the witness only if it has failed while the quorum depends on it. Otherwise it can be removed first.
     async fn check_replaceable(&self, present: &Registration) -> Result<(), MemberRefusal> {
         let advice = if !self.depends_on_witness() {
             "to replace it, run litefs-py member remove-witness first"
@@ -99,6 +108,7 @@ impl Membership {
         )))
     }
 
+    /// Waits a few seconds until this node could borrow the witness's vote, and returns whether it can.
     async fn wait_until_usable(&self) -> bool {
         let usable = async {
             while self.raft.witness().is_none_or(|witness| witness.problem.is_some()) {
@@ -108,6 +118,7 @@ impl Membership {
         timeout(PROBE_TIMEOUT, usable).await.is_ok()
     }
 
+    /// Asks another member to [`probe`] the witness.
     async fn probe_from(&self, node: NodeId, witness: &Registration) -> Result<(), MemberRefusal> {
         let name = self.roster.now().name_of(node);
         Err(refused(&match WitnessCall::call(&self.mesh, node, witness, PROBE_TIMEOUT).await {
@@ -117,7 +128,7 @@ impl Membership {
         }))
     }
 
-    /// On the leader, which holds `busy`.
+    /// Unregisters the witness and empties its record, unless the quorum depends on it. The caller holds `busy`.
     pub(super) async fn remove_witness(&self) -> Result<Told, MemberRefusal> {
         let Some(Registration { id, address, token }) = self.raft.state().witness().cloned() else {
             return Err(MemberRefusal::Unknown("the cluster has no witness".into()));
@@ -130,7 +141,7 @@ impl Membership {
         }
         self.change(Change::Witness(None)).await?;
         self.settle().await?;
-        // An emptied record would stop a node that holds the vote (Rule 111).
+        // The record is not emptied while the witness still votes, because that would stop a node that holds the vote.
         let has_vote = !self.raft.membership().borrow().pair.is_empty();
         let is_released = !has_vote && Client::new(&address, &token).release(id).await.is_ok();
         let note = (!is_released).then(|| {
@@ -140,7 +151,8 @@ impl Membership {
         Ok(Told::Witness { address, note })
     }
 
-    /// Returns whether there was a step to take. One that is not possible now holds up no other change.
+    /// Takes the next step in giving the witness its vote or taking it away, and returns whether there was one. A step that is
+    /// not possible at the moment holds up no other change.
     pub(super) async fn adjust_witness(&self) -> bool {
         let adjusted = timeout(STEP_TIMEOUT, self.raft.adjust_witness(&self.config.cluster)).await;
         if let Ok(Err(error)) = &adjusted {

@@ -1,9 +1,12 @@
-//! Makes the state durable and purges the log before it.
+//! Keeps the Raft log small: makes the applied state durable, and then purges the entries before it.
 //!
-//! [`crate::state::machine`] does the first part in the order of Rule 11, so that the log drops nothing that a file
-//! lacks: committed mark, databases, state file. Here it is decided how much of the log is purged. Entries stay for
-//! nodes that lag behind and for nodes that are receiving a snapshot, but only up to a limit in bytes. Their staged
-//! files stay with them, or such a node would find an entry without its pages (Rule 19).
+//! Each node runs [`compact_by_size`] in the background. The first step is what openraft calls building a snapshot: the state
+//! machine syncs the databases and writes the replicated state to a file. This module then decides how much of the log is
+//! purged. Entries stay for nodes that lag behind and for nodes that are receiving a snapshot ([`Pins`]), but only up to a
+//! limit in bytes. What has to stay is purged later, when those nodes have caught up.
+//!
+//! A transaction that is too large for an entry has its pages in a *staged file*. Such a file is removed only after its entry
+//! is purged, or a node that catches up would find an entry without its pages.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,6 +34,7 @@ const ENTRIES_MAX: u64 = 20_000;
 /// The size of the log is checked this often.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Compacts the log of one node.
 pub struct Compactor {
     pub raft: Raft,
     pub log: Log,
@@ -38,6 +42,7 @@ pub struct Compactor {
     pub machine: Arc<SharedMachine>,
     pub pins: Arc<Pins>,
     pub staged: Arc<dyn StagedFiles>,
+    /// The size limits, which may change while the node runs.
     pub bounds: Mutex<Compaction>,
     /// The index up to which the log is still to be purged. The state is durable up to there.
     pub purge_goal: Mutex<Option<u64>>,
@@ -56,6 +61,7 @@ impl Compactor {
         *self.bounds.lock() = bounds;
     }
 
+    /// Makes all applied entries durable in the databases and the state, and purges as much of the log as the limits allow.
     pub async fn compact(&self) -> Result<(), RaftError> {
         let Some(applied) = self.machine.now().applied.map(|id| id.index) else { return Ok(()) };
         let triggered = self.raft.trigger().snapshot().await;
@@ -67,6 +73,7 @@ impl Compactor {
             reached = durable.wait_for(|next| *next > applied) => {
                 reached.map_err(|error| failed(&error))?;
             }
+            // This waits for nothing but the end of openraft.
             stopped = metrics::until(&self.raft, |_| false) => return stopped,
         }
         let noted = metrics::until(&self.raft, |metrics| {
@@ -87,7 +94,8 @@ impl Compactor {
             let upto = goal.min(self.last_unneeded().max(excess));
             let history = Arc::clone(&self.history);
             let stored = blocking(move || {
-                // Rule 105: the landmarks are stored first, or the purge could hide a fork.
+                // The checksums of some entries are saved first. Otherwise the purge could hide that this log has forked
+                // from another node's.
                 history.landmarks.store(Vec::new());
                 Ok(())
             });
@@ -106,13 +114,14 @@ impl Compactor {
         self.staged.note_purged(&(&named_before - &self.log.staged()));
         let staged = Arc::clone(&self.staged);
         let log = self.log.clone();
-        // Rule 19: a file that an entry still names stays, or a node that catches up would lack its pages.
+        // A file that an entry still names stays, or a node that catches up would lack its pages.
         blocking(move || staged.remove_unreferenced(&log.staged()))
             .await
             .map_err(|error| failed(&error))
     }
 
-    /// Whether something can go that the last compaction had to leave. In a quiet cluster, the next one may be months away.
+    /// Whether entries or staged files that the last compaction had to keep can be removed. They must not wait for the next
+    /// compaction, which in a quiet cluster may be months away.
     fn is_purge_due(&self) -> bool {
         self.purge_goal().is_some_and(|goal| goal <= self.last_unneeded())
             || self.staged.is_removal_due()
@@ -130,7 +139,7 @@ impl Compactor {
             || self.log.bytes_in(start..end) >= self.bounds().after
     }
 
-    /// The last index that no other node needs from this one.
+    /// The last index that no other node needs from this one. The witness of a two-node cluster stores no log, and needs none.
     fn last_unneeded(&self) -> u64 {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -142,7 +151,8 @@ impl Compactor {
     }
 }
 
-/// Compacts whenever the log has grown by [`Compaction::after`] bytes, or by [`ENTRIES_MAX`].
+/// Compacts whenever the log has grown by [`Compaction::after`] bytes, or by [`ENTRIES_MAX`] entries. An error ends the task,
+/// and goes to `on_fatal` unless the node is `stopping`.
 pub async fn compact_by_size(
     compactor: Arc<Compactor>,
     stopping: Arc<AtomicBool>,

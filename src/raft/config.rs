@@ -1,4 +1,7 @@
-//! The settings of a Raft node.
+//! The settings of a Raft node, and the settings of openraft that follow from them.
+//!
+//! The daemon fills in a [`RaftConfig`], and starts a `RaftNode` with it. Some fields concern the *witness*, a third machine
+//! without data whose vote one node of a two-node cluster can borrow, so that it can commit alone.
 
 use std::io;
 use std::path::PathBuf;
@@ -12,8 +15,8 @@ use litefs_py_base::NodeId;
 use litefs_py_logic::cluster::Registration;
 use litefs_py_witness::{Client, Witness};
 
-/// openraft's election timers are longer than the configured ones by this time ([`super::group::elections`]). They limit how
-/// late an answer may be, and hold an election if that module fails to.
+/// openraft's election timers are longer than the configured ones by this time, because [`super::group::elections`] starts the
+/// elections. openraft's timers limit how late an answer may be, and start an election if that module fails to.
 const ELECTION_PATIENCE: Duration = Duration::from_secs(2);
 
 /// Makes the client of a witness. Tests replace the real one.
@@ -22,33 +25,35 @@ pub type Dial = Arc<dyn Fn(&Registration) -> Arc<dyn Witness> + Send + Sync>;
 /// Fails if the node's disk is too full for it to work alone. It may block.
 pub type CheckRoom = Arc<dyn Fn() -> io::Result<()> + Send + Sync>;
 
+/// All that a Raft node needs to know at its start.
 #[derive(Clone)]
 pub struct RaftConfig {
     pub id: NodeId,
-    /// The directory for the log, the state file and databases that are being received.
+    /// The directory for the log, the durable copy of the replicated state, and databases that are being received.
     pub directory: PathBuf,
     /// The first members. If the directory is empty, the node founds the group with them. All of them
     /// may be started like that, with the same members.
     pub bootstrap: Option<Members>,
-    /// The other members. A node without a log asks them before it takes part. Without any it takes
-    /// part at once.
+    /// The other members. A node without a log may have lost one, so it asks them before it takes part. If there are none, it
+    /// takes part at once.
     pub peers: Vec<NodeId>,
-    /// The number of this node was never used before. So it cannot have lost anything, and takes
-    /// part at once.
+    /// Whether the id of this node was never used before. Then it cannot have lost a log, and takes part at once.
     pub newcomer: bool,
-    /// The cluster was created before: this node never founds another one, whatever the others say.
+    /// Whether the cluster was created before. Then this node never founds another one, whatever the others say.
     pub founded: bool,
-    /// The node neither founds a group nor campaigns before [`super::RaftNode::begin`].
+    /// Whether the node neither founds a group nor campaigns before [`super::RaftNode::begin`] is called.
     pub waits: bool,
+    /// The interval of the leader's heartbeats.
     pub heartbeat: Duration,
     /// The election timeout is a random time between these two.
     pub election: (Duration, Duration),
     pub log: LogConfig,
     pub compaction: Compaction,
     pub dial: Dial,
+    /// The check that a node makes before it borrows the witness's vote.
     pub check_room: CheckRoom,
-    /// Called when the disk failed or Raft stopped by itself. The process must end, and recover when it is started
-    /// again. Otherwise it would go on without what the cluster has committed (Rule 7).
+    /// The callback for when the disk has failed or Raft has stopped by itself. The process must end, and recover when it is
+    /// started again. Otherwise it would go on without what the cluster has committed.
     pub on_fatal: Arc<dyn Fn(String) + Send + Sync>,
 }
 
@@ -70,7 +75,7 @@ impl Default for Compaction {
 }
 
 impl RaftConfig {
-    /// The defaults: a heartbeat every 50 ms, and an election timeout of 150 to 300 ms.
+    /// Returns the defaults, which include a heartbeat every 50 ms and an election timeout of 150 to 300 ms.
     pub fn new(id: NodeId, directory: impl Into<PathBuf>) -> Self {
         Self {
             id,
@@ -90,7 +95,7 @@ impl RaftConfig {
         }
     }
 
-    /// The settings of openraft. `elect`: the node may campaign from the beginning.
+    /// Derives the settings of openraft. `elect` says whether the node may campaign from the beginning.
     pub(super) fn openraft(&self, elect: bool) -> Result<openraft::Config, RaftError> {
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let config = openraft::Config {
@@ -102,16 +107,15 @@ impl RaftConfig {
             enable_elect: elect,
             // The leader sends entries to the others while its own disk still syncs them.
             broadcast_submitted_on_append: Some(true),
-            // So a leader that was killed may have lost entries that the others have committed. If
-            // it continued its old term, it would use their indexes again, and nobody could tell
-            // the entries apart (no-lost-ack, one-history). It has to be elected like any other
-            // node.
+            // So a leader that was killed may have lost entries that the others have committed. If it continued its old
+            // term, it would use their indexes again, and nobody could tell the entries apart. It has to be elected like
+            // any other node.
             enable_leader_restore: Some(false),
             // A follower that was wiped, or restored from a copy, lacks entries that it has acknowledged. The leader then
             // has to search its log again. One permission for each wipe is not enough, because outdated conflicts can arrive
             // after the repair (`remote_matched` in `replication/mod.rs`, 0.10.2).
             allow_log_reversion: Some(true),
-            // `state::compaction` decides when the log is purged.
+            // The `compaction` module decides when the log is purged.
             snapshot_policy: openraft::SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX,
             // No snapshot is sent as long as the log still has the entries.

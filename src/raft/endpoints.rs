@@ -1,6 +1,6 @@
-//! Raft's calls. Numbers from 64 on belong to other crates.
+//! The calls that Raft makes to other nodes, with their numbers and formats. Numbers from 64 on belong to other crates.
 
-use crate::group::joining::Standing;
+use crate::group::joining::JoinStatus;
 use crate::history::messages::{Finding, Sample};
 use crate::wire::{
     WireAppend, WireAppended, WireTransfer, WireTransferred, WireVoteRequest, WireVoteResponse,
@@ -9,14 +9,19 @@ use litefs_py_base::EntryId;
 use litefs_py_mesh::calls;
 
 calls! {
+    /// A heartbeat. Entries go over a stream instead.
     pub AppendCall = 1: Versioned<WireAppend> => Versioned<WireAppended>;
     pub VoteCall = 2: Versioned<WireVoteRequest> => Versioned<WireVoteResponse>;
     pub PreVoteCall = 3: Versioned<WireVoteRequest> => Versioned<WireVoteResponse>;
+    /// The leader asks another node to take over.
     pub TransferCall = 4: Versioned<WireTransfer> => Versioned<WireTransferred>;
+    /// A follower asks the leader for an entry at which a read is linearizable.
     pub ReadIndexCall = 5: Versioned<()> => Versioned<EntryId>;
-    /// A node that began without a log asks for the [`Standing`] of another one.
-    pub JoiningCall = 6: Versioned<()> => Versioned<Standing>;
+    /// A node that began without a log asks for the [`JoinStatus`] of another one.
+    pub JoiningCall = 6: Versioned<()> => Versioned<JoinStatus>;
+    /// The leader asks for a sample of a follower's log, to check that their histories agree.
     pub SampleCall = 7: Versioned<()> => Versioned<Sample>;
+    /// The leader reports what it has found about the two histories.
     pub FindingCall = 8: Versioned<Finding> => Versioned<()>;
 }
 

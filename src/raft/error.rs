@@ -53,7 +53,7 @@ pub enum RaftError {
 }
 
 /// A proposal that failed. After [`ProposeError::Unknown`] and [`ProposeError::Stopped`] the entry may still be in the
-/// log, or get there, so the writer must not be told that it failed (Rule 6). After the others it never will.
+/// log, or get there, so the writer must not be told that it failed. After the others it never will.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     #[error("this node does not lead in that term; the leader is {leader:?}")]

@@ -1,4 +1,8 @@
-//! Fuzzing of everything that Raft reads: messages of other nodes, the log and the state file.
+//! The fuzz targets for everything that Raft decodes: messages of other nodes, the log, and the *state file*, which has the
+//! replicated state as of one entry.
+//!
+//! Each target takes any bytes, and panics if it finds a fault. The function with its name in the plural returns its seed
+//! inputs, as [`wires`] does for [`wire`].
 
 #![allow(clippy::missing_panics_doc)] // a panic is what is looked for
 
@@ -22,9 +26,9 @@ use litefs_py_base::{
 };
 use litefs_py_logic::cluster::{Change, Command, State};
 
-/// Reads a value, writes it and reads it again. Compares the bytes, because not all types can be
-/// compared.
-fn again<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+/// Decodes a value, and checks that it survives encoding and decoding. Returns `None` if the bytes are no such value. This
+/// compares the encodings, because not all types can be compared.
+fn round_trip<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     let value: T = decode("fuzzed bytes", bytes).ok()?;
     let written = encode(&value);
     let read = decode::<T>("what was written", &written);
@@ -33,30 +37,33 @@ fn again<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     Some(value)
 }
 
-/// The first byte selects the type of the message.
+/// Fuzzes Raft's messages. The first byte selects the type of the message.
 pub fn wire(bytes: &[u8]) {
     let Some((kind, bytes)) = bytes.split_first() else { return };
     match kind % 7 {
         0 => {
-            for entry in again::<WireAppend>(bytes).into_iter().flat_map(|append| append.entries) {
+            for entry in
+                round_trip::<WireAppend>(bytes).into_iter().flat_map(|append| append.entries)
+            {
                 if let Ok(ours) = entry.clone().into_entry() {
-                    assert_eq!(WireEntry::of(&ours).id, entry.id);
+                    assert_eq!(WireEntry::from_openraft(&ours).id, entry.id);
                 }
             }
         }
-        1 => drop(again::<WireAppended>(bytes)),
-        2 => drop(again::<WireVoteRequest>(bytes)),
-        3 => drop(again::<WireVoteResponse>(bytes)),
-        4 => drop(again::<WireTransfer>(bytes)),
-        5 => drop(again::<WireTransferred>(bytes)),
+        1 => drop(round_trip::<WireAppended>(bytes)),
+        2 => drop(round_trip::<WireVoteRequest>(bytes)),
+        3 => drop(round_trip::<WireVoteResponse>(bytes)),
+        4 => drop(round_trip::<WireTransfer>(bytes)),
+        5 => drop(round_trip::<WireTransferred>(bytes)),
         _ => {
-            if let Some(meta) = again::<WireMeta>(bytes) {
+            if let Some(meta) = round_trip::<WireMeta>(bytes) {
                 let _ = meta.membership();
             }
         }
     }
 }
 
+/// The seed inputs of [`wire`].
 pub fn wires() -> Vec<Vec<u8>> {
     let vote = WireVote { term: 3, node: 1, committed: true };
     let last = Some(EntryId { term: 2, index: 300 });
@@ -80,7 +87,7 @@ fn membership() -> WireMembership {
     WireMembership { voters: vec![[1].into()], members: [(1, member)].into() }
 }
 
-/// An entry of each kind, by its index.
+/// Returns a sample entry with this index, which also selects its kind.
 pub fn entry(index: u64) -> WireEntry {
     let id = TransactionId { node: NodeId(1), boot: Boot(2), sequence: index };
     let payload = match index % 4 {
@@ -92,13 +99,14 @@ pub fn entry(index: u64) -> WireEntry {
     WireEntry { id: EntryId { term: 3, index }, payload }
 }
 
-/// The messages on a `bulk` stream.
+/// Fuzzes the messages of a stream that carries a snapshot or a database.
 pub fn snapshot(bytes: &[u8]) {
-    drop(again::<Request>(bytes));
-    drop(again::<Part>(bytes));
-    drop(again::<Reply>(bytes));
+    drop(round_trip::<Request>(bytes));
+    drop(round_trip::<Part>(bytes));
+    drop(round_trip::<Reply>(bytes));
 }
 
+/// The seed inputs of [`snapshot`].
 pub fn snapshots() -> Vec<Vec<u8>> {
     let header = DatabaseName::new("app.db").map(|name| {
         let header = DatabaseHeader { name, incarnation: Incarnation(5), index: 70 };
@@ -126,7 +134,7 @@ pub fn snapshots() -> Vec<Vec<u8>> {
     header.into_iter().flatten().chain(others).map(Vec::from).collect()
 }
 
-/// The state file: the bytes as they are, and as the content of a file with a valid header.
+/// Fuzzes the state file, with the bytes as they are, and as the content of a file with a valid header and checksum.
 pub fn state(bytes: &[u8]) {
     let check = |bytes: &[u8]| {
         if let Ok((meta, state)) = state_file::decode("state".as_ref(), bytes) {
@@ -140,7 +148,7 @@ pub fn state(bytes: &[u8]) {
     sealed.extend(crc_fast::crc32_iscsi(bytes).to_be_bytes());
     sealed.extend(bytes);
     check(&sealed);
-    // The two parts of the content separately.
+    // The two halves as the metadata and the state, each decoded separately.
     let (meta, content) = bytes.split_at(bytes.len() / 2);
     if let Ok(meta) = decode_body::<WireMeta>("a position", meta)
         && let Ok(state) = State::decode(&litefs_py_logic::cluster::fuzzing::sealed(content))
@@ -149,7 +157,7 @@ pub fn state(bytes: &[u8]) {
     }
 }
 
-/// A state file, and the content of one.
+/// The seed inputs of [`state`]: a state file, the content of one, and its metadata.
 pub fn states() -> Vec<Vec<u8>> {
     let applied = Some(EntryId { term: 2, index: 300 });
     let meta = WireMeta { applied, membership_entry: None, membership: membership() };

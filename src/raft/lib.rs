@@ -1,8 +1,14 @@
-//! Raft: every node applies the same log entries in the same order ([`RaftNode`]).
+//! Raft for the nodes of a cluster: every node applies the same log entries in the same order.
 //!
-//! The crate `commit` proposes entries and is told of each one that is applied ([`Replica`]). The
-//! protocol itself is openraft's. This crate adds the log on disk, the network between the nodes,
-//! snapshots, and the replicated state.
+//! [`RaftNode`] is the running node. The crate `commit` proposes entries to it, and implements the [`Replica`], which is told
+//! of each entry that is applied. The protocol itself is openraft's, and this crate adds the rest:
+//! - `log` is the log on disk. `state_machine` applies it, and `compaction` purges it once `state_file` has the state.
+//! - `network` carries the messages over the [`links`] between the nodes, in the formats of `wire`.
+//! - `snapshot` copies the databases to a node that is too far behind.
+//! - `group` holds elections, confirms reads, and brings in a node that has lost its log.
+//! - `history` notices logs that have forked, because machines were restored from older copies.
+//! - `witness` lets one of two nodes work alone, with the vote of a third machine that has no data.
+//! - `offline` changes the directory of a stopped node for the operator.
 //!
 //! What it promises:
 //! - **no-lost-ack**: an entry is committed once a majority holds it durably. After a crash a node
@@ -14,7 +20,7 @@
 //! - **converges**: a node that was away gets the entries that it lacks, or a snapshot.
 //! - **nothing-discarded**: a node halts rather than give up entries that it knows to be committed.
 //!
-//! [`RaftNode`] and [`witness`] name the rules that keep these promises, and say what each prevents.
+//! The module that keeps a rule behind these promises states it under "Rules", with the failure that it prevents.
 //!
 //! The crate uses `store` for databases that arrive as files, and
 //! `ltx` for compressed pages and their checksums. No other crate uses openraft. Everything on disk

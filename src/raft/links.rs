@@ -1,5 +1,7 @@
-//! The network as Raft sees it. It is the mesh, or in tests and in the simulation a network that
-//! loses and delays messages.
+//! The network between the nodes, as Raft sees it: calls with one answer, and streams of *frames*, which are whole messages.
+//!
+//! In a running node, [`Links`] is implemented by the [`Mesh`], the set of mutual TLS connections between the nodes, and this
+//! file has the adapters for it. Tests and the simulation use a network that loses and delays messages instead.
 
 use std::time::Duration;
 
@@ -17,7 +19,7 @@ use litefs_py_mesh::{
 #[error("{why}")]
 pub struct LinkError {
     pub why: String,
-    /// The node cannot be connected to, so that an immediate retry is pointless.
+    /// Whether the node cannot be connected to, so that an immediate retry is pointless.
     pub unreachable: bool,
 }
 
@@ -27,8 +29,9 @@ impl LinkError {
     }
 }
 
+/// The connections to the other nodes, which are addressed by their ids.
 pub trait Links: Send + Sync + 'static {
-    /// Sends a request and waits for the answer.
+    /// Sends a request for the method with this number, and waits for the answer.
     fn call(
         &self,
         to: u64,
@@ -42,10 +45,11 @@ pub trait Links: Send + Sync + 'static {
         true
     }
 
-    /// Opens a stream of frames, in both directions.
+    /// Opens a stream of frames in both directions. `purpose` selects the handler on the other node.
     fn stream(&self, to: u64, purpose: Purpose) -> BoxFuture<'_, Result<Stream, LinkError>>;
 }
 
+/// Lets the typed calls of the `mesh` crate go over any [`Links`].
 impl Transport for dyn Links + '_ {
     type Error = LinkError;
 
@@ -70,6 +74,7 @@ pub struct Stream {
     pub receiver: Box<dyn Receiver>,
 }
 
+/// The sending half of a [`Stream`].
 pub trait Sender: Send + Sync {
     /// Sends a frame now. The future must not be dropped before it is ready.
     fn send(&mut self, frame: Bytes) -> BoxFuture<'_, Result<(), LinkError>>;
@@ -77,9 +82,10 @@ pub trait Sender: Send + Sync {
     fn close(self: Box<Self>) -> BoxFuture<'static, Result<(), LinkError>>;
 }
 
+/// The receiving half of a [`Stream`].
 pub trait Receiver: Send + Sync {
-    /// The next frame; `None`: the other side closed the stream cleanly. No frame is lost if the
-    /// future is dropped.
+    /// Receives the next frame, or `None` if the other side has closed the stream cleanly. No frame is lost if the future is
+    /// dropped.
     fn receive(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, LinkError>>;
 
     /// Like [`Self::receive`], but it fails if nothing arrives for `silence`. A frame may take longer while its bytes

@@ -5,26 +5,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::types::{Member, StoredMembership, nodes_of, witness_of};
 use litefs_py_base::NodeId;
 
-/// The members of the group, and which of them vote. The witness counts as neither a member nor a voter here.
+/// The members of the group, and which of them vote. The witness, which is the third voter of a two-node cluster and has no
+/// data, is in neither `members` nor `voters`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Membership {
     pub members: BTreeMap<NodeId, Member>,
-    /// While the voters change, those of both sets.
+    /// The voting nodes. While the voters change, these are the nodes of both sets.
     pub voters: BTreeSet<NodeId>,
-    /// The voters are being changed, and two sets vote (Raft paper §6).
+    /// Whether the voters are being changed, so that two sets vote (Raft paper §6).
     pub joint: bool,
-    /// While the voters change, those of the new set. Otherwise the same as `voters`. It includes the witness.
+    /// The voters of the new set while they change, and otherwise the present ones. Unlike `voters`, it includes the witness.
     pub next_voters: BTreeSet<NodeId>,
-    /// The log entry with this membership; `None`: there is none yet.
+    /// The index of the log entry with this membership, or `None` if there is none yet.
     pub index: Option<u64>,
-    /// The number that the witness has in Raft.
+    /// The id that the witness has in Raft, if it is a member.
     pub witness: Option<NodeId>,
     /// The two nodes beside which the witness votes. It is empty if the witness has no vote.
     pub pair: BTreeSet<NodeId>,
 }
 
 impl Membership {
-    pub(crate) fn of(stored: &StoredMembership) -> Self {
+    pub(crate) fn from_stored(stored: &StoredMembership) -> Self {
         let membership = stored.membership();
         let newest = membership.get_joint_config().last();
         let witness = witness_of(membership);

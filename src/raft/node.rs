@@ -1,4 +1,16 @@
-//! The Raft node: its parts put together, and the functions that other crates call.
+//! The running Raft node: [`RaftNode`] assembles the parts of this crate around openraft, and is the API for the other crates.
+//!
+//! The log has two kinds of proposals. A [`Command`] is an operation on the data, such as a SQLite transaction. A [`Change`]
+//! alters the cluster's metadata, such as the *registry* of its nodes and tokens. Both are applied to the replicated
+//! [`State`], which has that metadata and the position of each database. The databases themselves are behind the [`Replica`].
+//!
+//! Other terms used here:
+//! - The *mesh* is the set of TLS connections between the nodes.
+//! - The *state file* has the `State` as of one entry, and the *committed mark* is the commit index as the log stores it. A
+//!   start replays the log from the first to the second.
+//! - A *staged file* has the pages of a transaction that is too large for an entry. The entry names it by its hash.
+//! - A *fork* is a leader's log that contradicts committed entries, which happens if machines are restored from old copies.
+//! - The *witness* is a third machine without data, whose vote one node of a two-node cluster can borrow.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,7 +32,7 @@ use super::group::joiner::Joiner;
 use super::group::joining::Joining;
 use super::group::read_index::ReadIndex;
 use super::group::status::{Leadership, RaftStatus};
-use super::group::view::View;
+use super::group::view::CoreState;
 use super::group::{members, metrics, transfer};
 use super::log::Log;
 use super::log::disk::{Directory, Disk};
@@ -34,7 +46,7 @@ use super::replica::{IncomingDatabase, Replica};
 use super::snapshot::database;
 use super::snapshot::header::DatabaseHeader;
 use super::snapshot::staged::StagedTransfer;
-use super::state::machine::{Machine, Now, Raft, SharedMachine};
+use super::state::machine::{AppliedState, Machine, Raft, SharedMachine};
 use super::state::pins::Pins;
 use super::types::{CommittedLeaderId, Member, Members, Proposal, entry_id};
 use super::wire::{WireEntry, WirePayload, encoded_body_len};
@@ -82,33 +94,36 @@ const CATCH_UP_RETRY_DELAY: Duration = Duration::from_millis(200);
 ///
 /// # Invariants
 /// - Entries are applied in the order of the log, and only when this node has synced them. So no database gets ahead of
-///   what a restart replays (Rule 10).
-/// - The log is purged only of entries that the state file and all databases hold durably, so a crash loses none (Rule 11).
+///   what a restart replays.
+/// - The log is purged only of entries that the state file and all databases hold durably, so a crash loses none.
 /// - A submitted command enters the log in the given term or never, so it cannot appear after its writer was told that it
-///   failed (Rule 6). Only [`Replica::applied`] tells its outcome.
-/// - An entry counts as synced only with the staged file that it names, so no node has an entry without its pages (Rule 19).
-/// - [`Self::read_index`] asks a quorum and trusts no clock, so a replaced leader confirms no stale read (Rule 72).
-/// - An entry that is known to be committed is never replaced. The node halts instead (Rule 103).
+///   failed. Only [`Replica::applied`] tells its outcome.
+/// - An entry counts as synced only with the staged file that it names, so no node has an entry without its pages.
+/// - [`Self::read_index`] asks a quorum and trusts no clock, so a replaced leader confirms no stale read.
+/// - An entry that is known to be committed is never replaced. The node halts instead.
 #[derive(Clone)]
 pub struct RaftNode {
     pub(crate) inner: Arc<Inner>,
 }
 
+/// The parts that all clones of a [`RaftNode`] share. Dropping it aborts the node's tasks.
 pub(crate) struct Inner {
     pub id: NodeId,
     pub raft: Raft,
     pub log: Log,
     machine: Arc<SharedMachine>,
     pub links: Arc<dyn Links>,
+    /// The parts that also answer the other nodes.
     pub services: Arc<Services>,
     staged: Arc<dyn StagedFiles>,
     compactor: Arc<Compactor>,
-    /// The first members, until the group is founded with them.
+    /// The members with which [`RaftNode::begin`] is to found the group. It is `None` if there is no founding to wait for.
     first_members: Mutex<Option<Members>>,
-    /// This process has started without a log and without a state.
+    /// Whether this process has started without a log and without a state file.
     began_empty: bool,
     leadership: Receiver<Leadership>,
     membership: Receiver<Membership>,
+    /// Set before a deliberate stop, so that the tasks do not report the end of Raft as a failure.
     stopping: Arc<AtomicBool>,
     tasks: Vec<JoinHandle<()>>,
 }
@@ -123,8 +138,8 @@ impl Drop for Inner {
 }
 
 impl RaftNode {
-    /// Starts the node. When this returns, all entries that the node knew to be committed are
-    /// applied again: `replica` was told of each entry since the state file.
+    /// Starts the node. When this returns, all entries that the node knew to be committed are applied again, so `replica`
+    /// has been told of each one since the state file.
     ///
     /// The node answers others as soon as the mesh has its [`RaftNode::handlers`].
     ///
@@ -152,6 +167,7 @@ impl RaftNode {
         Box::pin(Self::assemble(config, links, replica, staged))
     }
 
+    /// Opens the directory, replays the log, and starts openraft and the tasks around it.
     async fn assemble(
         mut config: RaftConfig,
         links: Arc<dyn Links>,
@@ -168,11 +184,12 @@ impl RaftNode {
         let joining = Joining::open(&config.directory, empty, nothing_to_forget);
         let joining = Arc::new(joining.map_err(directory)?);
         let settings = Arc::new(config.openraft(joining.is_member() && !config.waits)?);
+        // A held node neither founds a group nor campaigns until `begin` is called.
         let held = joining.is_member() && config.waits;
         let first_members = held.then(|| config.bootstrap.take()).flatten();
         let now = match content {
-            Some((meta, state)) => Now::read(&meta, state)?,
-            None => Now::default(),
+            Some((meta, state)) => AppliedState::read(&meta, state)?,
+            None => AppliedState::default(),
         };
         let fatal = || Arc::clone(&config.on_fatal);
         let log = Log::open(Arc::new(disk), config.log, Arc::clone(&staged), fatal())?;
@@ -196,7 +213,7 @@ impl RaftNode {
             proxy,
             witness: WitnessLink::new(&config, &machine),
         });
-        let network = network_of(config.id, &services, &pins);
+        let network = build_network(config.id, &services, &pins);
         let raft =
             Raft::new(config.id.0, settings, network, log.clone(), Machine(Arc::clone(&machine)))
                 .await
@@ -263,7 +280,7 @@ impl RaftNode {
     /// Raft has stopped.
     pub fn is_alone(&self) -> BoxFuture<'_, Result<bool, RaftError>> {
         Box::pin(async move {
-            let voters = View::of(&self.inner.raft).await?.quorum(None).voters();
+            let voters = CoreState::read(&self.inner.raft).await?.quorum(None).voters();
             let first = self.inner.first_members.lock();
             let founds_alone = first.as_ref().is_some_and(|members| members.len() == 1);
             Ok(voters == [self.inner.id].into() || (voters.is_empty() && founds_alone))
@@ -298,23 +315,23 @@ impl RaftNode {
         })
     }
 
-    /// False while this node recovers from the loss of its log.
+    /// Whether this node takes part in elections. It does not while it recovers from the loss of its log, or after a halt.
     pub fn may_vote(&self) -> bool {
         self.inner.services.joining.is_member()
     }
 
-    /// Whether this process has heard of a commit that its log lacks. It then elects only nodes that have it (Rule 106).
+    /// Whether this process has heard of a commit that its log lacks. It then elects only nodes that have that commit.
     pub fn lacks_committed(&self) -> bool {
         self.inner.services.joining.lacks_committed(self.inner.log.last())
     }
 
-    /// The message for the operator, once this node has halted rather than follow another history (Rule 103). It then
-    /// takes no part in the group, and the caller has to stop serving.
+    /// Watches for a halt at a fork. The value is the message for the operator, once this node has halted rather than follow
+    /// another history. It then takes no part in the group, and the caller has to stop serving.
     pub fn halted(&self) -> Receiver<Option<String>> {
         self.inner.services.halt.message()
     }
 
-    /// The members that this node, as their leader, has found with committed entries that it lacks.
+    /// The members that this node, as their leader, has told to halt, because they have committed entries that it lacks.
     pub fn halted_peers(&self) -> Vec<NodeId> {
         let forked = self.inner.services.history.forked().into_iter();
         forked.filter(|node| self.inner.membership.borrow().members.contains_key(node)).collect()
@@ -330,15 +347,14 @@ impl RaftNode {
         self.inner.leadership.clone()
     }
 
-    /// The time since a quorum last answered this leader; `None`: it does not lead, or none ever
-    /// answered. A leader that lost its quorum still calls itself leader, so health checks need
-    /// this.
+    /// The time since a quorum last answered this leader, or `None` if this node does not lead or no quorum has answered yet.
+    /// A leader that lost its quorum still calls itself leader, so health checks need this.
     pub fn quorum_age(&self) -> Option<Duration> {
         metrics::quorum_age(&self.inner.raft)
     }
 
-    /// The last entry that was applied to the state. The databases may not show it yet: only [`Replica`] knows. A
-    /// barrier that relied on this could be followed by a stale read (Rule 18).
+    /// Watches the last entry that was applied to the state. The databases may not show it yet, which only the [`Replica`]
+    /// knows. So a read that waited only for this could be stale.
     pub fn applied(&self) -> Receiver<Option<EntryId>> {
         self.inner.machine.applied()
     }
@@ -348,16 +364,17 @@ impl RaftNode {
         self.inner.machine.now().state
     }
 
-    /// Is notified when a [`Change`] or a snapshot may have changed [`Self::state`]. Transactions do not wake it.
+    /// Notifies when a [`Change`] or a snapshot may have changed [`Self::state`]. Transactions cause no notification.
     pub fn changes(&self) -> Receiver<()> {
         self.inner.machine.changes.subscribe()
     }
 
+    /// The cluster's version, which is raised once all members run a release that supports it.
     pub fn cluster_version(&self) -> ClusterVersion {
         self.inner.machine.version()
     }
 
-    /// Rule 151: no entry gets into the log that a member could not read.
+    /// Refuses a change that needs a later cluster version, so that no entry gets into the log that a member could not read.
     fn check_version(&self, change: &Change) -> Result<(), ProposeError> {
         Ok(self.cluster_version().require(change.needed_version(), "this change")?)
     }
@@ -368,18 +385,19 @@ impl RaftNode {
         self.inner.began_empty && self.inner.log.id_at(1).is_some_and(|entry| entry.term == term)
     }
 
+    /// The last applied entry with a digest of the databases at that entry, for another node's [`Self::agrees_with`].
     pub fn fingerprint(&self) -> Fingerprint {
         self.inner.machine.digests.lock().fingerprint()
     }
 
-    /// Whether another node's data is what this one had at the same entry. `None`: this node cannot tell.
+    /// Whether another node's data is what this one had at the same entry, or `None` if this node cannot tell.
     pub fn agrees_with(&self, theirs: Fingerprint) -> Option<bool> {
         self.inner.machine.digests.lock().agrees_with(theirs)
     }
 
-    /// Proposes a command on the leader, in its term and in no other, so that it cannot enter the log after its writer
-    /// was told that it failed (Rule 6). Returns when openraft has taken the command: two that are submitted one after
-    /// the other get into the log in that order, if at all. The outcome comes by [`Replica::applied`].
+    /// Proposes a command, if this node is `leader`. It enters the log in `term` or never, so it cannot appear after its
+    /// writer was told that it failed. Returns when openraft has taken the command: two that are submitted one after the
+    /// other get into the log in that order, if at all. [`Replica::applied`] reports the outcome.
     ///
     /// # Errors
     /// The command was not taken.
@@ -396,9 +414,11 @@ impl RaftNode {
         })
     }
 
-    /// A program on that node waits for the log. If this node leads, it sends what it has held back for a batch.
+    /// Notes that a program on `node` is waiting for the log. If this node leads, it sends at once what it has held back from
+    /// that node for a batch.
+    // RENAME hurry -> expedite
     pub fn hurry(&self, node: NodeId) {
-        self.inner.services.pacer.hurry(node.0, Instant::now());
+        self.inner.services.pacer.expedite(node.0, Instant::now());
     }
 
     /// Like [`RaftNode::submit`], for a change that must enter the log in this term or not at all.
@@ -426,8 +446,8 @@ impl RaftNode {
         if leader != self.inner.id {
             return Err(ProposeError::NotLeader { leader: self.leader() });
         }
-        // Rule 19: without the staged file the entry could never be flushed.
-        if let Some(name) = StagedName::of(command)
+        // Without its staged file, the entry could never be flushed.
+        if let Some(name) = StagedName::from_command(command)
             && !self.inner.staged.has(name.sha256, name.len)
         {
             return Err(ProposeError::NotStaged);
@@ -439,9 +459,8 @@ impl RaftNode {
         Ok(())
     }
 
-    /// The index up to which everything is committed that was committed when this was called. This
-    /// node asks the leader, and the leader asks a quorum. A read that sees that index is
-    /// linearizable.
+    /// Returns an entry that is at least as late as all that were committed when this was called. This node asks the leader,
+    /// and the leader asks a quorum. A read that sees that entry is linearizable.
     ///
     /// # Errors
     /// There is no leader or no quorum, or the answer took too long.
@@ -462,8 +481,8 @@ impl RaftNode {
         })
     }
 
-    /// Waits until this node has applied everything that was committed when this was called,
-    /// however long that takes. Returns the index of that.
+    /// Waits until this node has applied everything that was committed when this was called, however long that takes.
+    /// Returns the index that it has waited for.
     pub fn catch_up(&self) -> BoxFuture<'_, u64> {
         Box::pin(async move {
             let committed = loop {
@@ -503,9 +522,8 @@ impl RaftNode {
         })
     }
 
-    /// The process of a node is known to be dead. If it was the leader, this node campaigns at
-    /// once, without waiting for the lease to expire. A broken connection alone does not prove that
-    /// a process is dead.
+    /// Notes that the process of a node is known to be dead. If it was the leader, this node campaigns at once, without
+    /// waiting for the lease to expire. A broken connection alone does not prove that a process is dead.
     pub fn peer_died(&self, node: NodeId) {
         self.inner.services.witness.note_death(node);
         if self.leader() == Some(node) {
@@ -513,7 +531,7 @@ impl RaftNode {
         }
     }
 
-    /// A node can be reached again: openraft sends it at once what it lacks.
+    /// Notes that a node can be reached again, so that openraft sends it at once what it lacks.
     pub fn peer_came_back(&self, node: NodeId) {
         self.inner.services.history.note_return(node);
         let raft = self.inner.raft.clone();
@@ -525,7 +543,8 @@ impl RaftNode {
         self.inner.membership.clone()
     }
 
-    /// Changes the registry; on the leader. Returns when the change was applied here, or refused.
+    /// On the leader: proposes a change of the cluster's metadata. Returns when this node has applied it. The inner result
+    /// says whether the state machine has accepted or refused it.
     ///
     /// # Errors
     /// See [`ProposeError`] for those after which the change may still happen.
@@ -539,7 +558,7 @@ impl RaftNode {
         })
     }
 
-    /// Adds a node that replicates and does not vote; on the leader.
+    /// On the leader: adds a node that replicates and does not vote.
     ///
     /// # Errors
     /// This node does not lead, or another change of the members is not finished.
@@ -552,8 +571,8 @@ impl RaftNode {
         members::change_membership(&self.inner.raft, change, FormerVoters::Learners)
     }
 
-    /// Makes exactly these members the voters; on the leader. `keep_others`: former voters stay as
-    /// learners. A witness that is not among them loses its vote, until [`Self::adjust_witness`].
+    /// On the leader: makes exactly these members the voters. `former` says what becomes of the other voters. A witness that
+    /// is not among the new ones loses its vote, until [`Self::adjust_witness`] gives it another.
     ///
     /// # Errors
     /// This node does not lead, one of them is not a member, or another change is not finished.
@@ -570,7 +589,7 @@ impl RaftNode {
         )
     }
 
-    /// Changes the name or address of a member; on the leader.
+    /// On the leader: changes the name or address of a member.
     ///
     /// # Errors
     /// This node does not lead, or another change of the members is not finished.
@@ -579,7 +598,7 @@ impl RaftNode {
         members::change_membership(&self.inner.raft, change, FormerVoters::Learners)
     }
 
-    /// Removes a learner; on the leader.
+    /// On the leader: removes a learner.
     ///
     /// # Errors
     /// This node does not lead, the other one votes, or another change is not finished.
@@ -588,9 +607,9 @@ impl RaftNode {
         members::change_membership(&self.inner.raft, change, FormerVoters::Learners)
     }
 
-    /// Rule 10: returns when the committed mark of the log is durable, at least up to the entries that were applied
-    /// when this was called. Must be called before any of them is written into a database file, or that file could be
-    /// ahead of what a restart replays. Blocks for a sync, which the thread of the log does.
+    /// Blocks until the committed mark of the log is durable, at least up to the entries that were applied when this was
+    /// called. It must be called before any of them is written into a database file, or that file could be ahead of what a
+    /// restart replays.
     ///
     /// # Errors
     /// The disk failed; the node stops.
@@ -598,8 +617,8 @@ impl RaftNode {
         self.inner.machine.sync_committed()
     }
 
-    /// Makes the state durable and then purges the log before it, so that the log drops nothing that a file lacks
-    /// (Rule 11). The node also does this by itself when the log has grown.
+    /// Makes the state durable and then purges the log before it, so that the log drops nothing that a file lacks. The node
+    /// also does this by itself when the log has grown.
     ///
     /// # Errors
     /// The disk failed; the node stops.
@@ -612,8 +631,8 @@ impl RaftNode {
         self.inner.compactor.set_bounds(bounds);
     }
 
-    /// Makes sure that this node has a staged file that another node has, before a proposal names it. The entry would
-    /// otherwise lack its pages (Rule 19).
+    /// Fetches a staged file from another node, unless this node has it. That must happen before a proposal names the file,
+    /// or the entry would lack its pages.
     ///
     /// # Errors
     /// The other node cannot be reached or does not have the file, or the disk is full.
@@ -632,7 +651,7 @@ impl RaftNode {
     }
 
     /// Fetches this incarnation of a database from another node, as of the entry `at_least` or a later one. It replaces
-    /// a damaged copy, which must not be served (Rule 13).
+    /// a damaged copy, which must not be served.
     ///
     /// # Errors
     /// The other node cannot be reached, or cannot send the database.
@@ -662,13 +681,13 @@ impl RaftNode {
         failures.map(|(node, why)| (node.map_or(self.inner.id, NodeId), why)).collect()
     }
 
-    /// How far the log is committed according to the leader, and when the leader last said so. This
-    /// node may not have all of it.
+    /// When the leader last reported its commit index to this node, and that index. This node may not have all entries up to
+    /// there.
     pub fn leader_committed(&self) -> Option<(std::time::Instant, u64)> {
         self.inner.services.health.committed()
     }
 
-    /// Why this node lately could not take what another node sent.
+    /// Why this node could not accept entries or a snapshot, if that has happened lately.
     pub fn failure(&self) -> Option<String> {
         self.inner.services.health.failure()
     }
@@ -678,6 +697,7 @@ impl RaftNode {
         self.inner.log.sync_timer()
     }
 
+    /// The state of the group as this node sees it at the moment.
     pub fn status(&self) -> RaftStatus {
         metrics::status(&self.inner.raft, self.inner.log.bytes())
     }
@@ -709,7 +729,8 @@ fn stopped(error: impl ToString) -> RaftError {
     RaftError::Stopped(error.to_string())
 }
 
-fn network_of(id: NodeId, services: &Services, pins: &Arc<Pins>) -> Network {
+/// Builds the sending side of the network from the parts that it shares with the answering side.
+fn build_network(id: NodeId, services: &Services, pins: &Arc<Pins>) -> Network {
     Network {
         id,
         links: Arc::clone(&services.staged.links),
@@ -724,7 +745,8 @@ fn network_of(id: NodeId, services: &Services, pins: &Arc<Pins>) -> Network {
     }
 }
 
-async fn begin_replay(replica: &Arc<dyn Replica>, now: &Now) -> Result<(), RaftError> {
+/// Gives the replica the state on which the log is about to be replayed.
+async fn begin_replay(replica: &Arc<dyn Replica>, now: &AppliedState) -> Result<(), RaftError> {
     let replica = Arc::clone(replica);
     let state = Arc::clone(&now.state);
     blocking(move || replica.begins(&state)).await.map_err(stopped)
@@ -737,9 +759,9 @@ fn encoded_len(command: &Command) -> usize {
     encoded_body_len(&WireEntry { id: EntryId::default(), payload })
 }
 
-/// Makes the log agree with the state: the last process may have ended after it installed a
-/// snapshot and before it dropped the log that the snapshot replaces.
-fn align_log(log: &Log, now: &Now) -> Result<(), RaftError> {
+/// Makes the log agree with the state file. The last process may have ended after it installed a snapshot, and before it
+/// dropped the log that the snapshot replaces.
+fn align_log(log: &Log, now: &AppliedState) -> Result<(), RaftError> {
     let state = now.applied.as_ref().map(entry_id);
     if let Some(purged) = log.purged()
         && state.is_none_or(|state| state.index < purged.index)

@@ -4,12 +4,12 @@ use std::io;
 
 use litefs_py_base::Position;
 
-/// The pages of one database. The methods may block.
+/// Reads the pages of one of this node's databases, for a transfer between nodes. The methods may block.
 pub trait Pages: Send {
-    /// Bytes.
+    /// The page size in bytes.
     fn page_size(&self) -> u32;
 
-    /// Reads a page; `false`: the database has no page of this number.
+    /// Reads a page into `page`. Returns `false` if the database has no page of this number.
     ///
     /// # Errors
     /// The disk failed, or no position is held.
@@ -25,15 +25,15 @@ pub trait Pages: Send {
     fn let_go(&mut self);
 }
 
-/// A database at one position, for a node that has some of its pages.
+/// A database at one position, opened for sending to a node that may have some of its pages.
 pub struct Offered {
     /// The last log entry that the pages hold.
     pub index: u64,
     pub position: Position,
-    /// Bytes.
+    /// The page size in bytes.
     pub page_size: u32,
     /// The checksum of each page.
     pub sums: Vec<u64>,
-    /// The pages. They are held at `position` from the beginning.
+    /// The reader of the pages, which already holds `position`.
     pub pages: Box<dyn Pages>,
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use rustix::fs::{CWD, RenameFlags};
 
-use crate::transfer_progress::Transferring;
+use crate::transfer_progress::TransferProgress;
 use litefs_py_store::PageFile;
 
 /// The name of an incomplete file is `<incarnation>.partial`.
@@ -14,16 +14,16 @@ pub const PARTIAL: &str = ".partial";
 /// The name of a complete file ends with this.
 pub const RECEIVED: &str = ".received";
 
-/// The file can be moved from where it is into the database's place. If it is still there when this
-/// is dropped, the next attempt continues with it.
+/// A complete database from another node, in a file that can be moved into the database's place. If the file is still there
+/// when this is dropped, the next attempt continues with it.
 pub struct ReceivedPages {
     file: PageFile,
     /// The transfer counts as running until the database is in its place.
-    _progress: Arc<Transferring>,
+    _progress: Arc<TransferProgress>,
 }
 
 impl ReceivedPages {
-    pub fn new(file: PageFile, progress: Arc<Transferring>) -> Self {
+    pub fn new(file: PageFile, progress: Arc<TransferProgress>) -> Self {
         Self { file, _progress: progress }
     }
 

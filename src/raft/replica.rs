@@ -1,4 +1,9 @@
-//! What Raft needs from the databases of the node. The crate `commit` implements it.
+//! The interface between Raft and the SQLite databases of the node. The crate `commit` implements it.
+//!
+//! Raft itself keeps only the replicated [`State`]: the cluster's metadata, and the *position* of each database, which is the
+//! number and checksum of its last transaction. The [`Replica`] has the pages. Raft tells it of each applied entry, asks it
+//! to sync before the log is purged, and reads and replaces whole databases through it for snapshots. An *incarnation* is one
+//! life of a database name, from its creation to its deletion.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -16,7 +21,8 @@ use litefs_py_logic::cluster::{Command, Effect, State};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Applied {
     pub entry: EntryId,
-    /// `None`: an entry of Raft itself (blank, or a change of members).
+    /// The entry's operation on the data, such as a transaction. It is `None` for all other entries: blank ones, and changes
+    /// of the members or of the cluster's metadata.
     pub command: Option<Command>,
     /// What the command did to the state; `None` without a command.
     pub effect: Option<Effect>,
@@ -24,7 +30,7 @@ pub struct Applied {
     pub membership: Option<Membership>,
     /// The applications from this entry on, if it changes them.
     pub applications: Option<Arc<Applications>>,
-    /// The registry's learners from this entry on, if it may change them.
+    /// The nodes that are registered as learners from this entry on, if it may change them.
     pub learners: Option<BTreeSet<NodeId>>,
 }
 
@@ -49,7 +55,7 @@ pub enum Content {
 }
 
 impl Content {
-    /// The bytes of a page, if any pages have come.
+    /// The page size in bytes, or `None` if no pages were sent.
     #[must_use]
     pub fn page_size(&self) -> Option<u32> {
         match self {
@@ -61,33 +67,34 @@ impl Content {
 
 /// The databases of this node.
 ///
-/// Raft keeps the replicated state. After a start it replays the log from the state file on, so
-/// that the replica is told entries again that its databases may already hold. Each database knows
-/// its last entry and skips those.
+/// After a start, Raft replays the log from its last durable state on. So the replica is told again of entries that its
+/// databases may already hold. Each database knows its last entry, and skips those.
 pub trait Replica: Send + Sync + 'static {
-    /// Called once, before any entry: the state that the log is replayed on. A database that is missing or damaged now
-    /// will not be repaired by the log and must be fetched, or the node would serve and spread the damage (Rule 13).
+    /// Receives the state on which the log is about to be replayed, once and before any entry. A database that is missing
+    /// or damaged at this point will not be repaired by the log and must be fetched, or the node would serve and spread the
+    /// damage.
     ///
     /// # Errors
     /// The disk failed; the node does not start.
+    // RENAME begins -> on_replay_start
     fn begins(&self, state: &State) -> io::Result<()>;
 
-    /// An entry was applied to the state. Called in the order of the log. Must not block, because applications wait
-    /// here for the verdict on their transactions. A verdict from any other source could turn out false (Rule 6).
+    /// Receives each entry that was applied to the state, in the order of the log. This must not block, because
+    /// applications wait here to learn whether their transactions were accepted. Any other source of that could turn out false.
     ///
-    /// Rule 10: the entry is durable in the log of this node, so a crash cannot leave a database ahead of the log.
+    /// The entry is durable in the log of this node, so a crash cannot leave a database ahead of the log.
     fn applied(&self, applied: Applied);
 
-    /// Blocks until all databases durably hold every entry up to `up_to`, so that the log may drop those (Rule 11). The
-    /// committed mark is durable up to there already, so no file gets ahead of what a restart replays (Rule 10).
+    /// Blocks until all databases durably hold every entry up to `up_to`, so that the log may drop those. The log's commit
+    /// index is durable up to there already, so no file gets ahead of what a restart replays.
     ///
     /// # Errors
     /// `TimedOut`, `ResourceBusy` and `StorageFull`: an application keeps a database busy, or a write
     /// has found no room, and this is called again. Any other error: the disk failed, and the node stops.
     fn make_durable(&self, up_to: EntryId) -> io::Result<()>;
 
-    /// This incarnation of a database, as of the entry `at_least` or a later one, for a snapshot or for a node whose own
-    /// copy is lost or damaged (Rule 13). May block.
+    /// Opens this incarnation of a database for sending, as of the entry `at_least` or a later one. It is for a snapshot, or
+    /// for a node whose own copy is lost or damaged. This may block.
     ///
     /// # Errors
     /// The database is not here, or not current enough. The other node tries again, or asks another
@@ -99,8 +106,8 @@ pub trait Replica: Send + Sync + 'static {
         at_least: u64,
     ) -> io::Result<Offered>;
 
-    /// This node's own database of this name, whatever its incarnation and position. Pages that it
-    /// shares with an incoming database are not sent.
+    /// Opens this node's own database of this name, if it has one, whatever its incarnation and position. Pages that it
+    /// shares with an incoming database need not be sent.
     fn pages_here(&self, _name: &DatabaseName) -> Option<Box<dyn Pages>> {
         None
     }
@@ -110,7 +117,7 @@ pub trait Replica: Send + Sync + 'static {
         false
     }
 
-    /// A snapshot is being sent to another node.
+    /// Notes that a snapshot is being sent to another node.
     fn sends_snapshot(&self) {}
 
     /// Replaces the databases of this node by those of the snapshot, and blocks until they are

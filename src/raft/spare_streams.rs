@@ -1,5 +1,7 @@
-//! The streams on which a leader sends entries. Opening one takes three round trips, so a follower opens them when its
-//! leader falls silent, and they are ready if it wins the election (do-no-harm).
+//! Opens the streams on which a leader sends entries, ahead of an election.
+//!
+//! Opening a stream takes three round trips. So a follower opens them when its leader falls silent, and they are ready if it
+//! wins the election. That shortens the time for which applications cannot commit.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,6 +16,7 @@ use litefs_py_mesh::Purpose;
 /// A stream that no election has needed by then is closed.
 const SPARE_TIME: Duration = Duration::from_secs(5);
 
+/// The streams that were opened in advance, at most one to each node.
 pub struct SpareStreams {
     links: Arc<dyn Links>,
     spares: Mutex<BTreeMap<u64, JoinHandle<Result<Stream, LinkError>>>>,
@@ -33,14 +36,17 @@ impl SpareStreams {
         let links = Arc::clone(&self.links);
         let opening = tokio::spawn(async move { links.stream(to, Purpose::Raft).await });
         let id = opening.id();
-        let me = Arc::downgrade(self);
+        let weak = Arc::downgrade(self);
         spares.insert(to, opening);
         tokio::spawn(async move {
             tokio::time::sleep(SPARE_TIME).await;
-            me.upgrade().inspect(|me| me.spares.lock().retain(|_, spare| spare.id() != id));
+            if let Some(streams) = weak.upgrade() {
+                streams.spares.lock().retain(|_, spare| spare.id() != id);
+            }
         });
     }
 
+    /// Returns the spare stream to this node, or opens a new one.
     pub async fn open(&self, to: u64) -> Result<Stream, LinkError> {
         let spare = self.spares.lock().remove(&to);
         if let Some(spare) = spare

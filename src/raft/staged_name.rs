@@ -5,17 +5,17 @@ use std::fmt;
 use litefs_py_base::hex;
 use litefs_py_logic::cluster::{Command, Payload};
 
-/// The name of a staged file, and its length.
+/// Identifies a staged file by the hash and the length of its content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StagedName {
     pub sha256: [u8; 32],
-    /// Bytes.
+    /// The length in bytes.
     pub len: u64,
 }
 
 impl StagedName {
-    /// The file that a command names.
-    pub fn of(command: &Command) -> Option<Self> {
+    /// The file that a command names, or `None` if the command has its whole payload inline.
+    pub fn from_command(command: &Command) -> Option<Self> {
         match command.commit()?.payload {
             Payload::Staged { sha256, len } => Some(Self { sha256, len }),
             Payload::Inline(_) => None,

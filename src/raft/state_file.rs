@@ -1,12 +1,12 @@
-//! The state file: the replicated state as of one log entry, so that the log before it can be
-//! purged.
+//! The state file, which is the durable part of a node's own Raft snapshot.
 //!
-//! Format: eight bytes of magic; version, CRC-32C of all that follows it, and length of the
-//! position (4 bytes each, big-endian); the position (postcard); the state as [`State::encode`]
-//! writes it.
+//! It has the replicated [`State`] as of one log entry: the cluster's metadata and the position of each database, but not
+//! the databases' pages. The state machine writes it before the log is purged up to that entry, and after it has installed a
+//! snapshot. A start reads it, and replays the log from there. The caller must have synced all databases up to the file's
+//! entry before it writes the file, or the purge would drop entries that a database still lacks.
 //!
-//! Rule 11: every database durably holds the entry of the file, so a purge of the log up to there loses nothing.
-//! Whoever writes the file has made sure of that before.
+//! Format: eight bytes of magic; the version, a CRC-32C of all that follows it, and the length of the metadata (4 bytes
+//! each, big-endian); the metadata ([`WireMeta`], postcard); the state as [`State::encode`] writes it.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -19,6 +19,7 @@ use litefs_py_logic::cluster::State;
 
 const MAGIC: [u8; 8] = *b"LFSPYSTA";
 const VERSION: u32 = 1;
+/// The number of bytes before the metadata.
 const HEADER: usize = 20;
 
 /// Why the state file cannot be used.
@@ -35,15 +36,16 @@ pub enum StateFileError {
     Version { path: PathBuf, version: u32 },
 }
 
+/// The state file of one Raft directory.
 pub struct StateFile {
     path: PathBuf,
-    /// The index of the entry that the file is as of.
+    /// The index of the last entry that the file includes, or `None` if it has none. It is locked while the file is written.
     index: Mutex<Option<u64>>,
 }
 
 impl StateFile {
-    /// Reads the file in `directory`, if there is one. First makes its name durable, because the log
-    /// is purged by what it says, and an earlier process may have ended just before it did so.
+    /// Reads the file in `directory`, and returns its content if there is one. The directory is synced first, because the
+    /// log is purged by what the file says, and an earlier process may have ended between its rename and its sync.
     pub fn open(directory: &Path) -> Result<(Self, Option<(WireMeta, State)>), StateFileError> {
         let path = directory.join("state");
         let failed = |source| StateFileError::Io { path: path.clone(), source };
@@ -76,6 +78,7 @@ impl StateFile {
     }
 }
 
+/// Returns the bytes of a state file with this content.
 pub fn encode(meta: &WireMeta, state: &State) -> Vec<u8> {
     let meta = encode_body(meta);
     let mut bytes = Vec::from(MAGIC);
@@ -91,6 +94,7 @@ pub fn encode(meta: &WireMeta, state: &State) -> Vec<u8> {
     bytes
 }
 
+/// Checks and decodes the bytes of a state file. `path` is only for the errors.
 pub fn decode(path: &Path, bytes: &[u8]) -> Result<(WireMeta, State), StateFileError> {
     let damaged = |why: String| StateFileError::Damaged { path: path.to_owned(), why };
     let number = |at: usize| {

@@ -1,4 +1,7 @@
-//! Fakes for the tests of this crate and of those above it.
+//! Fakes for the tests of this crate and of the crates that use it, so that Raft runs without SQLite and without sockets.
+//!
+//! [`TestReplica`] stands for the databases of a node, and records what Raft applies to them. [`TestLinks`] stands for the
+//! network, and [`streams`] makes a connection in memory.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::missing_panics_doc)]
 
 use std::collections::BTreeMap;
@@ -30,14 +33,15 @@ const PAGE_BYTES: usize = 4096;
 /// A database that is nothing but the bytes of its transactions, one after the other.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TestDatabase {
+    /// Tells this database from earlier ones of the same name.
     pub incarnation: Incarnation,
-    /// The entry of its last transaction.
+    /// The index of the log entry with its last transaction.
     pub index: u64,
     pub bytes: Vec<u8>,
 }
 
 impl TestDatabase {
-    /// Its pages have the index, the number of bytes, the bytes and zeros.
+    /// Encodes the database as pages, for a snapshot: the index, the number of bytes, the bytes, and zeros as padding.
     fn to_pages(&self) -> Vec<u8> {
         let head = [self.index, self.bytes.len() as u64].map(u64::to_be_bytes);
         let mut pages = [head.as_flattened(), &self.bytes].concat();
@@ -45,12 +49,13 @@ impl TestDatabase {
         pages
     }
 
-    fn of_pages(incarnation: Incarnation, pages: &[u8]) -> Self {
+    fn from_pages(incarnation: Incarnation, pages: &[u8]) -> Self {
         let [index, len] = [0, 1].map(|at| u64::from_be_bytes(pages.as_chunks().0[at]));
         Self { incarnation, index, bytes: pages[16..][..len as usize].to_vec() }
     }
 }
 
+/// The pages of a database that does not change while it is read.
 struct FixedPages(Vec<u8>);
 
 impl Pages for FixedPages {
@@ -70,24 +75,29 @@ impl Pages for FixedPages {
     fn let_go(&mut self) {}
 }
 
+/// All databases of a [`TestReplica`].
 pub type TestDatabases = BTreeMap<DatabaseName, TestDatabase>;
 
 /// What a [`TestReplica`] has, and what it was asked to do.
 #[derive(Debug, Default)]
 pub struct ReplicaState {
     pub databases: TestDatabases,
-    /// What survives a restart.
+    /// The databases as they would be after a restart.
     pub durable: TestDatabases,
+    /// The entry up to which `durable` is complete.
     pub durable_to: EntryId,
     /// Every entry that was delivered since the start.
     pub applied: Vec<Applied>,
+    /// The number of snapshots that were installed.
     pub snapshots: usize,
     /// The databases that were offered to other nodes, in that order.
     pub sent: Vec<DatabaseName>,
 }
 
+/// A [`Replica`] that keeps its databases in memory.
 pub struct TestReplica {
     pub state: Mutex<ReplicaState>,
+    /// The files of the transactions that are too large for a log entry.
     staged: Arc<dyn StagedFiles>,
 }
 
@@ -117,11 +127,12 @@ impl TestReplica {
     ) -> Result<EntryId, ProposeError> {
         let leadership = *node.leadership().borrow();
         let id = command.id();
-        let is_it = |applied: &&Applied| applied.command.as_ref().is_some_and(|it| it.id() == id);
+        let is_proposed =
+            |applied: &&Applied| applied.command.as_ref().is_some_and(|found| found.id() == id);
         let mut applied = node.applied();
         node.submit(leadership.leader.unwrap_or_default(), leadership.term, command).await?;
         loop {
-            if let Some(found) = self.state.lock().applied.iter().rev().find(is_it) {
+            if let Some(found) = self.state.lock().applied.iter().rev().find(is_proposed) {
                 return Ok(found.entry);
             }
             applied.changed().await.map_err(|error| ProposeError::Stopped(error.to_string()))?;
@@ -177,10 +188,10 @@ impl Replica for TestReplica {
     ) -> io::Result<Offered> {
         let mut state = self.state.lock();
         state.sent.push(name.clone());
-        // It shows all that it was told, whatever of it changed this database.
-        let told = state.applied.last().map_or(state.durable_to.index, |last| last.entry.index);
+        // Each database is current up to the last applied entry, whether or not that entry has changed it.
+        let applied = state.applied.last().map_or(state.durable_to.index, |last| last.entry.index);
         let found = state.databases.get(name);
-        let found = found.filter(|found| found.incarnation == incarnation && told >= at_least);
+        let found = found.filter(|found| found.incarnation == incarnation && applied >= at_least);
         let found = found.ok_or_else(|| io::Error::other("not here"))?;
         let pages = found.to_pages();
         let sums =
@@ -206,7 +217,7 @@ impl Replica for TestReplica {
             let Content::Pages(pages) = content else { panic!("this replica claims no position") };
             all.insert(
                 name,
-                TestDatabase::of_pages(incarnation, &std::fs::read(&pages.file().path)?),
+                TestDatabase::from_pages(incarnation, &std::fs::read(&pages.file().path)?),
             );
         }
         assert!(snapshot.databases().map(|(name, _)| name).eq(all.keys()));
@@ -245,7 +256,7 @@ pub fn copy_database(
     Ok(IncomingDatabase { name: name.clone(), incarnation, index, content })
 }
 
-/// One direction of a stream in memory, which breaks after this many more frames.
+/// One direction of a stream in memory. The second field is the number of frames that it can still send before it breaks.
 struct PipeSender(mpsc::Sender<Bytes>, usize);
 
 impl Sender for PipeSender {
@@ -267,7 +278,7 @@ impl Receiver for mpsc::Receiver<Bytes> {
     }
 }
 
-/// The two ends of a stream in memory. The first can send only so many frames.
+/// Returns the two ends of a stream in memory. The first end breaks after it has sent `frames_max` frames.
 pub fn streams(frames_max: usize) -> (Stream, Stream) {
     let [there, back] = [(); 2].map(|()| mpsc::channel(1));
     let end = |sender, receiver| Stream { sender: Box::new(sender), receiver: Box::new(receiver) };
@@ -276,7 +287,8 @@ pub fn streams(frames_max: usize) -> (Stream, Stream) {
 
 type Answer = BoxFuture<'static, Result<Bytes, LinkError>>;
 
-/// A network in which functions stand for the other nodes. Each gets the node that is meant. By default none answers.
+/// A network in which closures stand for the other nodes. Each closure gets the id of the node that is addressed. By default
+/// no node answers.
 pub struct TestLinks {
     pub call: Box<dyn Fn(u64) -> Answer + Send + Sync>,
     pub stream: Box<dyn Fn(u64) -> Option<Stream> + Send + Sync>,

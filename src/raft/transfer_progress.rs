@@ -1,4 +1,8 @@
-//! The progress of transfers of databases, for status reports.
+//! Tracks the copying of whole databases between nodes, for status reports and for the delay between retries.
+//!
+//! A database is copied as a part of a Raft snapshot, or to replace a damaged one. The sender and the receiver each register
+//! the copy in their [`DatabaseTransfers`], and update the [`TransferProgress`] that they get. A status report reads that as
+//! a [`DatabaseTransfer`]. Only the pages that the receiver lacks are sent, so a transfer can begin partly done.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
@@ -9,6 +13,7 @@ use parking_lot::Mutex;
 
 use litefs_py_base::{DatabaseName, NodeId};
 
+/// What a transfer is doing at the moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
     /// The receiver finds out which pages it already has.
@@ -19,7 +24,7 @@ pub enum Stage {
     Installing,
 }
 
-/// A running transfer.
+/// The state of a running transfer at one moment, for a status report.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DatabaseTransfer {
     pub database: DatabaseName,
@@ -30,8 +35,10 @@ pub struct DatabaseTransfer {
     pub done: u64,
     /// Bytes of pages that the receiver had from the beginning.
     pub before: u64,
-    /// Bytes of the database.
+    /// The size of the database in bytes.
+    // RENAME of -> total
     pub of: u64,
+    /// The time since the transfer began.
     pub since: Duration,
 }
 
@@ -45,11 +52,12 @@ const FAILURE_AGE_MAX: Duration = Duration::from_secs(30);
 /// All running transfers, and why the last snapshots failed.
 #[derive(Default)]
 pub struct DatabaseTransfers {
-    running: Mutex<Vec<Weak<Transferring>>>,
-    /// By the node that needs the snapshot. `None` is this node.
+    running: Mutex<Vec<Weak<TransferProgress>>>,
+    /// The last failure, by the node that needs the snapshot. The key `None` stands for this node.
     failures: Mutex<BTreeMap<Option<u64>, Failure>>,
 }
 
+/// A failed attempt to send or receive a snapshot.
 struct Failure {
     why: String,
     at: Instant,
@@ -57,26 +65,28 @@ struct Failure {
     earlier: u32,
 }
 
-/// A running transfer, updated by the task that carries it out. It is over when this is dropped.
-pub struct Transferring {
+/// The counters of a running transfer, which mean the same as the fields of [`DatabaseTransfer`]. The task that carries
+/// the transfer out updates them, and the transfer is over when this is dropped.
+pub struct TransferProgress {
     database: DatabaseName,
     node: NodeId,
     stage: AtomicU8,
     done: AtomicU64,
     before: AtomicU64,
-    of: AtomicU64,
+    total: AtomicU64,
     since: Instant,
 }
 
 impl DatabaseTransfers {
-    pub fn begin(&self, database: &DatabaseName, node: u64) -> Arc<Transferring> {
-        let transfer = Arc::new(Transferring {
+    /// Registers a transfer of a database to or from `node`.
+    pub fn begin(&self, database: &DatabaseName, node: u64) -> Arc<TransferProgress> {
+        let transfer = Arc::new(TransferProgress {
             database: database.clone(),
             node: NodeId(node),
             stage: AtomicU8::new(Stage::Comparing as u8),
             done: AtomicU64::new(0),
             before: AtomicU64::new(0),
-            of: AtomicU64::new(0),
+            total: AtomicU64::new(0),
             since: Instant::now(),
         });
         let mut all = self.running.lock();
@@ -85,7 +95,7 @@ impl DatabaseTransfers {
         transfer
     }
 
-    /// Returns how long to wait before the next try.
+    /// Notes a failed snapshot for `node`, or for this node if that is `None`. Returns how long to wait before the next try.
     pub fn note_failure(&self, node: Option<u64>, why: String) -> Duration {
         let mut failures = self.failures.lock();
         let last = failures.get(&node).filter(|last| last.at.elapsed() < FAILURE_AGE_MAX);
@@ -96,6 +106,7 @@ impl DatabaseTransfers {
         earlier.checked_sub(1).map_or(Duration::ZERO, delay)
     }
 
+    /// Forgets the failures of a node whose snapshot has succeeded.
     pub fn note_success(&self, node: Option<u64>) {
         self.failures.lock().remove(&node);
     }
@@ -109,6 +120,7 @@ impl DatabaseTransfers {
         lasting.map(|(node, last)| (*node, last.why.clone())).collect()
     }
 
+    /// The present state of all running transfers.
     pub fn now(&self) -> Vec<DatabaseTransfer> {
         self.running
             .lock()
@@ -119,10 +131,10 @@ impl DatabaseTransfers {
     }
 }
 
-impl Transferring {
-    /// The database has `of` bytes, and the receiver has `there` of them already.
-    pub fn compared(&self, of: u64, there: u64, stage: Stage) {
-        self.of.store(of, Ordering::Relaxed);
+impl TransferProgress {
+    /// Notes the result of comparing the pages: of the database's `total` bytes, the receiver has `there` already.
+    pub fn compared(&self, total: u64, there: u64, stage: Stage) {
+        self.total.store(total, Ordering::Relaxed);
         // Only the first comparison tells what was there before the transfer.
         if self.done.swap(there, Ordering::Relaxed) == 0 {
             self.before.store(there, Ordering::Relaxed);
@@ -134,7 +146,7 @@ impl Transferring {
         self.stage.store(stage as u8, Ordering::Relaxed);
     }
 
-    /// More bytes of pages were sent or received.
+    /// Counts more bytes of pages as sent or received.
     pub fn add(&self, bytes: u64) {
         self.done.fetch_add(bytes, Ordering::Relaxed);
     }
@@ -142,15 +154,15 @@ impl Transferring {
     pub fn now(&self) -> DatabaseTransfer {
         let stages = [Stage::Comparing, Stage::Sending, Stage::Receiving, Stage::Installing];
         let stage = usize::from(self.stage.load(Ordering::Relaxed));
-        let of = self.of.load(Ordering::Relaxed);
+        let total = self.total.load(Ordering::Relaxed);
         DatabaseTransfer {
             database: self.database.clone(),
             node: self.node,
             stage: stages.get(stage).copied().unwrap_or(Stage::Comparing),
             // Pages that changed are sent again, so that more bytes may be sent than there are.
-            done: self.done.load(Ordering::Relaxed).min(of),
-            before: self.before.load(Ordering::Relaxed).min(of),
-            of,
+            done: self.done.load(Ordering::Relaxed).min(total),
+            before: self.before.load(Ordering::Relaxed).min(total),
+            of: total,
             since: self.since.elapsed(),
         }
     }

@@ -1,4 +1,7 @@
-//! The types that openraft is run with, and how they relate to our own.
+//! The type parameters with which this crate runs openraft, and short names for the generic types that result.
+//!
+//! A log entry carries a [`Proposal`], and a node is described by a [`Member`]. The other crates see none of openraft's
+//! types. They identify an entry by an `EntryId`, which [`entry_id`] and [`log_id`] convert.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,13 +26,21 @@ openraft::declare_raft_types!(
         LeaderId = openraft::impls::leader_id_std::LeaderId<Self::Term, Self::NodeId>,
 );
 
+/// An entry of the Raft log, with its id and its [`Payload`].
 pub type Entry = <Types as RaftTypeConfig>::Entry;
+/// The term and index of an entry.
 pub type LogId = openraft::type_config::alias::LogIdOf<Types>;
+/// The part of a [`LogId`] that identifies the leader, which is just its term.
 pub type CommittedLeaderId = openraft::type_config::alias::CommittedLeaderIdOf<Types>;
+/// A term, the node that was voted for in it, and whether that node has won.
 pub type Vote = openraft::type_config::alias::VoteOf<Types>;
+/// The voters and learners of the group, including the witness.
 pub type Membership = openraft::Membership<u64, Member>;
+/// A [`Membership`] together with the id of the entry that has set it.
 pub type StoredMembership = openraft::type_config::alias::StoredMembershipOf<Types>;
+/// The last entry and the membership that a snapshot contains.
 pub type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<Types>;
+/// The content of an entry: blank, a [`Proposal`] or a [`Membership`].
 pub type Payload = openraft::EntryPayload<Proposal, Membership>;
 
 /// A member of the Raft group, as every node knows it.
@@ -37,12 +48,12 @@ pub type Payload = openraft::EntryPayload<Proposal, Membership>;
 pub struct Member {
     /// The name in its certificate.
     pub name: String,
-    /// `host:port` of its mesh.
+    /// The `host:port` at which the other nodes connect to it.
     pub address: String,
 }
 
 impl Member {
-    /// No node can have this name (`check_member`).
+    /// The name of the witness, the voter without data in a two-node cluster. No node can have this name (`check_member`).
     const WITNESS: &str = "(witness)";
 
     /// The member that stands for the witness's vote. No message is sent to it, so it has no address.
@@ -55,7 +66,7 @@ impl Member {
     }
 }
 
-/// The number of the witness, if it is a member.
+/// The id of the witness, if it is a member.
 pub fn witness_of(membership: &Membership) -> Option<NodeId> {
     membership.nodes().find(|(_, member)| member.is_witness()).map(|(id, _)| NodeId(*id))
 }
@@ -72,11 +83,13 @@ pub type Members = BTreeMap<NodeId, Member>;
 /// What a log entry carries, apart from openraft's own entries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Proposal {
+    /// An operation on the replicated data, such as a transaction.
     Command(Command),
+    /// A change of the cluster's own metadata, such as the registry of its nodes and tokens.
     Change(Change),
 }
 
-/// openraft logs its entries.
+/// A short description without the data, because openraft logs its entries.
 impl fmt::Display for Proposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (what, command) = match self {
@@ -96,8 +109,8 @@ impl fmt::Display for Proposal {
     }
 }
 
-/// What the proposer gets back: why a change of the registry was refused, if it was. The outcome of
-/// a command goes to the replica instead, on every node.
+/// What the proposer of an entry gets back: the reason why a [`Change`] was refused, if it was. The outcome of a command
+/// goes to the `Replica` instead, on every node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProposalResponse(pub Option<Refused>);
 

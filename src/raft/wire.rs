@@ -1,8 +1,10 @@
-//! Entries, votes and messages as bytes, on disk and between nodes.
+//! Raft's entries, votes and messages as they are stored on disk and sent between nodes.
 //!
-//! The types are our own, so that a new version of openraft changes neither format. They are
-//! encoded with postcard. On disk the header of the segment has the version; a message begins with
-//! a version byte. A type that was released is never changed: a new layout needs a new version.
+//! Each `Wire` type mirrors a type of openraft, and has the conversions from and to it. The types are our own, so that a
+//! new version of openraft changes neither format. They are encoded with postcard. On disk, the header of the log segment
+//! has the version ([`encode_body`]), and a message begins with a version byte ([`encode`]).
+//!
+//! A type that was released is never changed: a new layout needs a new version.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,11 +36,15 @@ pub struct WireEntry {
     pub payload: WirePayload,
 }
 
+/// The content of a log entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WirePayload {
+    /// The empty entry with which a leader begins its term.
     Blank,
+    /// An operation on the replicated data, such as a transaction.
     Command(Command),
     Membership(WireMembership),
+    /// A change of the cluster's own metadata, such as its nodes, tokens or applications.
     Change(Change),
 }
 
@@ -50,10 +56,12 @@ pub struct WireMembership {
     pub members: BTreeMap<u64, Member>,
 }
 
+/// A vote for `node` in `term`. In a request, it identifies the candidate or leader that sends it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WireVote {
     pub term: u64,
     pub node: u64,
+    /// Whether a quorum has granted the vote, so that `node` is the leader of the term.
     pub committed: bool,
 }
 
@@ -62,29 +70,38 @@ pub struct WireVote {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct WireAppend {
     pub vote: WireVote,
+    /// The entry before `entries`, which the follower must have.
     pub previous: Option<EntryId>,
+    /// The leader's last committed entry.
     pub commit: Option<EntryId>,
     pub entries: Vec<WireEntry>,
-    /// The follower answers only if the request fails.
+    /// If this is set, the follower answers only if the request fails.
     pub quiet: bool,
 }
 
+/// A follower's answer to a [`WireAppend`].
 #[derive(Debug, Serialize, Deserialize)]
 pub enum WireAppended {
     Success,
     /// No version sends this. It keeps the numbers of the variants after it.
     Partial(Option<EntryId>),
+    /// The follower lacks the request's previous entry.
     Conflict,
+    /// The follower has this vote, which outranks the sender's.
     HigherVote(WireVote),
 }
 
+/// `RequestVote` (Raft paper, figure 2), for an election or a pre-vote.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct WireVoteRequest {
     pub vote: WireVote,
+    /// The last entry of the candidate's log.
     pub last: Option<EntryId>,
+    /// Whether the election is a transfer of leadership, so that the voter does not wait for its leader's lease to end.
     pub transfer: bool,
 }
 
+/// The answer to a [`WireVoteRequest`], with the voter's own vote and the last entry of its log.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct WireVoteResponse {
     pub vote: WireVote,
@@ -92,6 +109,7 @@ pub struct WireVoteResponse {
     pub granted: bool,
 }
 
+/// The request of the leader `from`, whose log ends with `last`, that node `to` take over the leadership.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct WireTransfer {
     pub from: WireVote,
@@ -99,6 +117,7 @@ pub struct WireTransfer {
     pub last: Option<EntryId>,
 }
 
+/// The answer to a [`WireTransfer`]. It is refused if the receiver has another vote, or has not synced the leader's log.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum WireTransferred {
     Ok,
@@ -106,10 +125,11 @@ pub enum WireTransferred {
     NotFlushed { expected: Option<EntryId>, actual: Option<EntryId> },
 }
 
-/// What a state belongs to: the last applied entry, and the members at that point.
+/// The metadata of a snapshot or of the state file: the last applied entry, and the members at that point.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WireMeta {
     pub applied: Option<EntryId>,
+    /// The entry that has set `membership`.
     pub membership_entry: Option<EntryId>,
     pub membership: WireMembership,
 }
@@ -121,6 +141,7 @@ pub fn encode<T: Serialize>(message: &T) -> Bytes {
     Versioned::write(None, message).unwrap_or_default()
 }
 
+/// Decodes a message with its version byte. `what` names the message in the error.
 pub fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, WireError> {
     Versioned::read(None, bytes).map_err(|error| WireError { what, why: error.to_string() })
 }
@@ -135,6 +156,7 @@ pub fn encoded_body_len<T: Serialize>(value: &T) -> usize {
     postcard::serialized_size(value).unwrap_or(usize::MAX)
 }
 
+/// Decodes what [`encode_body`] has written, and refuses trailing bytes.
 pub fn decode_body<T: DeserializeOwned>(what: &'static str, body: &[u8]) -> Result<T, WireError> {
     let failed = |why: String| WireError { what, why };
     let (value, rest) =
@@ -143,23 +165,23 @@ pub fn decode_body<T: DeserializeOwned>(what: &'static str, body: &[u8]) -> Resu
 }
 
 impl WireEntry {
-    /// Cheap: the pages of a command are shared, not copied.
-    pub fn of(entry: &Entry) -> Self {
+    /// Converts an entry of openraft. This is cheap, because the pages of a command are shared and not copied.
+    pub fn from_openraft(entry: &Entry) -> Self {
         let payload = match &entry.payload {
             Payload::Blank => WirePayload::Blank,
             Payload::Normal(Proposal::Command(command)) => WirePayload::Command(command.clone()),
             Payload::Normal(Proposal::Change(change)) => WirePayload::Change(change.clone()),
             Payload::Membership(membership) => {
-                WirePayload::Membership(WireMembership::of(membership))
+                WirePayload::Membership(WireMembership::from_openraft(membership))
             }
         };
         Self { id: entry_id(&entry.log_id), payload }
     }
 
-    /// The staged file that the entry names.
+    /// The staged file that the entry names, if its transaction is too large to be in the entry itself.
     pub fn staged(&self) -> Option<StagedName> {
         match &self.payload {
-            WirePayload::Command(command) => StagedName::of(command),
+            WirePayload::Command(command) => StagedName::from_command(command),
             _ => None,
         }
     }
@@ -169,21 +191,21 @@ impl WireEntry {
             WirePayload::Blank => Payload::Blank,
             WirePayload::Command(command) => Payload::Normal(Proposal::Command(command)),
             WirePayload::Change(change) => Payload::Normal(Proposal::Change(change)),
-            WirePayload::Membership(membership) => Payload::Membership(membership.into_ours()?),
+            WirePayload::Membership(membership) => Payload::Membership(membership.into_openraft()?),
         };
         Ok(Entry { log_id: log_id(self.id), payload })
     }
 }
 
 impl WireMembership {
-    pub fn of(membership: &Membership) -> Self {
+    pub fn from_openraft(membership: &Membership) -> Self {
         Self {
             voters: membership.get_joint_config().clone(),
             members: membership.nodes().map(|(id, member)| (*id, member.clone())).collect(),
         }
     }
 
-    pub fn into_ours(self) -> Result<Membership, WireError> {
+    pub fn into_openraft(self) -> Result<Membership, WireError> {
         // A group that has not been founded yet.
         if self.voters.is_empty() && self.members.is_empty() {
             return Ok(Membership::default());
@@ -199,7 +221,7 @@ impl WireVote {
         self.committed && self.term == other.term && self.node != other.node
     }
 
-    pub fn of(vote: &Vote) -> Self {
+    pub fn from_openraft(vote: &Vote) -> Self {
         Self {
             term: vote.leader_id.term,
             node: *vote.leader_id.node_id(),
@@ -217,16 +239,16 @@ impl WireVote {
 }
 
 impl WireMeta {
-    pub fn of(applied: Option<&LogId>, membership: &StoredMembership) -> Self {
+    pub fn from_openraft(applied: Option<&LogId>, membership: &StoredMembership) -> Self {
         Self {
             applied: applied.map(entry_id),
             membership_entry: membership.log_id().as_ref().map(entry_id),
-            membership: WireMembership::of(membership.membership()),
+            membership: WireMembership::from_openraft(membership.membership()),
         }
     }
 
     pub fn membership(&self) -> Result<StoredMembership, WireError> {
-        let membership = self.membership.clone().into_ours()?;
+        let membership = self.membership.clone().into_openraft()?;
         Ok(StoredMembership::new(self.membership_entry.map(log_id), membership))
     }
 }

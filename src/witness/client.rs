@@ -1,4 +1,8 @@
-//! Asks a witness, over a connection that stays open, so that a loan takes one round trip.
+//! A node's client for its witness, the third machine that lends its Raft vote to one of two nodes.
+//!
+//! A request reads the witness's record, which names the holder of the vote, and may *swap* it (compare-and-swap). The
+//! TLS connection stays open between requests, so that borrowing the vote takes one round trip. The operator's token
+//! authenticates both sides: it pins the witness's certificate, and has the secret that each request must contain.
 
 use std::io;
 use std::time::Duration;
@@ -12,18 +16,21 @@ use crate::{Answer, Question, Token, TokenError, WitnessError};
 use litefs_py_base::engine::BoxedFuture;
 use litefs_py_mesh::{Connection, connect_pinned};
 
-/// This is enough to connect across an ocean, and for a sync on an SD card.
+/// The time limit of a request. It is enough to connect across an ocean, and for a sync on an SD card.
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// A witness as a node sees it. Tests have their own.
+/// A witness as a node sees it. [`Client`] reaches a real one, and tests have implementations of their own.
 pub trait Witness: Send + Sync {
+    /// Sends one request, and waits for the answer.
     fn ask(&self, question: Question) -> BoxedFuture<'_, Result<Answer, WitnessError>>;
 }
 
+/// The connection to one witness, which is opened when it is needed.
 pub struct Client {
     address: String,
+    /// The parsed token. If it is invalid, each request fails with that error.
     token: Result<Token, TokenError>,
-    /// A request takes the connection, and puts it back only after its reply.
+    /// The idle connection. A request takes it, and puts it back only after the reply.
     connection: Mutex<Option<Connection>>,
 }
 
@@ -32,14 +39,16 @@ impl Client {
         Self { address: address.to_owned(), token: token.parse(), connection: Mutex::default() }
     }
 
-    /// Empties the record if it belongs to the registration with this id. The witness then lends nothing, and any cluster
-    /// may add it.
+    /// Empties the record if it belongs to the cluster that has registered the witness under `id`. The witness then lends
+    /// nothing, and any cluster may add it.
     pub async fn release(&self, id: u64) -> Result<(), WitnessError> {
         let mut answer = self.ask(Question::default()).await?;
         while answer.record.owner.as_ref().is_some_and(|owner| owner.id == id) {
             let swap = Some(answer.record.emptied());
             answer = self.ask(Question { swap, ..Question::default() }).await?;
-            if let Some(why) = answer.fault.take().filter(|_| !answer.is_swapped) {
+            if let Some(why) = answer.fault.take()
+                && !answer.is_swapped
+            {
                 return Err(WitnessError::Disk(why));
             }
         }
@@ -50,6 +59,7 @@ impl Client {
         WitnessError::Unreachable { address: self.address.clone(), why: why.to_string() }
     }
 
+    /// Sends the question over the idle connection, or over a new one if there is none or it fails.
     async fn request(&self, question: Question) -> Result<Answer, WitnessError> {
         let token = self.token.clone()?;
         let request = Request { secret: token.secret, question };
@@ -72,6 +82,7 @@ impl Client {
         }
     }
 
+    /// Sends a request and reads its reply. On success, keeps the connection for the next request.
     async fn exchange(&self, mut connection: Connection, request: &Request) -> io::Result<Reply> {
         connection.sender.send(encode(request).into()).await.map_err(io::Error::other)?;
         let frame = connection.receiver.recv().await.map_err(io::Error::other)?;

@@ -2,7 +2,7 @@
 
 use crate::TokenError;
 
-/// After an error, a swap may have happened, or may still happen.
+/// Why a node cannot use its witness. After an error, a requested swap may have happened, or may still happen.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WitnessError {
     #[error(transparent)]

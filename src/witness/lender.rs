@@ -1,4 +1,21 @@
-//! All decisions of the witness. It gets the time and its disk from the caller, so that tests run the same code.
+//! All decisions of a witness, the third machine that lends its Raft vote to one of two nodes.
+//!
+//! The witness keeps one record, which names the holder of the vote. The store passes each request to
+//! [`Lender::answer`], which decides whether the requested *swap* (compare-and-swap) of the record is allowed. The clock
+//! and the disk are arguments, so that tests run the same code.
+//!
+//! Two kinds of copies of a node must not borrow the vote:
+//! - A restored image lacks commits. Nodes report their last committed entry, which the record keeps as its *floor*, and
+//!   a borrower's log has to reach the floor.
+//! - A *clone* is a second process that runs as the same node. It has the files of its original, and so has a node after a
+//!   restart. The difference is that an original goes on asking, so [`Callers`] tracks the recent processes of each node.
+//!
+//! # Rules
+//! - **A restored witness learns from the nodes.** Each request repeats the last record that the node has seen, and the
+//!   witness adopts a later one. After its start, it lends nothing until each running node has had time to ask. Without
+//!   it, the witness goes back to an image from before node A's loan, and node B borrows too.
+//! - **The disk is tested before it is needed.** The witness writes its record every 8 s while nodes ask, and for each
+//!   `litefs-py can-stop`. Without it, the cluster is called safe beside a worn SD card, and the next stop ends all writes.
 
 use std::io;
 use std::time::Duration;
@@ -8,23 +25,24 @@ use crate::{Answer, Caller, Question, Recognition, Record};
 use litefs_py_base::clock::signed_unix_ms;
 
 /// While nodes ask, the record is written this often. That stores the floor, and tests the disk, so that a worn one is
-/// noticed before a loan needs it (Rule 110).
+/// noticed before a node needs to borrow the vote.
 pub(crate) const WRITE_INTERVAL: Duration = Duration::from_secs(8);
 
+/// The witness's state in memory, which answers the requests of the nodes.
 pub struct Lender {
-    /// Only its floor may be ahead of the disk.
+    /// The present record. Only its floor may be ahead of the disk.
     record: Record,
     callers: Callers,
-    /// The witness had a vote when it started, so nodes may know more than it does.
+    /// Whether the witness had a vote when it started, so that nodes may know more than it does.
     has_resumed: bool,
     /// The uptime at which the record is written next.
     write_due: Duration,
-    /// Why the last write failed.
+    /// The error of the last write, if that failed.
     fault: Option<String>,
 }
 
 impl Lender {
-    /// `record` is what the disk has.
+    /// Starts with the record that was read from the disk.
     pub fn new(record: Record) -> Self {
         Self {
             has_resumed: record.voter.is_some(),
@@ -39,7 +57,7 @@ impl Lender {
         &self.record
     }
 
-    /// `uptime` is the time since [`Self::new`], and `write` stores a record durably.
+    /// Answers one request. `uptime` is the time since [`Self::new`], and `write` stores a record durably.
     pub fn answer(
         &mut self,
         question: Question,
@@ -47,8 +65,9 @@ impl Lender {
         write: impl FnOnce(&Record) -> io::Result<()>,
     ) -> Answer {
         let Question { swap, caller, must_write } = question;
-        let recognition = caller.as_ref().map(|caller| self.listen_to(caller, uptime));
+        let recognition = caller.as_ref().map(|caller| self.learn_from_caller(caller, uptime));
         let is_rightful = recognition.is_some_and(Recognition::is_rightful);
+        // Anyone may clear the holder. Only the real node, with a log that reaches the floor, may set one.
         let is_allowed = |next: &Record| {
             let last = caller.as_ref().and_then(|caller| caller.last);
             let is_behind = next.voter == self.record.voter && last < self.record.floor;
@@ -79,12 +98,13 @@ impl Lender {
         }
     }
 
-    /// The connection of this process has ended.
+    /// Notes that the connection of the process with this id has ended.
     pub fn hang_up(&mut self, process: u64) {
         self.callers.hang_up(process);
     }
 
-    fn listen_to(&mut self, caller: &Caller, uptime: Duration) -> Recognition {
+    /// Learns from what a node reports about itself, and judges whether the caller is the real node.
+    fn learn_from_caller(&mut self, caller: &Caller, uptime: Duration) -> Recognition {
         if caller.seen.as_ref().is_some_and(|seen| self.record.catch_up(seen)) {
             tracing::warn!("a node knows a newer record, so this disk was restored from a copy");
             self.write_due = uptime;
@@ -93,14 +113,14 @@ impl Lender {
         if !recognition.is_rightful() {
             return recognition;
         }
-        // Rule 109: each running node gets the time to tell what the witness has forgotten, or a restored witness could
+        // Each running node gets the time to report what the witness has forgotten. Otherwise a restored witness could
         // lend its vote twice.
         if self.has_resumed && uptime < caller.silence_max() {
             cov_mark::hit!(resumed_witness_waits);
             return Recognition::Starting;
         }
-        // Rule 107: the floor keeps an older image of a node from borrowing. It includes what the nodes have reported
-        // during that time.
+        // The floor keeps an older image of a node from borrowing. This includes what the nodes have reported during the
+        // wait above.
         self.record.floor = self.record.floor.max(self.callers.committed(&self.record));
         recognition
     }

@@ -1,8 +1,14 @@
-//! The witness: a small machine that keeps one [`Record`], which says which of two nodes may work alone.
+//! The witness: a small third machine that lets one node of a two-node cluster work alone, but never both.
 //!
-//! It offers a read and a synced compare-and-swap ([`Witness::ask`]), and takes no part in Raft. The nodes decide what the
-//! record means (docs/internals/decisions/a-witness-lends-its-vote.md), and the [`Lender`] keeps old copies and clones of them
-//! out. They dial the witness, recognise it by the hash in its [`Token`], and prove themselves with the token's secret.
+//! The witness stores no data and takes no part in Raft. It keeps one [`WitnessRecord`], which names the node that has
+//! borrowed its Raft vote, and offers a read and a durable compare-and-swap of that record. The nodes decide what the
+//! record means (docs/internals/decisions/a-witness-lends-its-vote.md).
+//!
+//! - On the witness, [`serve`] accepts the nodes' connections, [`Store`] keeps the record on disk, and [`Lender`] decides
+//!   each request. The lender keeps clones and restored images of a node from borrowing the vote.
+//! - On a node, [`Client`] sends a [`Question`] and returns the [`Answer`].
+//! - The [`Token`] authenticates both sides. A node recognises the witness by the certificate's hash in the token, and
+//!   proves itself with the token's secret.
 #![forbid(unsafe_code)]
 
 mod callers;
@@ -20,10 +26,11 @@ mod token;
 pub use client::{Client, Witness};
 pub use error::WitnessError;
 pub use lender::Lender;
-pub use messages::{Answer, Caller, Credit, Question, Recognition};
-pub use record::{NoLoan, Owner, Record};
+pub use messages::{Answer, Caller, Credibility, Question, Recognition};
+pub use record::{LoanRefusal, Owner, Record};
 pub use server::serve;
 pub use store::{Store, StoreError, TOKEN_FILE};
 pub use token::{Token, TokenError};
 
+/// The TCP port of a witness whose address names none.
 pub const PORT_DEFAULT: u16 = 4322;

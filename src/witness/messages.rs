@@ -1,12 +1,20 @@
-//! What a node and the witness send each other. Each message is one frame of JSON, and each request gets one reply.
+//! The protocol between a node and its witness, the third machine that lends its Raft vote to one of two nodes.
+//!
+//! A request reads the witness's record, which names the holder of the vote, and may *swap* it (compare-and-swap). Each
+//! message is one frame of JSON, and each [`Request`] gets one [`Reply`].
+//!
+//! A running node also describes itself in each request ([`Caller`]). From that the witness recognises two kinds of
+//! copies, which must not borrow the vote: a *clone*, which is a second process that runs as the same node, and a restored
+//! image, whose log lacks the *floor*, the last committed entry that the witness knows of.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{NoLoan, Record, WitnessError};
+use crate::{LoanRefusal, Record, WitnessError};
 use litefs_py_base::{EntryId, NodeId};
 
+/// A question together with the secret from the witness's token, which authenticates the node.
 #[derive(Serialize, Deserialize)]
 pub struct Request {
     pub secret: [u8; 16],
@@ -14,11 +22,12 @@ pub struct Request {
     pub question: Question,
 }
 
-/// The default only reads the record.
+/// What a node asks the witness to do. The default only reads the record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Question {
-    /// Replaces the record, if it follows the present generation.
+    /// A new record, which replaces the present one if it has the next generation.
     pub swap: Option<Record>,
+    /// The node that asks. It is `None` for a one-off request, such as a check before the witness is added.
     pub caller: Option<Caller>,
     /// The witness writes its record even if that has not changed, which tests its disk.
     #[serde(default)]
@@ -29,17 +38,18 @@ pub struct Question {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Caller {
     pub node: NodeId,
-    /// A random number. Two copies of one machine have everything else in common.
+    /// A random id of the node's process. Two copies of one machine have everything else in common.
     pub process: u64,
-    pub credit: Credit,
-    /// The process asks again well within this time.
+    pub credit: Credibility,
+    /// The silence after which the witness may take the process for dead. It asks again well within this time.
     pub silence_max_ms: u64,
-    /// The witness's number in Raft, if it votes beside this node.
+    /// The witness's id as a Raft voter, if the witness votes beside this node.
     pub voter: Option<NodeId>,
-    /// The last entry of its log.
+    /// The last entry of the node's Raft log.
     pub last: Option<EntryId>,
+    /// The last entry that the node knows to be committed.
     pub committed: Option<EntryId>,
-    /// The record in the last answer that it got from this witness.
+    /// The record in the last answer that the node got from this witness. It corrects a witness that was restored.
     pub seen: Option<Record>,
     /// The receipt in that answer, or 0 before the first one. Nodes of 0.5.0 send none.
     pub receipt: Option<u64>,
@@ -51,54 +61,57 @@ impl Caller {
     }
 }
 
-/// How much speaks for a process being the real node, from the least to the most.
+/// How much evidence a process has that it is the real node and not a clone, from the least to the most.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Credit {
-    /// It has been told that it is a clone.
+pub enum Credibility {
+    /// The witness has told the process that it is a clone.
     Clone,
+    /// The process has no evidence yet.
     New,
-    /// It has held the vote, or worked with its partner.
+    /// The process has held the vote, or has replicated with its partner, the other voting node.
     Proven,
-    /// It works with its partner now.
+    /// The process is replicating with its partner at present.
     Paired,
 }
 
-/// What the witness takes a process for.
+/// The witness's judgement of the process that has sent a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Recognition {
-    /// The only process of its node.
+    /// It is the only process of its node.
     Sole,
-    /// The real node, beside which a clone is running.
+    /// It is the real node, and a clone is running beside it.
     Original,
     /// The witness has not run for long enough to have heard all processes.
     Starting,
     /// Its log lacks the floor, which the log of a running process has.
     Behind,
-    /// Another process of its node comes first, and may still be running.
+    /// Another process of its node ranks higher, and may still be running.
     Contested,
-    /// Another process of its node comes first, and both have run at the same time.
+    /// Another process of its node ranks higher, and both have run at the same time.
     Clone,
 }
 
 impl Recognition {
-    /// Whether the process may borrow the vote in the name of its node.
-    pub fn check(self) -> Result<(), NoLoan> {
+    /// Checks whether the process may borrow the vote in the name of its node.
+    pub fn check(self) -> Result<(), LoanRefusal> {
         match self {
             Self::Sole | Self::Original => Ok(()),
-            Self::Starting => Err(NoLoan::Starting),
-            Self::Behind => Err(NoLoan::Behind),
-            Self::Contested => Err(NoLoan::Contested),
-            Self::Clone => Err(NoLoan::Clone),
+            Self::Starting => Err(LoanRefusal::Starting),
+            Self::Behind => Err(LoanRefusal::Behind),
+            Self::Contested => Err(LoanRefusal::Contested),
+            Self::Clone => Err(LoanRefusal::Clone),
         }
     }
 
+    /// Whether [`Self::check`] succeeds.
     pub fn is_rightful(self) -> bool {
         self.check().is_ok()
     }
 }
 
+/// What the witness sends back for a [`Request`].
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Reply {
@@ -106,17 +119,18 @@ pub enum Reply {
     WrongSecret,
 }
 
+/// The result of a [`Question`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Answer {
     /// The record after the request.
     pub record: Record,
-    /// The swap of this request is on the witness's disk.
+    /// Whether the request had a swap, which has succeeded and is on the witness's disk.
     pub is_swapped: bool,
     /// The witness's clock, in milliseconds since 1970.
     pub unix_ms: i64,
-    /// Why the witness could not store a swap now.
+    /// The error of the witness's disk, if it could not store a swap at present.
     pub fault: Option<String>,
-    /// `None` if the question had no caller.
+    /// What the witness takes the caller for, or `None` if the question had no caller.
     pub recognition: Option<Recognition>,
     /// A number that identifies this answer. The caller repeats it, which proves that it has lived to receive the answer.
     #[serde(default)]
@@ -124,7 +138,8 @@ pub struct Answer {
 }
 
 impl Answer {
-    /// Whether the cluster whose registration has this id could change the record.
+    /// Checks that the cluster which has registered the witness under `id` could change the record: no other cluster owns
+    /// the witness, and its disk works.
     pub fn check_usable(&self, id: u64) -> Result<(), WitnessError> {
         if let Some(other) = self.record.owner.as_ref().filter(|owner| owner.id != id) {
             return Err(WitnessError::OtherCluster(other.cluster.clone()));
@@ -133,6 +148,7 @@ impl Answer {
     }
 }
 
+/// Encodes a request or a reply as the payload of a frame.
 pub fn encode(message: &impl Serialize) -> Vec<u8> {
     // These types have no value that JSON refuses.
     serde_json::to_vec(message).unwrap_or_default()

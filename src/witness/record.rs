@@ -1,15 +1,29 @@
-//! The record, and the changes that nodes make to it.
+//! The only state of a witness: which of two nodes has borrowed its Raft vote, and may therefore commit alone.
+//!
+//! A node reads the record, derives the next one with the methods here, and asks the witness to *swap* it in, which is
+//! a compare-and-swap on the generation. The time for which a node is the holder is a *loan*. The *floor* is a committed
+//! entry of the Raft log, by which the witness recognises a node whose log is out of date.
+//!
+//! # Rules
+//! - **Each swap raises the floor.** A swap raises the floor to the last committed entry, and the log of a borrower has
+//!   to reach the floor. Without it, node B is restored from an image that is older than node A's loan, and borrows.
+//! - **A record lends only its own vote.** Only a leader that gives the witness a vote creates the record, under a new
+//!   voter id, and the record lends no other vote. Without it, the witness is emptied during A's loan and B borrows too,
+//!   or a node that was replaced is switched on and borrows.
 
 use serde::{Deserialize, Serialize};
 
 use litefs_py_base::{EntryId, NodeId};
 
+/// The state that a witness stores. The default is that of a witness which no cluster uses.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+// RENAME Record -> WitnessRecord
 pub struct Record {
-    /// It rises by one with each swap.
+    /// The version of the record, which rises by one with each swap.
     pub generation: u64,
+    /// The cluster that uses the witness, if any.
     pub owner: Option<Owner>,
-    /// The witness's number in Raft. It gets a new one each time that it gets a vote.
+    /// The witness's id as a Raft voter, or `None` while it has no vote. It gets a new id each time that it gets a vote.
     pub voter: Option<NodeId>,
     /// The node that has borrowed the vote.
     pub holder: Option<NodeId>,
@@ -20,14 +34,15 @@ pub struct Record {
 /// The cluster that has added the witness.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Owner {
-    /// The id of the cluster's registration.
+    /// The random id under which the cluster has registered the witness in its log.
     pub id: u64,
+    /// The cluster's name, for messages.
     pub cluster: String,
 }
 
 /// Why a node may not borrow the vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum NoLoan {
+pub enum LoanRefusal {
     #[error(
         "the witness has no record of its vote; two nodes that reach each other renew it, unless litefs-py recover has \
          removed this one"
@@ -52,7 +67,8 @@ pub enum NoLoan {
 }
 
 impl Record {
-    /// Becomes `next` if that was made from this generation. The floor may have risen since, and stays.
+    /// Replaces this record by `next` if that was derived from this generation, and returns whether it did. The floor may
+    /// have risen since `next` was derived, and is never lowered.
     pub fn swap(&mut self, mut next: Self) -> bool {
         let follows = self.generation.checked_add(1) == Some(next.generation);
         if follows {
@@ -62,8 +78,8 @@ impl Record {
         follows
     }
 
-    /// Rule 109: learns from a record that this witness has sent earlier, so that it does not lend its vote twice after
-    /// a restore. Returns whether that one is of a later generation.
+    /// Merges a record that this witness has sent to a node earlier, so that a witness restored from a backup does not
+    /// lend its vote twice. Returns whether `seen` is of a later generation, and has replaced this record.
     pub(crate) fn catch_up(&mut self, seen: &Self) -> bool {
         let mut older = seen.clone();
         let is_later = seen.generation > self.generation;
@@ -74,42 +90,49 @@ impl Record {
         is_later
     }
 
-    /// Notes an entry that was committed while `voter` had the vote. The generation stays, so no swap fails because of this.
+    /// Raises the floor to an entry that was committed while the witness was `voter`, if it still is. The generation
+    /// stays, so no swap fails because of this.
     fn raise_floor(&mut self, voter: Option<NodeId>, committed: Option<EntryId>) {
         if voter.is_some() && voter == self.voter {
             self.floor = self.floor.max(committed);
         }
     }
 
-    /// Whether the node may borrow the vote of `voter`. `last` is the last entry of its log.
-    pub fn may_lend(&self, voter: NodeId, to: NodeId, last: Option<EntryId>) -> Result<(), NoLoan> {
-        // Rule 95: an empty witness lends nothing, because it may have forgotten a loan.
+    /// Checks whether node `to`, whose log ends with `last`, may borrow the witness's vote with the id `voter`.
+    pub fn may_lend(
+        &self,
+        voter: NodeId,
+        to: NodeId,
+        last: Option<EntryId>,
+    ) -> Result<(), LoanRefusal> {
+        // An empty witness lends nothing, because it may have forgotten a loan.
         if self.voter != Some(voter) {
             cov_mark::hit!(empty_witness_refuses);
-            return Err(NoLoan::NoRecord);
+            return Err(LoanRefusal::NoRecord);
         }
-        // Rule 88: a loan never expires, because the other node may lack what the holder has committed.
+        // A loan never expires, because the other node may lack what the holder has committed.
         if let Some(other) = self.holder.filter(|holder| *holder != to) {
             cov_mark::hit!(lent_vote_is_not_lent_again);
-            return Err(NoLoan::Held(other));
+            return Err(LoanRefusal::Held(other));
         }
-        // Rule 94: a node that is restored from an older image lacks commits, and must not lead.
-        if last < self.floor { Err(NoLoan::Behind) } else { Ok(()) }
+        // A node that is restored from an older image lacks commits, and must not lead. An empty log (`None`) is
+        // behind every floor.
+        if last < self.floor { Err(LoanRefusal::Behind) } else { Ok(()) }
     }
 
-    /// The next record of a loan that begins or ends.
+    /// Returns the next record, which begins a loan to `holder`, or ends the loan if that is `None`.
     #[must_use]
     pub fn with_holder(&self, holder: Option<NodeId>, committed: Option<EntryId>) -> Self {
         Self { holder, floor: self.floor.max(committed), ..self.successor() }
     }
 
-    /// The record that follows `present`, and has the content of this one.
+    /// Returns this record with the generation that lets it replace `present`.
     #[must_use]
     pub fn following(&self, present: &Self) -> Self {
         Self { generation: present.successor().generation, ..self.clone() }
     }
 
-    /// The next record of a witness that lends nothing, and that any cluster may add.
+    /// Returns the next record with all content removed. The witness then lends nothing, and any cluster may add it.
     #[must_use]
     pub fn emptied(&self) -> Self {
         Self::default().following(self)

@@ -1,4 +1,10 @@
-//! Answers the nodes. The port may face the internet, so a connection without the secret gets little time and memory.
+//! The TLS server of a witness, the small third machine that lends its Raft vote to one of two nodes.
+//!
+//! Each node keeps one connection open, and sends requests one at a time. Every request must contain the witness's
+//! secret, and the [`Store`] answers it.
+//!
+//! The port may face the internet. So a *stranger*, a connection that has not sent the secret yet, gets little time, and
+//! only a few strangers are served at once.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,24 +23,26 @@ use litefs_py_mesh::{Connection, PinnedServer, secret_sha256};
 /// When more connections than this have yet to show the secret, the oldest one is closed.
 const STRANGERS_MAX: usize = 32;
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// A node asks every few seconds.
+/// A node's connection is closed after this long without a request. A running node asks every few seconds.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 /// The pause after a failed accept.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
+/// What the tasks of all connections share.
 #[derive(Clone)]
 struct Server {
     store: Arc<Mutex<Store>>,
     tls: PinnedServer,
-    /// Comparing hashes takes a time that says nothing about the secret.
+    /// The hash of the secret. Comparing hashes takes a time that says nothing about the secret itself.
     secret_sha256: [u8; 32],
 }
 
-/// Serves until it is dropped.
+/// Accepts connections and answers their requests, until the future is dropped.
 pub async fn serve(listener: TcpListener, store: Store) {
     let server = Server::new(store);
     let mut strangers = JoinSet::new();
     let mut nodes = JoinSet::new();
+    // The tasks of the strangers, oldest first.
     let mut arrivals: VecDeque<AbortHandle> = VecDeque::new();
     loop {
         tokio::select! {
@@ -67,13 +75,14 @@ impl Server {
         Self { store: Arc::new(Mutex::new(store)), tls, secret_sha256 }
     }
 
+    /// Performs the TLS handshake and reads the first request. Returns `None` unless that request has the secret.
     async fn admit(self, stream: TcpStream) -> Option<(Connection, Request)> {
         let mut connection = self.tls.accept(stream).await.ok()?;
         let request = self.receive(&mut connection).await?;
         Some((connection, request))
     }
 
-    /// The next request, if it has the secret.
+    /// Reads the next request. Returns `None` if the connection has ended, or the request is malformed or lacks the secret.
     async fn receive(&self, connection: &mut Connection) -> Option<Request> {
         let frame = connection.receiver.recv().await.ok()??;
         let request: Request = serde_json::from_slice(&frame).ok()?;
@@ -84,6 +93,7 @@ impl Server {
         None
     }
 
+    /// Answers `request` and all later ones of an admitted connection. The result is always `None`, and only allows `?`.
     async fn answer(self, mut connection: Connection, mut request: Request) -> Option<()> {
         loop {
             let process = request.question.caller.as_ref().map(|caller| caller.process);
@@ -102,7 +112,8 @@ impl Server {
         }
     }
 
-    /// It gives up in time. While the disk hangs, each retry of a node would otherwise keep a connection and a thread.
+    /// Locks the store, or returns `None` once the client has given up. While the disk hangs, each retry of a node would
+    /// otherwise keep a connection and a thread.
     async fn lock_store(&self) -> Option<OwnedMutexGuard<Store>> {
         timeout(ANSWER_TIMEOUT, Arc::clone(&self.store).lock_owned()).await.ok()
     }

@@ -1,7 +1,10 @@
-//! The witness's data directory.
+//! The data directory of a witness, the small third machine that lends its Raft vote to one of two nodes.
 //!
-//! The key and the record are in one file. So a witness that has lost its record has another key too, and no node takes it
-//! for the one that it was (Rule 95).
+//! `litefs-py witness` opens a [`Store`], and the server passes it each request of a node. The store leaves the decision
+//! to the [`Lender`], and durably writes the *record*, which says which node holds the vote.
+//!
+//! The TLS key and the record are in one file. So a witness that has lost its record has another key too, and no node
+//! trusts it. Otherwise it could lend a vote that it has lent before and forgotten.
 
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io;
@@ -19,10 +22,11 @@ use litefs_py_base::durable;
 use litefs_py_mesh::{Identity, PinnedServer, ca_sha256, self_signed};
 
 const STATE_FILE: &str = "witness.json";
-/// A copy of the token, for the operator.
+/// The name of the file in which the operator finds the token that nodes need to use this witness.
 pub const TOKEN_FILE: &str = "token";
 const VERSION: u32 = 1;
 
+/// Why the data directory cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     #[error("cannot use {}: {source}", path.display())]
@@ -38,11 +42,13 @@ pub enum StoreError {
     LaterVersion(PathBuf),
 }
 
+/// The content of [`STATE_FILE`].
 #[derive(Serialize, Deserialize)]
 struct State {
     version: u32,
     certificate_pem: String,
     key_pem: String,
+    /// The secret that each request of a node must contain.
     secret: [u8; 16],
     record: Record,
 }
@@ -61,11 +67,13 @@ impl State {
     }
 }
 
+/// An open and locked data directory, together with the witness's state in memory.
 pub struct Store {
     directory: PathBuf,
-    /// What was last given to the disk.
+    /// The state that was last written, whether or not that write succeeded.
     state: State,
     lender: Lender,
+    /// The start of the uptime, which is the lender's clock.
     opened: Instant,
     token: Token,
     pub(crate) tls: PinnedServer,
@@ -73,7 +81,7 @@ pub struct Store {
 }
 
 impl Store {
-    /// Locks the directory. At the first start, this creates it with a new key.
+    /// Opens and locks the directory. At the first start, this creates it with a new key.
     pub fn open(directory: &Path) -> Result<Self, StoreError> {
         let path = directory.join(STATE_FILE);
         let failed = |source| StoreError::Io { path: directory.to_owned(), source };
@@ -92,7 +100,7 @@ impl Store {
             Ok(bytes) => {
                 let value: serde_json::Value =
                     serde_json::from_slice(&bytes).map_err(|why| damaged(&why))?;
-                if value["version"].as_u64() > Some(VERSION.into()) {
+                if value["version"].as_u64().is_some_and(|found| found > u64::from(VERSION)) {
                     return Err(StoreError::LaterVersion(path));
                 }
                 serde_json::from_value(value).map_err(|why| damaged(&why))?
@@ -126,7 +134,7 @@ impl Store {
         self.lender.record()
     }
 
-    /// Blocks while it writes.
+    /// Answers one request of a node, and reports any problem of the disk in the answer. Blocks while it writes.
     pub(crate) fn answer(&mut self, question: Question) -> Answer {
         let mut answer = self.lender.answer(question, self.opened.elapsed(), |record| {
             self.state.record = record.clone();
@@ -136,6 +144,7 @@ impl Store {
         answer
     }
 
+    /// Tells the lender that the connection of the node process with this id has ended.
     pub(crate) fn hang_up(&mut self, process: u64) {
         self.lender.hang_up(process);
     }

@@ -1,4 +1,6 @@
-//! A witness's token is `lfsw1.<SHA-256 of its certificate>.<secret>`, in hexadecimal.
+//! The token that a witness prints, and that the operator gives to the cluster when adding that witness.
+//!
+//! Its text is `lfsw1.<SHA-256 of the witness's certificate>.<secret>`, in hexadecimal.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,13 +10,14 @@ use litefs_py_mesh::as_typed;
 
 const PREFIX: &str = "lfsw1.";
 
-/// Whoever has the token can change the record, so it does not implement `Debug`.
+/// The credentials for one witness. Whoever has them can change its record, so this does not implement `Debug`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token {
     pub(crate) certificate_sha256: [u8; 32],
     pub(crate) secret: [u8; 16],
 }
 
+/// Why a text is not a valid [`Token`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     #[error(

@@ -8,7 +8,7 @@ use crate::RaftError;
 use crate::state::machine::Raft;
 use crate::types::{Member, Members};
 
-/// Does nothing if this node already has a log or has voted.
+/// Founds a group with these first members. This does nothing if this node already has a log or has voted.
 pub async fn bootstrap(raft: &Raft, members: Members) -> Result<(), RaftError> {
     let members: BTreeMap<u64, Member> = members.into_iter().map(|(id, m)| (id.0, m)).collect();
     match raft.initialize(members).await {

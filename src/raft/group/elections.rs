@@ -1,5 +1,7 @@
-//! Starts an election when the heartbeats stop. Rule 79: late answers still count, or a distant node would complete no
-//! quorum.
+//! Starts a Raft election when the leader's heartbeats stop, and answers the pre-votes of other candidates.
+//!
+//! After each heartbeat, a follower grants its leader a *lease*, during which it votes for nobody else. When the lease and a
+//! random election timeout have passed, it holds a pre-vote, and then the election.
 //!
 //! openraft's election timeout is also the lease without which a leader refuses writes (`ensure_writable_leader_handler` in
 //! `core/raft_core.rs`, 0.10.2), and it is fixed at the start. A time that suits a LAN would therefore stop a leader whose
@@ -8,8 +10,13 @@
 //! When the leader's process is known to be dead, nobody waits for its lease. The requests for votes are then marked as a
 //! transfer of leadership (Raft dissertation §4.2.3). If the leader was not dead after all, that costs an election.
 //!
-//! None of this bears on safety. An election is an ordinary one, which only a node with an up-to-date log wins
-//! (caught-up), and reads rely on no lease, so a replaced leader confirms none (Rule 72).
+//! None of this bears on safety. An election is an ordinary one, which only a node with an up-to-date log wins, and reads rely
+//! on no lease, so a replaced leader confirms none.
+//!
+//! # Rules
+//! - **Late answers count.** A late answer to a heartbeat or a vote still counts, and the answer to a heartbeat does not wait
+//!   for the disk. Without it, a node that is 60 ms away looks healthy but completes no quorum, and a large copy through a slow
+//!   router ends an application's right to run.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,7 +35,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use super::joining::Joining;
 use super::metrics::quorum_age;
 use super::timers::Timers;
-use super::view::View;
+use super::view::CoreState;
 use crate::RaftError;
 use crate::config::RaftConfig;
 use crate::endpoints::PreVoteCall;
@@ -48,6 +55,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The survivors of a dead leader campaign this far apart, so that on a LAN only one of them has to.
 const STAGGER: Duration = Duration::from_millis(20);
 
+/// The outcome of this node's pre-vote.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PreVote {
     Won,
@@ -56,16 +64,21 @@ enum PreVote {
     NoQuorum,
 }
 
+/// The election timer of this node, and its side of other nodes' pre-votes.
 pub struct Elections {
     id: u64,
     pub timers: Timers,
+    /// The streams for entries that this node opens before it campaigns, so that it can lead without delay.
     pub spare_streams: Arc<SpareStreams>,
     links: Arc<dyn Links>,
     log: Log,
+    /// Says whether this node may vote at all. It may not while it recovers a lost log.
     joining: Arc<Joining>,
+    /// In a two-node cluster: casts the vote of the third voter, the witness, while this node has borrowed it.
     proxy: Arc<Proxy>,
+    /// Whether this node must not campaign yet.
     is_held: AtomicBool,
-    /// How many pre-votes this node has granted to candidates that rank before it.
+    /// How many pre-votes this node has granted to candidates that rank before it, by a longer log or a lower id.
     concessions: AtomicU64,
     /// Locked for writing while this node's own election is under way. It grants no pre-vote then, because the other node
     /// would vote for itself before it is asked for its vote.
@@ -99,11 +112,12 @@ impl Elections {
         })
     }
 
-    /// The task runs until Raft stops.
+    /// Starts the task that campaigns when that is due. It runs until Raft stops.
     pub fn start(self: &Arc<Self>, raft: &Raft) -> JoinHandle<()> {
         tokio::spawn(panics::watch_task(Arc::clone(self).watch_leader(raft.clone())))
     }
 
+    /// Allows a node that was held to campaign.
     pub fn release(&self) {
         self.is_held.store(false, Ordering::Relaxed);
     }
@@ -112,20 +126,21 @@ impl Elections {
         self.dead_leader.send_replace(Some((leader, Instant::now())));
     }
 
-    /// How long this node has known that its leader is dead. A leader that is restarted can go on in the same term, so a
-    /// message that comes more than a lease after the news ends it.
-    fn since_leader_died(&self, view: &View) -> Option<Duration> {
+    /// How long this node has known that its leader is dead, or `None` if it is not. A leader that is restarted can go on in
+    /// the same term, so it counts as alive again if a message comes from it more than a lease after the news.
+    fn since_leader_died(&self, view: &CoreState) -> Option<Duration> {
         let (leader, at) = (*self.dead_leader.borrow())?;
         let is_back = at.elapsed().saturating_sub(view.silence()) >= self.lease(view);
         (view.follows(leader) && !is_back).then(|| at.elapsed())
     }
 
+    /// Campaigns whenever that is due. News that changes the odds abandons the present attempt and begins a new one.
     async fn watch_leader(self: Arc<Self>, raft: Raft) {
         let mut dead_leader = self.dead_leader.subscribe();
         loop {
             tokio::select! {
                 biased;
-                // An attempt that waits for a dead partner can succeed now.
+                // This node has borrowed the witness's vote, so it can win without the other node.
                 () = self.proxy.next_start() => {}
                 _ = dead_leader.changed() => {}
                 attempt = self.campaign_when_due(&raft) => if attempt.is_err() { return },
@@ -141,13 +156,14 @@ impl Elections {
         Ok(())
     }
 
+    /// Waits until this node should campaign, and returns openraft's state at that moment.
     async fn wait_until_due(
         &self,
         raft: &Raft,
         election_timeout: Duration,
-    ) -> Result<View, RaftError> {
+    ) -> Result<CoreState, RaftError> {
         loop {
-            let view = View::of(raft).await?;
+            let view = CoreState::read(raft).await?;
             let lease = self.lease(&view);
             let silence = view.silence();
             let since_death = self.since_leader_died(&view);
@@ -156,6 +172,7 @@ impl Elections {
             } else if silence < lease && since_death.is_none() {
                 lease.saturating_sub(silence)
             } else {
+                // The lease is over. `rank` counts the other surviving voters with a lower id, which campaign first.
                 let mut rank = 0;
                 let voters = view.quorum(None).voters().into_iter().map(|voter| voter.0);
                 for voter in voters.filter(|voter| ![self.id, view.vote.node].contains(voter)) {
@@ -179,17 +196,19 @@ impl Elections {
         }
     }
 
-    /// Returns when the attempt is decided, or when the voters have had time to answer.
-    async fn campaign(&self, raft: &Raft, view: &View) -> Result<(), RaftError> {
+    /// Holds a pre-vote and, if that allows it, an election. Returns when the attempt is decided, or when the voters have had
+    /// time to answer.
+    async fn campaign(&self, raft: &Raft, view: &CoreState) -> Result<(), RaftError> {
         let began = Instant::now();
         let concessions = self.concessions.load(Ordering::Relaxed);
         let is_leader_dead = self.since_leader_died(view).is_some();
         let pre_vote = self.pre_vote(view, is_leader_dead).await;
-        let now = View::of(raft).await?;
+        let now = CoreState::read(raft).await?;
         let is_still_dead = self.since_leader_died(&now).is_some();
         let is_due = match pre_vote {
-            // The last entries of a dead leader may be read after the news of its death.
-            PreVote::Won => now.heard == view.heard || is_still_dead,
+            // A message from the leader during the pre-vote cancels the election, unless the leader is dead: its last
+            // entries may be read after the news of its death.
+            PreVote::Won => now.last_contact == view.last_contact || is_still_dead,
             PreVote::Refused => false,
             // This election fails, but only a new term keeps this node from reporting a dead node as its leader.
             PreVote::NoQuorum => is_still_dead,
@@ -212,8 +231,8 @@ impl Elections {
         Ok(())
     }
 
-    /// openraft elects a single voter without a timer.
-    fn may_campaign(&self, view: &View) -> bool {
+    /// Whether this node is a voter that could campaign. A single voter need not, because openraft elects it without a timer.
+    fn may_campaign(&self, view: &CoreState) -> bool {
         let voters = view.quorum(None).voters();
         !view.is_leader
             && voters.contains(&NodeId(self.id))
@@ -223,7 +242,7 @@ impl Elections {
     }
 
     /// Asks whether a quorum would vote for this node (Raft dissertation §9.6).
-    async fn pre_vote(&self, view: &View, is_leader_dead: bool) -> PreVote {
+    async fn pre_vote(&self, view: &CoreState, is_leader_dead: bool) -> PreVote {
         let vote = WireVote { term: view.vote.term + 1, node: self.id, committed: false };
         let request = WireVoteRequest { vote, last: self.log.last(), transfer: is_leader_dead };
         let ask = async |voter: NodeId| {
@@ -251,7 +270,7 @@ impl Elections {
         if self.joining.may_elect(request.last).is_ok() { PreVote::Won } else { PreVote::Refused }
     }
 
-    /// Returns when this node has stored its vote.
+    /// Makes openraft begin a new term after that of the vote `last`. Returns when this node has stored its vote.
     async fn start_election(&self, raft: &Raft, last: WireVote) -> Result<(), RaftError> {
         let started = if last.committed {
             // Only a transfer of leadership ends the lease of openraft early.
@@ -268,12 +287,13 @@ impl Elections {
         Ok(())
     }
 
+    /// Answers another node's pre-vote. It is granted if this node has no leader, is not campaigning, and has no longer log.
     pub async fn answer_pre_vote(
         &self,
         raft: &Raft,
         request: &WireVoteRequest,
     ) -> Result<WireVoteResponse, RaftError> {
-        let view = View::of(raft).await?;
+        let view = CoreState::read(raft).await?;
         let last = self.log.last();
         let is_leader_dead = request.transfer && request.vote.term > view.vote.term;
         let is_free = is_leader_dead || self.has_no_leader(raft, &view);
@@ -285,16 +305,17 @@ impl Elections {
         Ok(WireVoteResponse { vote: view.vote, last, granted })
     }
 
-    /// Whether this node is free to vote for another leader.
-    pub fn has_no_leader(&self, raft: &Raft, view: &View) -> bool {
+    /// Whether this node is free to vote for another leader: its lease has ended, or it leads and has long lost its quorum.
+    pub fn has_no_leader(&self, raft: &Raft, view: &CoreState) -> bool {
         if view.is_leader {
             return quorum_age(raft).is_some_and(|age| age >= self.timers.lease_max());
         }
         view.silence() >= self.lease(view)
     }
 
-    /// A candidate that got this node's vote has a lease like a leader, because its first heartbeat takes a round trip.
-    fn lease(&self, view: &View) -> Duration {
+    /// The lease of the node for which this one has voted, which is zero for itself. A candidate has a lease like a leader,
+    /// because its first heartbeat takes a round trip.
+    fn lease(&self, view: &CoreState) -> Duration {
         if view.vote.node == self.id { Duration::ZERO } else { self.timers.lease(Instant::now()) }
     }
 }

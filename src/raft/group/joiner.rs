@@ -27,7 +27,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::bootstrap::bootstrap;
-use super::joining::{Joining, Standing};
+use super::joining::{JoinStatus, Joining};
 use crate::endpoints::{JoiningCall, ReadIndexCall};
 use crate::links::Links;
 use crate::log::Log;
@@ -39,13 +39,14 @@ use litefs_py_mesh::Call;
 /// The delay before the other nodes are asked again.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
-/// The other nodes have this long to answer, before the log says why this one waits.
+/// The other nodes have this long to answer, before a log message says why this one waits.
 const FIRST_REMINDER_DELAY: Duration = Duration::from_secs(2);
 const REMINDER_INTERVAL: Duration = Duration::from_mins(1);
 
 /// The next step, given the answers of the other nodes.
 #[derive(Debug, PartialEq, Eq)]
-enum Next {
+enum JoinStep {
+    /// Too few nodes have answered to decide.
     Wait,
     /// The whole group is new.
     New,
@@ -54,11 +55,10 @@ enum Next {
     /// The group is not new, but no node that answers has its log.
     Lost,
     /// Take entries of leaders from this term on.
-    Follow {
-        from_term: u64,
-    },
+    Follow { from_term: u64 },
 }
 
+/// The task that takes a node without a log through the steps of joining.
 pub struct Joiner {
     pub joining: Arc<Joining>,
     pub raft: Raft,
@@ -67,8 +67,9 @@ pub struct Joiner {
     pub id: NodeId,
     /// The other members, according to the configuration.
     pub peers: Vec<NodeId>,
-    /// The cluster was created before.
+    /// Whether the cluster was created before, so that it cannot be new.
     pub founded: bool,
+    /// The members with which to found the group, if it turns out to be new.
     pub bootstrap: Option<Members>,
     pub applied: Receiver<Option<EntryId>>,
 }
@@ -88,16 +89,16 @@ impl Joiner {
         tracing::info!("this node has no log: asking the other nodes for theirs");
         let mut reminder_due = Instant::now() + FIRST_REMINDER_DELAY;
         let new = loop {
-            let standings = self.ask().await;
-            let me = self.joining.standing(&self.log);
+            let statuses = self.ask().await;
+            let own = self.joining.join_status(&self.log);
             let is_reminder_due = Instant::now() >= reminder_due;
-            match next(me, &standings, self.peers.len() + 1, self.founded) {
-                Next::New => break true,
-                Next::Follow { from_term } => {
+            match next(own, &statuses, self.peers.len() + 1, self.founded) {
+                JoinStep::New => break true,
+                JoinStep::Follow { from_term } => {
                     self.joining.follow(from_term);
                     break false;
                 }
-                Next::Lost if is_reminder_due => {
+                JoinStep::Lost if is_reminder_due => {
                     reminder_due = Instant::now() + REMINDER_INTERVAL;
                     tracing::error!(
                         "this cluster was created before, but no member that answers has \
@@ -106,9 +107,9 @@ impl Joiner {
                          init --replace"
                     );
                 }
-                Next::Incomplete if is_reminder_due => {
+                JoinStep::Incomplete if is_reminder_due => {
                     reminder_due = Instant::now() + REMINDER_INTERVAL;
-                    let silent = self.peers.iter().filter(|peer| !standings.contains_key(peer));
+                    let silent = self.peers.iter().filter(|peer| !statuses.contains_key(peer));
                     let silent: Vec<u64> = silent.map(|peer| peer.0).collect();
                     tracing::warn!(
                         ?silent,
@@ -116,7 +117,7 @@ impl Joiner {
                          may have data; start them"
                     );
                 }
-                Next::Wait | Next::Lost | Next::Incomplete => {}
+                JoinStep::Wait | JoinStep::Lost | JoinStep::Incomplete => {}
             }
             sleep(RETRY_DELAY).await;
         };
@@ -138,8 +139,8 @@ impl Joiner {
         Ok(())
     }
 
-    /// The standing of every other node that answers.
-    async fn ask(&self) -> BTreeMap<NodeId, Standing> {
+    /// Returns the status of every other node that answers.
+    async fn ask(&self) -> BTreeMap<NodeId, JoinStatus> {
         let asked = self.peers.iter().map(|peer| async move {
             Some((*peer, JoiningCall::call(&*self.links, *peer, &(), CALL_TIMEOUT).await.ok()?))
         });
@@ -161,6 +162,7 @@ impl Joiner {
         }
     }
 
+    /// Asks the leader for its read index, or returns `None` if no other node answers as the leader.
     async fn read_index(&self) -> Option<u64> {
         let leader = self.raft.metrics().borrow_watched().current_leader?;
         if leader == self.id.0 {
@@ -171,65 +173,81 @@ impl Joiner {
     }
 }
 
-fn next(me: Standing, others: &BTreeMap<NodeId, Standing>, members: usize, founded: bool) -> Next {
+/// Decides the next step from this node's status and the answers of the others, in a group of so many `members`.
+fn next(
+    own: JoinStatus,
+    others: &BTreeMap<NodeId, JoinStatus>,
+    members: usize,
+    founded: bool,
+) -> JoinStep {
     let majority = QuorumSet::size(members);
     let answers = others.len() + 1;
-    if me.is_new() && others.values().all(Standing::is_new) {
+    if own.is_new() && others.values().all(JoinStatus::is_new) {
         if founded {
-            return if answers >= majority { Next::Lost } else { Next::Wait };
+            return if answers >= majority { JoinStep::Lost } else { JoinStep::Wait };
         }
-        return if answers == members { Next::New } else { Next::Incomplete };
+        return if answers == members { JoinStep::New } else { JoinStep::Incomplete };
     }
-    let recovered = others.values().filter(|standing| !standing.joining);
+    let recovered = others.values().filter(|join_status| !join_status.joining);
     let (count, term) = recovered
-        .fold((0, me.term), |(count, term), standing| (count + 1, term.max(standing.term)));
+        .fold((0, own.term), |(count, term), join_status| (count + 1, term.max(join_status.term)));
     // In a group of two, only one other node can answer.
-    if count >= majority.min(members - 1) && others.values().any(|standing| !standing.is_new()) {
-        return Next::Follow { from_term: term };
+    if count >= majority.min(members - 1)
+        && others.values().any(|join_status| !join_status.is_new())
+    {
+        return JoinStep::Follow { from_term: term };
     }
-    Next::Wait
+    JoinStep::Wait
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const NEW: Standing = Standing { joining: true, term: 0, last: None };
+    const NEW: JoinStatus = JoinStatus { joining: true, term: 0, last: None };
 
-    fn has(term: u64, index: u64) -> Standing {
-        Standing { joining: false, term, last: Some(EntryId { term, index }) }
+    fn has(term: u64, index: u64) -> JoinStatus {
+        JoinStatus { joining: false, term, last: Some(EntryId { term, index }) }
     }
 
-    fn of(standings: &[Standing]) -> BTreeMap<NodeId, Standing> {
-        (2..).map(NodeId).zip(standings.iter().copied()).collect()
+    fn replies(statuses: &[JoinStatus]) -> BTreeMap<NodeId, JoinStatus> {
+        (2..).map(NodeId).zip(statuses.iter().copied()).collect()
     }
 
     #[test]
     fn a_new_group_needs_all_members() {
-        let begun = Standing { last: Some(EntryId::default()), ..NEW };
-        assert_eq!(next(NEW, &of(&[NEW, begun]), 3, false), Next::New);
-        // one-history: this node has lost its disk, and the one that answers has been down from the first second.
-        for answers in [&[NEW][..], &[Standing { joining: false, ..begun }], &[]] {
-            assert_eq!(next(NEW, &of(answers), 3, false), Next::Incomplete);
+        let begun = JoinStatus { last: Some(EntryId::default()), ..NEW };
+        assert_eq!(next(NEW, &replies(&[NEW, begun]), 3, false), JoinStep::New);
+        // This node has lost its disk, and the one that answers has been down from the first second.
+        for answers in [&[NEW][..], &[JoinStatus { joining: false, ..begun }], &[]] {
+            assert_eq!(next(NEW, &replies(answers), 3, false), JoinStep::Incomplete);
         }
-        assert_eq!(next(NEW, &of(&[NEW; 3]), 5, false), Next::Incomplete);
-        assert_eq!(next(NEW, &of(&[NEW]), 3, true), Next::Lost);
-        // one-history: all have lost their disks, and one has not.
-        assert_eq!(next(NEW, &of(&[NEW, NEW]), 3, true), Next::Lost);
+        assert_eq!(next(NEW, &replies(&[NEW; 3]), 5, false), JoinStep::Incomplete);
+        assert_eq!(next(NEW, &replies(&[NEW]), 3, true), JoinStep::Lost);
+        // All have lost their disks, so founding again would begin a second history.
+        assert_eq!(next(NEW, &replies(&[NEW, NEW]), 3, true), JoinStep::Lost);
         assert_eq!(
-            next(NEW, &of(&[has(7, 50), has(7, 50)]), 3, true),
-            Next::Follow { from_term: 7 }
+            next(NEW, &replies(&[has(7, 50), has(7, 50)]), 3, true),
+            JoinStep::Follow { from_term: 7 }
         );
     }
 
-    /// caught-up: one of the others has entries, so that this one may have had them, too.
+    /// One of the others has entries, so this one may have had them too, and must catch up before it votes.
     #[test]
     fn a_node_without_a_log_needs_answers_from_a_majority_of_full_members() {
-        assert_eq!(next(NEW, &of(&[has(7, 50)]), 3, false), Next::Wait, "the other may know more");
-        assert_eq!(next(NEW, &of(&[has(7, 50), NEW]), 3, false), Next::Wait, "it forgot, too");
-        let both = of(&[has(7, 50), has(9, 3)]);
-        assert_eq!(next(NEW, &both, 3, false), Next::Follow { from_term: 9 });
-        assert_eq!(next(NEW, &of(&[has(7, 50), has(7, 50)]), 5, false), Next::Wait);
-        assert_eq!(next(NEW, &of(&[has(2, 9)]), 2, false), Next::Follow { from_term: 2 });
+        assert_eq!(
+            next(NEW, &replies(&[has(7, 50)]), 3, false),
+            JoinStep::Wait,
+            "the other may know more"
+        );
+        assert_eq!(
+            next(NEW, &replies(&[has(7, 50), NEW]), 3, false),
+            JoinStep::Wait,
+            "it forgot, too"
+        );
+        let both = replies(&[has(7, 50), has(9, 3)]);
+        assert_eq!(next(NEW, &both, 3, false), JoinStep::Follow { from_term: 9 });
+        assert_eq!(next(NEW, &replies(&[has(7, 50), has(7, 50)]), 5, false), JoinStep::Wait);
+        assert_eq!(next(NEW, &replies(&[has(2, 9)]), 2, false), JoinStep::Follow { from_term: 2 });
     }
 }

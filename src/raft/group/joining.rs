@@ -1,8 +1,26 @@
-//! Whether this node takes part in the group yet.
+//! Decides when a node may vote and accept entries, and brings in a node that begins without a log.
 //!
-//! A node that begins without a log must not vote before it has caught up ([`super::joiner`]). A
-//! file named `joining` in the Raft directory, written before anything else, says that it has not
-//! caught up yet.
+//! A voter that has lost its directory does not know which entries it acknowledged and for whom it voted. If it took part at
+//! once, its vote could elect a node that lacks committed entries. So the [`Joiner`] task recovers first, as in Viewstamped
+//! Replication Revisited §4.3:
+//!
+//! 1. It asks the other nodes for their [`JoinStatus`]. As many full members as make a majority must answer, so that one of them
+//!    knows the highest term in which this node can have voted. Until then this node takes no entries, and afterwards none of a
+//!    lower term.
+//! 2. It takes entries, or a snapshot, until it has applied everything that was committed when it asked.
+//! 3. Only then does it vote, campaign and take over leadership.
+//!
+//! If all nodes answer, and none has more than the first entry of a group, the group is new, and this node is a full member at
+//! once. A majority is not enough, because this node and a silent one may have committed entries together. Nor does it hold if
+//! this node knows that its cluster was created before: then all nodes have lost their log, and only an operator can decide.
+//!
+//! [`Joining`] has the present phase, which the network code checks for each request. A file named `joining` in the Raft
+//! directory, written before anything else, says that the node has not caught up yet.
+//!
+//! # Rules
+//! - **A known commit is never voted away.** A process that has heard of a commit helps to elect no candidate that lacks it,
+//!   not even itself. Without it, a lagging node and a restored one elect a leader while the intact node restarts, although
+//!   waiting would have lost nothing.
 
 use std::fs::{self, File};
 use std::io;
@@ -19,38 +37,41 @@ use litefs_py_store::off_worker;
 
 const MARK_FILE: &str = "joining";
 
-/// The standing of a node, as it tells the others.
+/// What a node tells a joining node about itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Standing {
-    /// It has not caught up yet itself.
+pub struct JoinStatus {
+    /// Whether the node is not a full member itself.
     pub joining: bool,
     /// The highest term that it knows of, including those of its own votes.
     pub term: u64,
+    /// The last entry of its log.
     pub last: Option<EntryId>,
 }
 
-impl Standing {
-    /// It has no more than the first entry of a group.
+impl JoinStatus {
+    /// Whether the node has no more than the first entry of a group.
     pub fn is_new(&self) -> bool {
         self.last.is_none_or(|last| last.index == 0)
     }
 }
 
+/// How far this node takes part in the group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// Asks the others for their standing, and takes no part.
+    /// The node asks the others for their status, and takes no part.
     Asking,
-    /// Takes entries of leaders from this term on.
+    /// The node takes entries of leaders from this term on, but does not vote.
     Following {
         from_term: u64,
     },
     Member,
-    /// Takes no part any more, because it would have to follow another history (Rule 103).
+    /// The node takes no part any more, because its committed entries contradict its leader's log.
     Halted,
 }
 
-/// How far this node may take part.
+/// Says whether this node may vote and accept entries.
 pub struct Joining {
+    /// The path of the file `joining`.
     mark: PathBuf,
     phase: Mutex<Phase>,
     /// The last entry that any leader has reported as committed to this process.
@@ -58,8 +79,8 @@ pub struct Joining {
 }
 
 impl Joining {
-    /// To be called before the log is opened. Marks an empty directory, unless the node has nothing to
-    /// forget: it is alone, or its number was never used before.
+    /// Reads the phase from the directory, and must be called before the log is opened. A node with an `empty` directory has to
+    /// join, unless it has `nothing_to_forget`: it is alone, or its id was never used before.
     pub fn open(directory: &Path, empty: bool, nothing_to_forget: bool) -> io::Result<Self> {
         let mark = directory.join(MARK_FILE);
         if empty && !nothing_to_forget {
@@ -82,6 +103,7 @@ impl Joining {
         Err(LinkError::new("no vote: this node began without a log and has not caught up yet"))
     }
 
+    /// Notes the commit index that a leader has reported, which may be beyond this node's log.
     pub fn note_committed(&self, committed: Option<EntryId>) {
         let mut floor = self.floor.lock();
         *floor = committed.max(*floor);
@@ -94,7 +116,7 @@ impl Joining {
 
     /// Whether this node may help to elect a candidate whose log ends with this entry, which may be itself.
     ///
-    /// Rule 106: a candidate that lacks a committed entry can win only with the vote of a node that has forgotten it.
+    /// A candidate that lacks a committed entry can win only with the vote of a node that has forgotten that entry.
     pub fn may_elect(&self, last: Option<EntryId>) -> Result<(), LinkError> {
         self.may_vote()?;
         if self.lacks_committed(last) {
@@ -117,10 +139,11 @@ impl Joining {
         }
     }
 
-    pub fn standing(&self, log: &Log) -> Standing {
+    /// This node's answer to a node that is joining.
+    pub fn join_status(&self, log: &Log) -> JoinStatus {
         let term = log.vote().map_or(0, |vote| vote.term);
         let last = log.last().max(log.purged());
-        Standing { joining: !self.is_member(), term, last }
+        JoinStatus { joining: !self.is_member(), term, last }
     }
 
     /// From now on this node takes entries of leaders from this term on.
@@ -138,11 +161,12 @@ impl Joining {
         Ok(())
     }
 
-    /// From now on this node takes no part. Returns whether it did until now.
+    /// Ends this node's part in the group for good. Returns `false` if it had halted before.
     pub fn halt(&self) -> bool {
         std::mem::replace(&mut *self.phase.lock(), Phase::Halted) != Phase::Halted
     }
 
+    /// Changes the phase, unless the node has halted.
     fn enter(&self, next: Phase) {
         let mut phase = self.phase.lock();
         if *phase != Phase::Halted {

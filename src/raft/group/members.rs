@@ -1,4 +1,7 @@
-//! Changes of the members: Raft's own membership, and the registry in the replicated state.
+//! Founds a Raft group and changes its members, with openraft's errors converted into ours.
+//!
+//! There are two lists of members. The *registry* in the replicated state says who should be one, and Raft's own membership
+//! says who is.
 
 use futures::future::BoxFuture;
 use openraft::ChangeMembers;
@@ -17,7 +20,8 @@ pub enum FormerVoters {
     Removed,
 }
 
-/// Changes the registry. Returns when the change was applied here, or refused.
+/// Proposes a change of the registry or of other metadata. Returns when this node has applied it, and the inner result says
+/// whether it was refused.
 pub async fn change_registry(
     raft: &Raft,
     change: Change,

@@ -35,18 +35,18 @@ pub async fn until(
     }
 }
 
-/// Starts the tasks that follow the leader and the members.
+/// Starts the tasks that follow the leader and the members. Returns their two channels, and the tasks.
 pub fn start(
     raft: &Raft,
     applied: watch::Receiver<Option<EntryId>>,
 ) -> (watch::Receiver<Leadership>, watch::Receiver<Membership>, [JoinHandle<()>; 2]) {
-    let (leads, leadership_of) = watch::channel(Leadership::default());
-    let (are, members) = watch::channel(Membership::default());
+    let (leadership_sender, leadership_receiver) = watch::channel(Leadership::default());
+    let (members_sender, members_receiver) = watch::channel(Membership::default());
     let tasks = [
-        tokio::spawn(panics::watch_task(leadership(raft.clone(), applied, leads))),
-        tokio::spawn(panics::watch_task(membership(raft.clone(), are))),
+        tokio::spawn(panics::watch_task(leadership(raft.clone(), applied, leadership_sender))),
+        tokio::spawn(panics::watch_task(membership(raft.clone(), members_sender))),
     ];
-    (leadership_of, members, tasks)
+    (leadership_receiver, members_receiver, tasks)
 }
 
 /// Publishes each change of the leader.
@@ -90,7 +90,7 @@ async fn leadership(
 async fn membership(raft: Raft, members: watch::Sender<Membership>) {
     let mut server = raft.server_metrics();
     loop {
-        let now = Membership::of(&server.borrow_and_update().membership_config);
+        let now = Membership::from_stored(&server.borrow_and_update().membership_config);
         members.send_if_modified(|last| {
             let changed = *last != now;
             *last = now;
@@ -108,7 +108,7 @@ pub async fn watch_end(
     stopping: Arc<AtomicBool>,
     on_fatal: Arc<dyn Fn(String) + Send + Sync>,
 ) {
-    // These metrics change less often than the others.
+    // The channel closes when openraft ends. These metrics change less often than the others, so they wake this task less.
     let mut server = raft.server_metrics();
     while server.changed().await.is_ok() {}
     let why = match &raft.metrics().borrow_watched().running_state {
@@ -120,6 +120,7 @@ pub async fn watch_end(
     }
 }
 
+/// The value of [`RaftStatus::quorum_age`].
 pub fn quorum_age(raft: &Raft) -> Option<Duration> {
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
@@ -131,6 +132,7 @@ pub fn quorum_age(raft: &Raft) -> Option<Duration> {
     metrics.last_quorum_acked.map(|at| at.elapsed())
 }
 
+/// Builds the status from the present metrics.
 pub fn status(raft: &Raft, log_bytes: u64) -> RaftStatus {
     let quorum_age = quorum_age(raft);
     let metrics = raft.metrics();
@@ -149,8 +151,8 @@ pub fn status(raft: &Raft, log_bytes: u64) -> RaftStatus {
     let peers = metrics.replication.iter().flatten();
     let peers = peers.filter(|(id, _)| **id != metrics.id && is_node(id));
     let peers = peers.map(|(id, matched)| {
-        let lag = last.map_or(0, |last| last + 1)
-            - matched.as_ref().map_or(0, |id| id.index + 1).min(last.map_or(0, |last| last + 1));
+        let own_len = last.map_or(0, |last| last + 1);
+        let lag = own_len.saturating_sub(matched.as_ref().map_or(0, |id| id.index + 1));
         (NodeId(*id), PeerProgress { matched: matched.as_ref().map(entry_id), lag })
     });
     RaftStatus {

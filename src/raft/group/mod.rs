@@ -1,9 +1,9 @@
-//! The Raft group: its members and its leader.
+//! The Raft group: who belongs to it, and who leads it.
 //!
-//! [`bootstrap`] founds a group, [`joiner`] brings in a node without a log, [`members`] changes who
-//! belongs to it. [`metrics`] follows what openraft reports about leader and members; [`status`]
-//! has the types for that. [`elections`] replaces a silent or dead leader, and
-//! [`transfer`] hands leadership over gracefully.
+//! [`members`] founds a group and changes its members, and [`joining`] brings in a node without a log. [`elections`] replaces
+//! a silent or dead leader according to the [`timers`], and [`transfer`] hands the leadership over gracefully. [`read_index`]
+//! confirms the leadership for a linearizable read. [`status`] publishes what openraft's metrics say, and [`view`] asks
+//! openraft's core where those would be too old.
 
 pub mod bootstrap;
 pub mod elections;

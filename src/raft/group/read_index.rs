@@ -1,12 +1,17 @@
-//! The read index (Raft dissertation §6.4): reads at this index see everything that was committed
-//! before.
+//! Computes the read index (Raft dissertation §6.4): a read at this index sees everything that was committed before it began.
 //!
-//! Rule 72: the leader asks a quorum whether it still leads, and counts only answers to heartbeats that it has sent
-//! after the read began. So a delayed answer cannot confirm a leader that has been replaced. That needs no clock.
+//! The leader takes its commit index, and then asks a quorum with heartbeats whether it still leads. That needs no clock. It
+//! does so for each *barrier*, which waits until a node is up to date, and for each renewal of a *grant*, which is a node's
+//! right to run an application.
 //!
 //! openraft's `ReadPolicy::ReadIndex` is not enough. It takes each answer to an append request for the answer to a heartbeat
 //! (`handle_response_stream` in `replication/mod.rs`, 0.10.2), and the leader answers some of those requests itself, from
 //! what the follower has said earlier (`network/shortcut.rs`).
+//!
+//! # Rules
+//! - **Only fresh heartbeats confirm a leader.** A barrier and the renewal of a grant count only answers to heartbeats that
+//!   the leader has sent after they began. Without it, delayed answers reach a leader that has been replaced. It passes a
+//!   barrier without the newest commits, or renews a grant that its successor gives to another node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,7 +24,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::raft::linearizable_read::LinearizerOption;
 use parking_lot::Mutex;
 
-use super::view::View;
+use super::view::CoreState;
 use crate::RaftError;
 use crate::endpoints::AppendCall;
 use crate::links::Links;
@@ -44,26 +49,29 @@ struct Probe {
 /// Confirms this node's leadership for reads. Each voter has at most one heartbeat in flight, and all reads that arrive
 /// meanwhile share the next one.
 pub struct ReadIndex {
-    me: NodeId,
+    own_id: NodeId,
     links: Arc<dyn Links>,
+    /// The number of reads that have begun.
     reads: AtomicU64,
+    /// The last heartbeat to each voter. Its lock is held while a heartbeat is in flight.
     probes: Mutex<BTreeMap<u64, Arc<tokio::sync::Mutex<Probe>>>>,
 }
 
 impl ReadIndex {
-    pub fn new(me: NodeId, links: Arc<dyn Links>) -> Self {
-        Self { me, links, reads: AtomicU64::new(0), probes: Mutex::default() }
+    pub fn new(own_id: NodeId, links: Arc<dyn Links>) -> Self {
+        Self { own_id, links, reads: AtomicU64::new(0), probes: Mutex::default() }
     }
 
-    /// The read index of this node, if it leads.
+    /// Returns the read index, or fails unless a quorum confirms that this node leads.
     pub async fn read(&self, raft: &Raft, proxy: &Proxy) -> Result<EntryId, RaftError> {
         let index = unconfirmed_index(raft).await?;
-        let vote = WireVote { term: index.term, node: self.me.0, committed: true };
+        let vote = WireVote { term: index.term, node: self.own_id.0, committed: true };
         let mut server = raft.server_metrics();
-        // While this node holds the witness's vote, no other leader can be elected without its own.
+        // In a two-node cluster, this node may have borrowed the vote of a third voter, the witness. No other leader can
+        // then be elected without this node's vote, so it need not ask the other node.
         let borrowed = proxy.voter();
-        let view = View::of(raft).await?;
-        let quorum = view.quorum(borrowed.filter(|_| view.vote == vote));
+        let view = CoreState::read(raft).await?;
+        let quorum = view.quorum(if view.vote == vote { borrowed } else { None });
         tokio::select! {
             biased;
             confirmed = self.confirm(vote, &quorum) => confirmed.map(|()| index),
@@ -71,9 +79,10 @@ impl ReadIndex {
         }
     }
 
+    /// Waits until a quorum has acknowledged `vote` in answer to heartbeats that were sent after this call.
     async fn confirm(&self, vote: WireVote, quorum: &QuorumSet) -> Result<(), RaftError> {
         let read = self.reads.fetch_add(1, Ordering::SeqCst) + 1;
-        let mut agreed = BTreeSet::from([self.me]);
+        let mut agreed = BTreeSet::from([self.own_id]);
         let mut answers: FuturesUnordered<_> = quorum
             .voters()
             .difference(&agreed)
@@ -105,6 +114,7 @@ impl ReadIndex {
     }
 }
 
+/// Sends one heartbeat, and returns whether the voter accepts this leader.
 async fn acknowledges(links: &dyn Links, voter: u64, vote: WireVote) -> bool {
     let heartbeat =
         WireAppend { vote, previous: None, commit: None, entries: Vec::new(), quiet: false };
@@ -169,7 +179,7 @@ mod tests {
         tokio::spawn(async move { leader.confirm(VOTE, &quorum).await.is_ok() })
     }
 
-    /// Rule 72: a delayed answer must not let a replaced leader confirm a stale read.
+    /// A delayed answer must not let a replaced leader confirm a stale read.
     #[tokio::test]
     async fn an_answer_to_an_earlier_heartbeat_confirms_no_later_read() {
         cov_mark::check!(read_needs_a_new_heartbeat);

@@ -1,4 +1,9 @@
-//! The state of the group as this node sees it, for the other crates, operators and health checks.
+//! The state of the Raft group as this node sees it, for the other crates, operators and health checks.
+//!
+//! It all comes from openraft's metrics, and is converted into types of our own. [`status`] takes a snapshot of them.
+//! [`start`] runs two tasks that publish each change of the [`Leadership`] and of the members, and [`watch_end`] notices if
+//! openraft stops by itself. The *witness*, which is the third voter of a two-node cluster and has no data, is left out of a
+//! status.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,15 +11,16 @@ use std::time::Duration;
 use crate::types::Member;
 use litefs_py_base::{EntryId, NodeId};
 
-/// Commits may wait for a node that lacks at most this many entries.
+/// A node that lacks at most this many entries counts as caught up, because commits can afford to wait for it.
 const LAG_MAX_ENTRIES: u64 = 256;
 
+/// The role of a node in the Raft group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     Leader,
     Follower,
     Candidate,
-    /// Replicates the log, but does not vote.
+    /// The node replicates the log, but does not vote.
     Learner,
     Stopped,
 }
@@ -24,9 +30,11 @@ pub enum Role {
 pub struct Leadership {
     pub term: u64,
     pub leader: Option<NodeId>,
+    /// Whether this node is the leader.
+    // RENAME me_leading -> is_leader
     pub me_leading: bool,
-    /// This node leads and has applied an entry of its own term. Only then does it know everything that was committed
-    /// before. A write lock that it granted earlier could have two holders (Rule 14).
+    /// Whether this node leads and has applied an entry of its own term. Only then does it know everything that was committed
+    /// before. A write lock that it granted earlier could have two holders.
     pub first_entry_applied: bool,
 }
 
@@ -38,23 +46,24 @@ pub struct PeerProgress {
     pub lag: u64,
 }
 
+/// The state of this node and its group at one moment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RaftStatus {
     pub id: NodeId,
     pub role: Role,
     pub term: u64,
     pub leader: Option<NodeId>,
+    /// The index of the last entry in this node's log.
     pub last_log: Option<u64>,
     pub committed: Option<EntryId>,
     pub applied: Option<EntryId>,
-    /// The log no longer has this entry and those before.
+    /// The last entry that was dropped from the log.
     pub purged: Option<EntryId>,
-    /// Bytes of the log's entries.
+    /// The size of the log's entries, in bytes.
     pub log_bytes: u64,
-    /// The time since a quorum last answered this leader; `None`: it does not lead, or none ever
-    /// answered.
+    /// The time since a quorum last answered this leader, or `None` if this node does not lead or no quorum has answered yet.
     pub quorum_age: Option<Duration>,
-    /// On the leader: the other nodes.
+    /// The progress of the other nodes, which only the leader knows.
     pub peers: BTreeMap<NodeId, PeerProgress>,
     pub members: BTreeMap<NodeId, Member>,
     pub voters: Vec<NodeId>,

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::wire::WireVote;
 
-/// With this allowance, an election still ends well within the lease of an application.
+/// The most that is added for delays. With it, an election still ends well before an application's right to run expires.
 const ALLOWANCE_MAX: Duration = Duration::from_secs(1);
 
 /// A longer delay was an outage, which says nothing about the next heartbeat.
@@ -19,6 +19,7 @@ const DELAY_MAX: Duration = Duration::from_secs(2);
 /// The weight of a delay falls to zero within this time.
 const DECAY_TIME: Duration = Duration::from_secs(30);
 
+/// The election timers of one node, which adapt to the delays of its leader's heartbeats.
 pub struct Timers {
     pub heartbeat: Duration,
     /// The election timeout is a random time between these two.
@@ -35,6 +36,7 @@ impl Timers {
         Self { heartbeat, election, last_heartbeat: Mutex::default(), worst_delay }
     }
 
+    /// Notes a heartbeat of the leader with this vote, and measures how late it is after that leader's previous one.
     pub fn note_heartbeat(&self, vote: WireVote, now: Instant) {
         let last = self.last_heartbeat.lock().replace((vote, now));
         if let Some((_, at)) = last.filter(|(last, _)| *last == vote) {
@@ -42,12 +44,14 @@ impl Timers {
         }
     }
 
+    /// Remembers a delay, if it outweighs the earlier ones and was no outage.
     pub fn note_delay(&self, delay: Duration, now: Instant) {
         if (self.recent_delay(now)..DELAY_MAX).contains(&delay) {
             *self.worst_delay.lock() = (delay, now);
         }
     }
 
+    /// The worst recent delay, which decays linearly with its age.
     fn recent_delay(&self, now: Instant) -> Duration {
         let (delay, at) = *self.worst_delay.lock();
         delay.mul_f64(DECAY_TIME.saturating_sub(now - at).div_duration_f64(DECAY_TIME))

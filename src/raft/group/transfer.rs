@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::metrics;
 use super::timers::Timers;
-use super::view::View;
+use super::view::CoreState;
 use crate::RaftError;
 use crate::state::machine::Raft;
 use crate::types::Types;
@@ -18,11 +18,11 @@ use litefs_py_base::{EntryId, NodeId, panics};
 /// How long the other voter may take to catch up, and then again to become leader.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Waits until `to` has all entries, and then until another node than `me` leads.
+/// Hands the leadership over to the voter `to`. Waits until that has all entries, and then until another node than this leads.
 pub async fn transfer_leadership(
     raft: &Raft,
     timers: &Timers,
-    me: NodeId,
+    own_id: NodeId,
     to: NodeId,
 ) -> Result<(), RaftError> {
     if !raft.voter_ids().any(|voter| voter == to.0) {
@@ -47,8 +47,9 @@ pub async fn transfer_leadership(
     let patience = timers.lease(Instant::now()) + timers.draw_election_timeout();
     // A caller that gives up must not leave the transfer half done.
     tokio::spawn(panics::watch_task(resign(raft.clone(), to, patience)));
-    let handed_over =
-        metrics::until(raft, |metrics| metrics.current_leader.is_some_and(|leader| leader != me.0));
+    let handed_over = metrics::until(raft, |metrics| {
+        metrics.current_leader.is_some_and(|leader| leader != own_id.0)
+    });
     let handed_over = timeout(TRANSFER_TIMEOUT, handed_over).await;
     handed_over.map_err(|_| RaftError::Timeout(TRANSFER_TIMEOUT))?
 }
@@ -56,12 +57,12 @@ pub async fn transfer_leadership(
 /// Asks `to` to campaign, and stops leading after `patience` at the latest, so that this node can be elected again.
 ///
 /// openraft gives up a transfer only after its long election timeout (`transfer_leader` in
-/// `engine/handler/leader_handler/mod.rs`, 0.10.2). Until then its leader takes no writes and renews no grant, which can end
-/// the applications' leases. If `to` dies, a cluster with a witness has no other node that could begin a new term sooner.
+/// `engine/handler/leader_handler/mod.rs`, 0.10.2). Until then its leader takes no writes and renews no application's right to
+/// run, which can stop the applications. If `to` dies, a two-node cluster has no other node that could begin a new term sooner.
 async fn resign(raft: Raft, to: NodeId, patience: Duration) {
     // If Raft has stopped, this fails, and so does the view.
     let _ = raft.trigger().transfer_leader(to.0).await;
-    let Ok(view) = View::of(&raft).await else { return };
+    let Ok(view) = CoreState::read(&raft).await else { return };
     if !view.is_leader {
         return;
     }

@@ -1,4 +1,4 @@
-//! The vote and the voters, as openraft's core has them at this moment. Its metrics lag behind that.
+//! Reads the vote and the voters as openraft's core has them at this moment. Its metrics lag behind that.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,24 +13,27 @@ use crate::types::{Types, witness_of};
 use crate::wire::WireVote;
 use litefs_py_base::{NodeId, QuorumSet};
 
-pub struct View {
+/// A copy of the state of openraft's core that elections and reads depend on.
+pub struct CoreState {
     pub vote: WireVote,
     /// When this node last voted, or heard from its leader.
-    pub heard: Option<InstantOf<Types>>,
+    pub last_contact: Option<InstantOf<Types>>,
     pub is_leader: bool,
+    /// The id of the witness, which is the third voter of a two-node cluster and has no data.
     pub witness: Option<NodeId>,
+    /// One set of voters, or two while they change.
     voters: Vec<BTreeSet<u64>>,
 }
 
-impl View {
-    /// `Raft::with_raft_state` would log an error for each caller that is cancelled.
-    pub async fn of(raft: &Raft) -> Result<Self, RaftError> {
+impl CoreState {
+    /// Asks openraft's core. This does not use `Raft::with_raft_state`, which logs an error for each caller that is cancelled.
+    pub async fn read(raft: &Raft) -> Result<Self, RaftError> {
         let (sender, view) = oneshot::channel();
         let asked = raft.external_request(|state| {
             let membership = state.membership_state.effective().membership();
             let _cancelled = sender.send(Self {
-                vote: WireVote::of(state.vote_ref()),
-                heard: state.vote_last_modified(),
+                vote: WireVote::from_openraft(state.vote_ref()),
+                last_contact: state.vote_last_modified(),
                 is_leader: state.server_state == ServerState::Leader,
                 witness: witness_of(membership),
                 voters: membership.get_joint_config().clone(),
@@ -40,8 +43,9 @@ impl View {
         view.await.map_err(|error| RaftError::Stopped(error.to_string()))
     }
 
-    /// The nodes that this node needs for a decision. `borrowed` is the witness whose vote it casts, with which it is a
-    /// quorum of that witness's set.
+    /// The nodes whose agreement this node needs for a decision, which never include the witness. `borrowed` is the witness's
+    /// id if this node has borrowed its vote. The two are then a majority of any set of voters that has the witness, so
+    /// such a set is left out.
     pub fn quorum(&self, borrowed: Option<NodeId>) -> QuorumSet {
         let sets = self.voters.iter().filter(|set| borrowed.is_none_or(|id| !set.contains(&id.0)));
         let is_node = |id: &NodeId| Some(*id) != self.witness;
@@ -53,7 +57,8 @@ impl View {
         self.vote.committed && self.vote.node == node.0
     }
 
+    /// The time since this node last voted or heard from its leader, or the maximum if it never has.
     pub fn silence(&self) -> Duration {
-        self.heard.map_or(Duration::MAX, |at| at.elapsed())
+        self.last_contact.map_or(Duration::MAX, |at| at.elapsed())
     }
 }

@@ -1,8 +1,12 @@
-//! Rule 103: a node whose history has forked from its leader's stays halted, also over restarts. Otherwise it would
-//! follow that leader with other rows.
+//! Keeps a node halted, also over restarts, once its history has forked from its leader's.
 //!
 //! The file `halted` in the Raft directory has the message for the operator. It goes when the operator chooses this node's
 //! history (`litefs-py recover`), or with the whole directory when the node joins again.
+//!
+//! # Rules
+//! - **A node halts at a fork.** It halts when a leader whose term is not over would replace or skip an entry that it knows to
+//!   be committed. It leaves its log as it is, stops serving, and does not start again until the operator has chosen a
+//!   history. Without it, n2 is restored and leads, n1 follows with a database that has other rows, and both are ready.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,6 +19,7 @@ use litefs_py_store::off_worker;
 
 const FILE: &str = "halted";
 
+/// Stores and announces the reason for a halt.
 pub struct Halt {
     path: PathBuf,
     message: watch::Sender<Option<String>>,
@@ -33,11 +38,12 @@ impl Halt {
         }
     }
 
+    /// Watches the message for the operator, which is `None` until the node halts.
     pub fn message(&self) -> watch::Receiver<Option<String>> {
         self.message.subscribe()
     }
 
-    /// `me` and `leader` are the names of the two nodes, whose histories differ at this index.
+    /// Records that this node, named `me`, has halted because its history differs from `leader`'s at this index.
     pub fn record(&self, me: &str, leader: &str, index: u64) {
         let message = format!(
             "{me} has halted, because it has committed entries that the leader {leader} lacks (entry {index} \

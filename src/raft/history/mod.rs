@@ -1,12 +1,18 @@
-//! Notices that a leader's history is not this node's, before either changes the other (Rules 103 to 105).
+//! Notices that a leader's Raft log has another history than a follower's, before either changes the other.
 //!
 //! Raft assumes that no disk goes back in time. If a quorum is restored from older copies, it elects a leader that lacks
 //! committed entries, and may use the same terms and indexes for other ones. That is a *fork*. openraft does not notice it: it
 //! takes every entry up to its commit index for its own (`has_log_id` in `raft_state/log_state_reader.rs`, 0.10.2).
 //!
-//! So a leader compares its log with a [`Sample`] of a follower's before it sends entries or a snapshot. [`Landmarks`] stand in
-//! for the part of a log that is purged. A follower also checks each request by itself, because a sample does not
-//! cover the whole log. The follower of a fork halts, and only an operator can end that ([`halt`]).
+//! So a leader compares its log with a [`Sample`] of a follower's before it sends entries or a snapshot. The sample has
+//! *digests*, each of which is the id and checksum of an entry. [`Landmarks`] are digests that are kept for the part of a log
+//! that is purged. A follower also checks each request by itself, because a sample does not cover the whole log. The follower
+//! of a fork halts, and only an operator can end that ([`halt`]).
+//!
+//! # Rules
+//! - **Compare before replicating.** Before a leader sends entries or a snapshot over a new stream, it compares its log with a
+//!   sample of the follower's, including the checksums of the entries. Without it, a restored leader is elected in the same
+//!   term a second time, and its entries pass for those that the follower has.
 
 pub mod halt;
 mod landmarks;
@@ -23,7 +29,7 @@ use self::landmarks::Landmarks;
 use self::messages::{Finding, Sample};
 use crate::endpoints::{FindingCall, SampleCall};
 use crate::links::{LinkError, Links};
-use crate::log::{Log, Mark, contradict};
+use crate::log::{EntryDigest, Log, contradict};
 use crate::wire::WireVote;
 use litefs_py_base::{EntryId, NodeId};
 use litefs_py_mesh::Call;
@@ -33,6 +39,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// A sample has this many landmarks, this many entries up to the last committed one, and this many at the end of the log.
 const SAMPLE_ENTRIES: u64 = 48;
 
+/// Both sides of the comparison: it samples this node's log for a leader, and on the leader it checks the followers' samples.
 pub struct History {
     log: Log,
     links: Arc<dyn Links>,
@@ -51,28 +58,32 @@ impl History {
         })
     }
 
+    /// On a follower: describes this node's log for the leader.
     pub fn sample(&self) -> Sample {
         // The vote is read last, so it is at least that of the leader which has reported the commit.
         let committed = self.log.known_committed();
         let landmarks = self.landmarks.all().into_iter().rev();
-        let mut marks: Vec<Mark> = landmarks.take(SAMPLE_ENTRIES as usize).collect();
+        let mut marks: Vec<EntryDigest> = landmarks.take(SAMPLE_ENTRIES as usize).collect();
         for last in [committed, self.log.last()].into_iter().flatten() {
             let end = last.index + 1;
-            marks.extend(self.log.marks(end.saturating_sub(SAMPLE_ENTRIES)..end));
+            marks.extend(self.log.digests(end.saturating_sub(SAMPLE_ENTRIES)..end));
         }
         let term = self.log.vote().map_or(0, |vote| vote.term);
         Sample { term, committed, marks }
     }
 
-    /// Compares the histories, on the leader with this vote. Rule 104: nothing may be sent to the follower unless this
-    /// succeeds, or a restored leader's entries could pass for those that the follower has.
+    /// On the leader with this vote: compares the follower's history with its own. At a fork, it tells the follower to halt,
+    /// and fails. Nothing may be sent to the follower unless this succeeds.
     pub async fn compare(&self, follower: NodeId, vote: WireVote) -> Result<(), LinkError> {
         let sample = SampleCall::call(&*self.links, follower, &(), CALL_TIMEOUT).await?;
-        // A leader that has been replaced lacks later entries, and its successor may have shortened its log by now.
-        let fork = self.find_fork(&sample).filter(|_| {
-            sample.term <= vote.term && self.log.vote().is_some_and(|now| now.term == vote.term)
-        });
-        let Some(index) = fork else { return Ok(()) };
+        let Some(index) = self.find_fork(&sample) else { return Ok(()) };
+        // A difference proves nothing if this leader has been replaced. It then lacks later entries, and its successor may
+        // have shortened its log.
+        let is_current =
+            sample.term <= vote.term && self.log.vote().is_some_and(|now| now.term == vote.term);
+        if !is_current {
+            return Ok(());
+        }
         if self.forked.lock().insert(follower) {
             tracing::error!(
                 node = follower.0,
@@ -88,15 +99,18 @@ impl History {
     /// The lowest index at which the sample is known to differ from this node's history.
     fn find_fork(&self, sample: &Sample) -> Option<u64> {
         let landmarks = self.landmarks.all();
-        let committed = sample.committed.map(|id| id.index);
-        let ids = sample.marks.iter().map(|mark| mark.id).chain(sample.committed);
-        let lacked = ids.filter(|id| Some(id.index) <= committed && self.lacks(*id, &landmarks));
+        let is_committed =
+            |id: &EntryId| sample.committed.is_some_and(|committed| id.index <= committed.index);
+        let ids = sample.marks.iter().map(|digest| digest.id).chain(sample.committed);
+        let lacked = ids.filter(|id| is_committed(id) && self.lacks(*id, &landmarks));
         let changed =
             sample.marks.iter().filter(|theirs| self.has_other_content(theirs, &landmarks));
-        lacked.chain(changed.map(|mark| mark.id)).map(|id| id.index).min()
+        lacked.chain(changed.map(|digest| digest.id)).map(|id| id.index).min()
     }
 
-    fn lacks(&self, id: EntryId, landmarks: &[Mark]) -> bool {
+    /// Whether this entry is certainly not in this node's history. In the purged part, only a contradiction in the terms
+    /// shows that.
+    fn lacks(&self, id: EntryId, landmarks: &[EntryDigest]) -> bool {
         if let Some(own) = self.log.id_at(id.index) {
             return own != id;
         }
@@ -106,15 +120,17 @@ impl History {
         contradict(id, purged) || landmarks.iter().any(|own| contradict(id, own.id))
     }
 
-    /// Each founder writes the entry of term 0 by itself, from its own configuration.
-    fn has_other_content(&self, theirs: &Mark, landmarks: &[Mark]) -> bool {
+    /// Whether this node has an entry with the same id and another checksum. The entry of term 0 does not count, because each
+    /// founder writes it by itself, from its own configuration.
+    fn has_other_content(&self, theirs: &EntryDigest, landmarks: &[EntryDigest]) -> bool {
         let index = theirs.id.index;
-        let in_log = self.log.marks(index..index.saturating_add(1));
+        let in_log = self.log.digests(index..index.saturating_add(1));
         let mut own = in_log.iter().chain(landmarks);
         theirs.id.term > 0 && own.any(|own| own.id == theirs.id && own.crc != theirs.crc)
     }
 
-    /// On the leader, after a snapshot. A follower that misses the call notices fewer forks.
+    /// On the leader: sends its landmarks to a follower that has installed a snapshot. A follower that misses the call notices
+    /// fewer forks.
     pub async fn share_landmarks(&self, follower: NodeId) {
         let finding = Finding::Landmarks(self.landmarks.all());
         if let Err(error) = FindingCall::call(&*self.links, follower, &finding, CALL_TIMEOUT).await
@@ -123,11 +139,12 @@ impl History {
         }
     }
 
+    /// The followers that this node has told to halt, and that have not reconnected since.
     pub fn forked(&self) -> BTreeSet<NodeId> {
         self.forked.lock().clone()
     }
 
-    /// A node that has halted does not start again with the same history.
+    /// Forgets the fork of a node that has reconnected, because a halted node does not start again with the same history.
     pub fn note_return(&self, node: NodeId) {
         self.forked.lock().remove(&node);
     }

@@ -1,4 +1,5 @@
-//! Compares the time of a durable append with that of a bare fdatasync. Run by hand.
+//! A benchmark that compares the time of a durable append to the log with that of a bare fdatasync. It is an ignored test, which
+//! runs only on request.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,5 @@
-//! What the log needs from a disk. Tests replace it with a disk that loses data.
+//! The file operations that the Raft log needs, and their implementation on a real directory. Tests replace that with a disk
+//! that loses data.
 //!
 //! The log is built for these faults: after a crash, bytes that were written but not synced may be
 //! on the disk completely, partly or not at all, in any order. A file that was renamed may have its
@@ -17,7 +18,7 @@ use litefs_py_base::durable;
 
 /// A directory of files.
 pub trait Disk: Send + Sync + 'static {
-    /// The files in the directory: name and length.
+    /// Returns the name and length of each file in the directory.
     fn list(&self) -> io::Result<Vec<(String, u64)>>;
     /// Creates a file of `len` zeros, allocated and synced. Later writes change only its data, so
     /// that a sync does not have to wait for the journal of the file system.
@@ -38,13 +39,14 @@ pub trait DiskFile: Send + Sync + 'static {
     fn sync(&self) -> io::Result<()>;
 }
 
-/// A directory of the file system.
+/// The [`Disk`] of a running node, which is a directory of the file system.
 pub struct Directory(PathBuf);
 
 impl Directory {
-    /// Creates the directory durably if it is missing: files synced in it would be lost with its name.
+    /// Opens the directory, and creates it durably if it is missing. Otherwise a crash could lose it with all files synced in it.
     pub fn new(path: &Path) -> io::Result<Self> {
         std::fs::create_dir_all(path)?;
+        // Asks btrfs, which would otherwise copy on write, to overwrite the files here in place.
         durable::overwrite_in_place(path);
         File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all()?;
         Ok(Self(path.to_owned()))
@@ -76,10 +78,11 @@ impl Disk for Directory {
             Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => {}
             Err(error) => return Err(error.into()),
         }
-        // The first write to space that is only allocated changes metadata, and every sync would
-        // have to wait for that.
-        // The size of these writes decides that of the folios in the page cache. A sync goes through all blocks of a
-        // dirty folio (`mpage_process_page_bufs`, fs/ext4/inode.c), and all of it counts as written, so each is one page.
+        // The zeros are written too, because the first write to space that is only allocated changes metadata, and every
+        // sync would have to wait for that.
+        //
+        // Each write is one page, because its size decides that of the folios in the page cache. A sync goes through all
+        // blocks of a dirty folio (`mpage_process_page_bufs`, fs/ext4/inode.c), and all of it counts as written.
         let zeros = vec![0; 4 << 10];
         let mut offset = 0;
         while offset < len {

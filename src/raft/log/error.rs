@@ -2,6 +2,7 @@
 
 use std::io;
 
+/// Why the log cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
     #[error("cannot {what} of the Raft log: {source}")]

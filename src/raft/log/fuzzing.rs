@@ -1,4 +1,7 @@
-//! Fuzzing of the log: any bytes as its segments.
+//! The fuzz targets for the Raft log's files, its *segments*. Each target takes any bytes, and panics if it finds a fault.
+//!
+//! [`record`] checks the encoding of one header and one record, and [`log`] checks the recovery of a whole directory.
+//! [`records`] and [`logs`] return their seed inputs.
 
 #![allow(clippy::missing_panics_doc)] // a panic is what is looked for
 
@@ -10,26 +13,28 @@ use parking_lot::Mutex;
 
 use super::disk::{Disk, DiskFile};
 use super::record::{
-    Kind, RECORD_HEADER, SEGMENT_HEADER, SegmentHeader, parse_record, record_len, write_record,
+    RECORD_HEADER, RecordKind, SEGMENT_HEADER, SegmentHeader, parse_record, record_len,
+    write_record,
 };
 use super::recover::recover;
 use super::segments::file_name;
 use crate::wire::{WireVote, encode_body};
 use litefs_py_base::EntryId;
 
+/// The segment's nonce, which is part of each record's checksum, and random in a real log.
 const NONCE: u64 = 5;
 
-fn kind_of(number: u8) -> Kind {
+fn kind_of(number: u8) -> RecordKind {
     match number % 5 {
-        0 => Kind::Entry,
-        1 => Kind::Vote,
-        2 => Kind::Committed,
-        3 => Kind::Truncate,
-        _ => Kind::Purge,
+        0 => RecordKind::Entry,
+        1 => RecordKind::Vote,
+        2 => RecordKind::Committed,
+        3 => RecordKind::Truncate,
+        _ => RecordKind::Purge,
     }
 }
 
-/// A header and a record.
+/// Decodes the bytes as a segment header and as a record, and checks that a record with them as its body round-trips.
 pub fn record(bytes: &[u8]) {
     if let Ok(header) = SegmentHeader::decode(bytes) {
         assert_eq!(SegmentHeader::decode(&header.encode()), Ok(header));
@@ -48,10 +53,11 @@ pub fn record(bytes: &[u8]) {
     }));
 }
 
+/// The seed inputs of [`record`].
 pub fn records() -> Vec<Vec<u8>> {
     let header = SegmentHeader { number: 5, nonce: 6, previous_end: 7 };
     let mut record = vec![0, 8];
-    write_record(&mut record, NONCE, 64, Kind::Entry, 64, b"hello");
+    write_record(&mut record, NONCE, 64, RecordKind::Entry, 64, b"hello");
     vec![header.encode(), record]
 }
 
@@ -128,8 +134,10 @@ impl DiskFile for File {
     }
 }
 
-/// Segments with valid records of any content, some of them damaged afterwards. If recovery
-/// succeeds, a second recovery finds the same (no-lost-ack).
+/// Builds segments with valid records of any content, damages some, and recovers them. If that succeeds, a second recovery
+/// must find the same.
+///
+/// The input is a series of operations. Each has a byte that selects it, a byte that is a length or an argument, and a body.
 pub fn log(bytes: &[u8]) {
     let files = Files::default();
     let mut number = 1;
@@ -141,6 +149,7 @@ pub fn log(bytes: &[u8]) {
         rest = more;
         let offset = segment.len();
         match what % 16 {
+            // Begins the next segment.
             15 => {
                 let header =
                     SegmentHeader { number: number + 1, nonce: NONCE, previous_end: offset as u64 };
@@ -148,20 +157,28 @@ pub fn log(bytes: &[u8]) {
                 number += 1;
                 segment = header.encode();
             }
+            // Damages a byte of this segment at the end.
             14 => damage.push((number, usize::from(len) + SEGMENT_HEADER)),
+            // Leaves a gap of zeros.
             13 => segment.resize(offset + RECORD_HEADER, 0),
+            // Writes a valid truncation, purge or commit index.
             12 => {
                 let id = EntryId { term: 1, index: u64::from(len) };
-                let kind =
-                    [Kind::Truncate, Kind::Purge, Kind::Committed][usize::from(what) / 16 % 3];
-                let body =
-                    if kind == Kind::Purge { encode_body(&id) } else { encode_body(&Some(id)) };
+                let kind = [RecordKind::Truncate, RecordKind::Purge, RecordKind::Committed]
+                    [usize::from(what) / 16 % 3];
+                let body = if kind == RecordKind::Purge {
+                    encode_body(&id)
+                } else {
+                    encode_body(&Some(id))
+                };
                 write_record(&mut segment, NONCE, offset, kind, offset as u32, &body);
             }
+            // Writes a valid entry.
             8..=11 => {
                 let body = encode_body(&super::super::fuzzing::entry(u64::from(len)));
-                write_record(&mut segment, NONCE, offset, Kind::Entry, offset as u32, &body);
+                write_record(&mut segment, NONCE, offset, RecordKind::Entry, offset as u32, &body);
             }
+            // Writes a record with a valid checksum and any body.
             kind => write_record(&mut segment, NONCE, offset, kind_of(kind), 0, body),
         }
     }
@@ -178,19 +195,21 @@ pub fn log(bytes: &[u8]) {
         assert!(again.is_ok(), "recovered once, and not again: {:?}", again.err());
         if let Ok(again) = again {
             assert_eq!(found.memory.last(), again.memory.last());
-            let end = |found: Option<super::recover::Active>| found.map(|a| (a.number, a.end));
+            let end =
+                |found: Option<super::recover::ActiveSegment>| found.map(|a| (a.number, a.end));
             assert_eq!(end(found.active), end(again.active));
         }
     }
 }
 
+/// Stores a finished segment.
 fn keep(files: &Files, number: u64, mut segment: Vec<u8>) {
     // Real segments are preallocated with zeros, too.
     segment.resize(segment.len() + 64, 0);
     files.lock().insert(file_name(number), segment);
 }
 
-/// Operations, as [`log`] takes them.
+/// The seed inputs of [`log`].
 pub fn logs() -> Vec<Vec<u8>> {
     let vote = encode_body(&WireVote { term: 3, node: 1, committed: true });
     let mut voted = vec![1, vote.len() as u8];

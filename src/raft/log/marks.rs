@@ -1,4 +1,5 @@
-//! What the log knows about its history, for the comparison with another one ([`crate::history`]).
+//! What the Raft log knows about its own history, for the comparison with another node's ([`crate::history`]). The two can
+//! differ in committed entries, which is a *fork*, if machines were restored from older copies.
 
 use std::ops::Range;
 
@@ -8,9 +9,9 @@ use super::Log;
 use super::memory::Memory;
 use litefs_py_base::EntryId;
 
-/// Stands for an entry with its content.
+/// Identifies an entry by its id and its content. After a fork, two different entries can have the same id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Mark {
+pub struct EntryDigest {
     pub id: EntryId,
     /// The CRC-32C of the encoded entry.
     pub crc: u32,
@@ -21,7 +22,7 @@ pub fn contradict(a: EntryId, b: EntryId) -> bool {
     (a.index <= b.index && a.term > b.term) || (b.index <= a.index && b.term > a.term)
 }
 
-/// The committed mark can be older than a snapshot.
+/// The later of the stored commit index and the last purged entry. The commit index can be older than an installed snapshot.
 fn known_committed(memory: &Memory) -> Option<EntryId> {
     memory.committed.into_iter().chain(memory.purged).max_by_key(|id| id.index)
 }
@@ -32,11 +33,11 @@ impl Log {
         known_committed(&self.shared.state().memory)
     }
 
-    /// The marks of those entries of a range that the log has.
-    pub fn marks(&self, range: Range<u64>) -> Vec<Mark> {
+    /// The digests of those entries of a range that the log has.
+    pub fn digests(&self, range: Range<u64>) -> Vec<EntryDigest> {
         let state = self.shared.state();
         let slots = range.filter_map(|index| state.memory.slot(index));
-        slots.map(|slot| Mark { id: slot.id, crc: slot.crc }).collect()
+        slots.map(|slot| EntryDigest { id: slot.id, crc: slot.crc }).collect()
     }
 
     /// The indexes at which a term begins.
@@ -44,13 +45,17 @@ impl Log {
         self.shared.state().memory.term_starts()
     }
 
-    /// Rule 103: the first of these entries of a leader that contradicts a committed one, and so must not replace it. A
-    /// leader whose `term` is over is refused anyway, and may have entries that were never committed.
+    /// Returns the first of these entries of a leader that contradicts a committed one, and so must not replace it. A leader
+    /// whose `term` is over is not checked: it is refused anyway, and may have entries that were never committed.
     pub fn find_fork(&self, term: u64, ids: impl IntoIterator<Item = EntryId>) -> Option<EntryId> {
         let memory = &self.shared.state().memory;
         let is_over = memory.vote.is_some_and(|vote| term < vote.term);
-        let committed = known_committed(memory).filter(|_| !is_over)?;
+        if is_over {
+            return None;
+        }
+        let committed = known_committed(memory)?;
         ids.into_iter().find(|id| {
+            // The committed entry of this node that is closest to the leader's entry.
             let own = match memory.slot(id.index) {
                 _ if id.index > committed.index => Some(committed),
                 Some(slot) => Some(slot.id),

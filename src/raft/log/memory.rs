@@ -1,5 +1,9 @@
-//! The part of the log that is in memory: the id and the location on disk of every entry, the newest
-//! entries themselves, the vote, and how far the log is committed, flushed and purged.
+//! The part of the Raft log that is in memory: an index of all entries, a cache of the newest ones, the vote, and how far the
+//! log is committed, flushed and purged.
+//!
+//! The `Log` keeps it under its lock, and changes it at once when a caller appends, truncates or purges. The disk follows
+//! later, and the writer thread then reports where each entry is ([`Memory::written`]). A *segment* is one file of the log.
+//! A *staged file* has the pages of a transaction that is too large for its entry, and counts toward the size of the log.
 
 use std::collections::{HashSet, VecDeque};
 use std::ops::Range;
@@ -16,15 +20,15 @@ pub struct RecordLocation {
     pub offset: u32,
 }
 
-/// What is known of an entry without reading it.
+/// All that is known of one entry without reading it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Slot {
     pub id: EntryId,
-    /// Bytes of the record's body.
+    /// The length of the encoded entry, in bytes.
     pub len: u32,
-    /// The CRC-32C of that body, which is the same on every node.
+    /// The CRC-32C of the encoded entry, which is the same on every node.
     pub crc: u32,
-    /// `None`: not written yet.
+    /// The place on disk, or `None` if the entry is not written yet.
     pub location: Option<RecordLocation>,
     /// The staged file that the entry names.
     pub staged: Option<Box<StagedName>>,
@@ -36,13 +40,17 @@ pub enum Found {
     OnDisk(Slot, RecordLocation),
 }
 
+/// The index and the cache of the log, and its latest vote and commit index.
 #[derive(Default)]
 pub struct Memory {
+    /// One slot for each entry of the log, in order and without gaps.
     slots: VecDeque<Slot>,
-    /// The newest entries, and always those that are not written yet.
+    /// The entries of the last `cache.len()` slots. It always includes those that are not written yet.
     cache: VecDeque<Entry>,
     cache_bytes: u64,
+    /// The size of all entries and of their staged files.
     bytes: u64,
+    /// The last entry that was dropped from the front of the log.
     pub purged: Option<EntryId>,
     pub vote: Option<WireVote>,
     pub committed: Option<EntryId>,
@@ -51,21 +59,26 @@ pub struct Memory {
 }
 
 impl Memory {
-    /// The log as recovery found it, all of it durable.
+    /// Builds the index from the log as recovery found it, all of which is durable.
     pub fn recovered(
         slots: VecDeque<Slot>,
         purged: Option<EntryId>,
         vote: Option<WireVote>,
         committed: Option<EntryId>,
     ) -> Self {
-        let bytes = slots.iter().map(weight).sum();
+        let bytes = slots.iter().map(disk_bytes).sum();
         let mut memory = Self { slots, bytes, purged, vote, committed, ..Self::default() };
         memory.flushed = memory.next();
-        // The mark may be ahead of the entries that are left, and only those can be applied.
-        memory.committed = memory.committed.min_by_index(memory.last());
+        // The stored commit index may be ahead of the entries that are left, and only those can be applied.
+        memory.committed = match (memory.committed, memory.last()) {
+            (Some(committed), Some(last)) if committed.index <= last.index => Some(committed),
+            (Some(_), last) => last,
+            (None, _) => None,
+        };
         memory
     }
 
+    /// The last entry, or the last purged one if the log is empty.
     pub fn last(&self) -> Option<EntryId> {
         self.slots.back().map(|slot| slot.id).or(self.purged)
     }
@@ -79,15 +92,16 @@ impl Memory {
         self.slots.front().map(|slot| slot.id.index)
     }
 
-    /// Bytes of all entries, and of the staged files that they name.
+    /// The size of all entries and of the staged files that they name, in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
     pub fn bytes_in(&self, range: Range<u64>) -> u64 {
-        range.filter_map(|index| self.slot(index)).map(weight).sum()
+        range.filter_map(|index| self.slot(index)).map(disk_bytes).sum()
     }
 
+    /// Converts an index of the log into one of `slots`, which may be beyond their end.
     fn position(&self, index: u64) -> Option<usize> {
         usize::try_from(index.checked_sub(self.first()?)?).ok()
     }
@@ -96,24 +110,25 @@ impl Memory {
         self.slots.get(self.position(index)?)
     }
 
+    /// The indexes of the entries with which a new term begins.
     pub fn term_starts(&self) -> Vec<u64> {
         let next_start = |before: Option<EntryId>| {
             let term = before.map(|id| id.term);
-            let position = self.slots.partition_point(|slot| Some(slot.id.term) <= term);
+            let position =
+                self.slots.partition_point(|slot| term.is_some_and(|term| slot.id.term <= term));
             self.slots.get(position).map(|slot| slot.id)
         };
         let starts = std::iter::successors(next_start(self.purged), |id| next_start(Some(*id)));
         starts.map(|id| id.index).collect()
     }
 
-    /// Adds the next entry. `false`: its index does not follow the last one, and nothing was
-    /// changed.
+    /// Adds the next entry. Returns `false`, and changes nothing, if its index does not follow the last one.
     pub fn push(&mut self, slot: Slot, entry: Entry) -> bool {
         if self.slots.back().is_some_and(|last| last.id.index.checked_add(1) != Some(slot.id.index))
         {
             return false;
         }
-        self.bytes += weight(&slot);
+        self.bytes += disk_bytes(&slot);
         self.cache_bytes += cached(&slot);
         self.slots.push_back(slot);
         self.cache.push_back(entry);
@@ -149,7 +164,7 @@ impl Memory {
         let next = last.map_or(0, |id| id.index.saturating_add(1));
         while self.slots.back().is_some_and(|slot| slot.id.index >= next) {
             let Some(slot) = self.slots.pop_back() else { break };
-            self.bytes -= weight(&slot);
+            self.bytes -= disk_bytes(&slot);
             if self.cache.pop_back().is_some() {
                 self.cache_bytes -= cached(&slot);
             }
@@ -165,7 +180,7 @@ impl Memory {
                 self.cache_bytes -= self.slots.front().map_or(0, cached);
             }
             let Some(slot) = self.slots.pop_front() else { break };
-            self.bytes -= weight(&slot);
+            self.bytes -= disk_bytes(&slot);
         }
         if self.purged.is_none_or(|purged| purged.index < upto.index) {
             self.purged = Some(upto);
@@ -173,7 +188,7 @@ impl Memory {
         self.flushed = self.flushed.max(self.purged.map_or(0, |id| id.index.saturating_add(1)));
     }
 
-    /// The entries of a range, as many as fit into `limit` bytes, but at least one.
+    /// Looks up the entries of a range, as many as fit into `limit` bytes, but at least one.
     pub fn find(&self, range: Range<u64>, limit: u64) -> Vec<Found> {
         let Some(first) = self.first() else { return Vec::new() };
         let uncached = self.slots.len() - self.cache.len();
@@ -197,11 +212,11 @@ impl Memory {
         found
     }
 
-    /// The newest entry that does not fit into `keep` bytes together with all later ones.
+    /// The index of the newest entry that does not fit into `keep` bytes together with all later ones, or `None` if all fit.
     pub fn purgeable(&self, keep: u64) -> Option<u64> {
         let mut kept = 0;
         for slot in self.slots.iter().rev() {
-            kept += weight(slot);
+            kept += disk_bytes(slot);
             if kept > keep {
                 return Some(slot.id.index);
             }
@@ -209,31 +224,18 @@ impl Memory {
         None
     }
 
-    /// The staged files that entries name. Without them, those entries would lack their pages (Rule 19).
+    /// The hashes of the staged files that entries name, and that therefore must not be removed.
     pub fn staged(&self) -> HashSet<[u8; 32]> {
         self.slots.iter().filter_map(|slot| Some(slot.staged.as_ref()?.sha256)).collect()
     }
 }
 
 /// The bytes that purging an entry frees on disk, with the staged file that it names.
-fn weight(slot: &Slot) -> u64 {
+fn disk_bytes(slot: &Slot) -> u64 {
     u64::from(slot.len) + slot.staged.as_ref().map_or(0, |staged| staged.len)
 }
 
 /// The bytes that an entry takes in the cache. For a small one that is mostly the size of the type.
 fn cached(slot: &Slot) -> u64 {
     u64::from(slot.len) + size_of::<Entry>() as u64
-}
-
-trait MinByIndex {
-    fn min_by_index(self, other: Self) -> Self;
-}
-
-impl MinByIndex for Option<EntryId> {
-    fn min_by_index(self, other: Self) -> Self {
-        match (self, other) {
-            (Some(a), Some(b)) => Some(if a.index <= b.index { a } else { b }),
-            _ => None,
-        }
-    }
 }

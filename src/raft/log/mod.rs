@@ -1,15 +1,18 @@
-//! The Raft log on disk: entries, this node's vote, and how far the log is committed.
+//! The Raft log on disk: the entries, this node's vote, and the *committed mark*, which is the stored commit index.
 //!
-//! Callers put their work into a queue, and one thread ([`writer`]) writes all that is queued with
-//! a single write and a single sync (group commit). The files are append-only segments of a fixed
-//! size, filled with zeros beforehand ([`segments`]); every record has a CRC-32C ([`record`]). The
-//! newest entries stay in memory ([`memory`]). After a start, [`recover`] cuts off a torn tail; any
-//! other damage is an error. docs/internals/decisions/own-raft-log.md gives the reasons for a log of our own.
+//! Callers of [`Log`] put their writes into a queue, and one thread ([`writer`]) writes all that is queued with a single write
+//! and a single sync (group commit). The files are append-only *segments* of a fixed size, filled with zeros beforehand
+//! ([`segments`]), and every record has a CRC-32C ([`record`]). An index of all entries and the newest entries themselves stay
+//! in [`memory`]. After a start, [`recover`] cuts off a torn tail, and any other damage is an error.
+//! docs/internals/decisions/own-raft-log.md gives the reasons for a log of our own.
 //!
-//! Keeps no-lost-ack: an entry or a vote is acknowledged once it is durable, and after the first failed write or sync
-//! nothing is acknowledged any more. Rule 10: [`Log::wait_flushed`] and [`Log::sync_committed`] keep the databases from
-//! getting ahead of the log. Rule 19: an entry counts as flushed only if the staged file that it names is there, so
-//! none lacks its pages.
+//! - An entry or a vote is acknowledged once it is durable, and after the first failed write or sync nothing is acknowledged
+//!   any more. So no acknowledged commit is lost (no-lost-ack).
+//! - A restart loads the *state file*, which has the replicated state as of one entry, and replays the log from there to the
+//!   committed mark. [`Log::wait_flushed`] and [`Log::sync_committed`] keep the databases from getting ahead of that, and
+//!   [`Log::purge`] keeps the log from beginning after the state file.
+//! - A transaction that is too large for an entry has its pages in a [`staged`] file. Its entry counts as flushed only if
+//!   that file is there.
 
 pub mod disk;
 mod error;
@@ -43,7 +46,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::watch;
 
 pub use self::error::LogError;
-pub use self::marks::{Mark, contradict};
+pub use self::marks::{EntryDigest, contradict};
 use self::memory::{Memory, RecordLocation, Slot};
 use self::segments::Segment;
 use self::staged::StagedFiles;
@@ -53,7 +56,7 @@ use crate::staged_name::StagedName;
 use litefs_py_base::EntryId;
 use litefs_py_store::SyncTimer;
 
-/// Sizes, all in bytes.
+/// The settings of the log. All sizes are in bytes.
 #[derive(Debug, Clone, Copy)]
 pub struct LogConfig {
     /// The size of one segment.
@@ -79,7 +82,7 @@ const COMMITTED_MARK_DELAY: Duration = Duration::from_millis(50);
 /// The value of `flushed` once nothing will be flushed any more.
 const CLOSED: u64 = u64::MAX;
 
-/// Called when the work is durable, or has failed.
+/// The callback that gets the outcome of a write, once that is durable or has failed.
 pub type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// Begins a write to the log, and blocks until it is durable.
@@ -92,54 +95,62 @@ pub fn wait_durable(begin: impl FnOnce(Done) -> io::Result<()>) -> io::Result<()
     receiver.recv().map_err(|_| io::Error::other("the Raft log is closed"))?
 }
 
-/// Called once, with the reason: the process must stop.
+/// The callback that is told, once and with the reason, that the log has failed and the process must stop.
 pub type OnFatal = Arc<dyn Fn(String) + Send + Sync>;
 
 /// A queued write. The queue has the order of the calls.
-enum Work {
-    Entries { records: Vec<EntryRecord>, done: Done },
+enum QueuedWrite {
+    Entries { records: Vec<EncodedEntry>, done: Done },
     Vote { vote: WireVote, done: Done },
     Truncate { after: Option<EntryId> },
     Purge { upto: EntryId },
 }
 
 /// An entry on its way to the disk.
-struct EntryRecord {
+struct EncodedEntry {
     id: EntryId,
+    /// The encoded entry, whose CRC-32C is `crc`.
     body: Vec<u8>,
     crc: u32,
     staged: Option<StagedName>,
 }
 
-/// How far the log is committed.
+/// The last committed entry, or `None` if no entry is committed.
 #[derive(Clone, Copy)]
 struct CommittedMark(Option<EntryId>);
 
-/// Everything that is written together.
-struct Group {
-    works: Vec<Work>,
+/// Everything that the writer writes and syncs together.
+struct WriteBatch {
+    writes: Vec<QueuedWrite>,
     /// The committed mark, if it has changed.
     mark: Option<CommittedMark>,
     /// Callers that wait for the committed mark to be durable.
     syncs: Vec<Done>,
 }
 
+/// The mutable state of the log, behind its one lock.
 struct State {
     memory: Memory,
     segments: BTreeMap<u64, Segment>,
-    queue: VecDeque<Work>,
+    queue: VecDeque<QueuedWrite>,
+    /// Whether the committed mark in `memory` has yet to be written.
     mark_changed: bool,
+    /// The callers that wait for the committed mark to be durable.
     syncs: Vec<Done>,
-    /// The writer sleeps until it is woken.
+    /// Whether the writer waits without a timeout, so that a changed committed mark has to wake it.
     asleep: bool,
+    /// Whether the log is closed. The writer ends when it has written what it can.
     stop: bool,
+    /// The first error of the disk, after which the log refuses everything.
     failed: Option<String>,
 }
 
 /// What the callers and the writer share.
 struct Shared {
     state: Mutex<State>,
+    /// Wakes the writer.
     work: Condvar,
+    /// The index after the last durable entry, or [`CLOSED`].
     flushed: watch::Sender<u64>,
     /// The state file holds the entries before this index, so that they may be purged.
     state_next: watch::Sender<u64>,
@@ -149,20 +160,20 @@ struct Shared {
     sync_timer: SyncTimer,
 }
 
-/// The log. Clones are the same log.
+/// A handle of the Raft log. Clones are the same log.
 #[derive(Clone)]
 pub struct Log {
     shared: Arc<Shared>,
-    owner: Arc<Owner>,
+    owner: Arc<WriterHandle>,
 }
 
 /// Stops the writer when the last handle is dropped.
-struct Owner {
+struct WriterHandle {
     shared: Arc<Shared>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
-impl Drop for Owner {
+impl Drop for WriterHandle {
     fn drop(&mut self) {
         self.shared.state().stop = true;
         self.shared.work.notify_all();
@@ -187,11 +198,11 @@ impl Log {
         let encoded: Vec<_> = entries
             .into_iter()
             .map(|entry| {
-                let wire = WireEntry::of(&entry);
+                let wire = WireEntry::from_openraft(&entry);
                 let staged = wire.staged();
                 let body = encode_body(&wire);
                 let crc = crc_fast::crc32_iscsi(&body);
-                (entry, EntryRecord { id: wire.id, body, crc, staged })
+                (entry, EncodedEntry { id: wire.id, body, crc, staged })
             })
             .collect();
         let mut state = self.shared.usable()?;
@@ -213,7 +224,7 @@ impl Log {
             records.push(record);
         }
         state.memory.shrink_cache(self.shared.config.cache);
-        self.shared.enqueue(state, Work::Entries { records, done });
+        self.shared.enqueue(state, QueuedWrite::Entries { records, done });
         Ok(())
     }
 
@@ -221,7 +232,7 @@ impl Log {
     pub fn save_vote(&self, vote: WireVote, done: Done) -> io::Result<()> {
         let mut state = self.shared.usable()?;
         state.memory.vote = Some(vote);
-        self.shared.enqueue(state, Work::Vote { vote, done });
+        self.shared.enqueue(state, QueuedWrite::Vote { vote, done });
         Ok(())
     }
 
@@ -244,9 +255,9 @@ impl Log {
         self.shared.state().memory.committed
     }
 
-    /// Calls `done` when the committed mark, as it is now, is durable. A database that was written earlier could be
-    /// ahead of what a restart replays (Rule 10). In a closed log it already is: during a stop, applied entries may
-    /// still be on their way into the databases.
+    /// Calls `done` when the committed mark, as it is at this moment, is durable. A database that was written before that
+    /// could be ahead of what a restart replays. This also succeeds on a closed log, whose mark is durable already, because
+    /// applied entries may still be on their way into the databases during a stop.
     pub fn sync_committed(&self, done: Done) -> io::Result<()> {
         let mut state = self.shared.unfailed()?;
         if *self.shared.flushed.borrow() == CLOSED {
@@ -277,7 +288,7 @@ impl Log {
         let mut state = self.shared.usable()?;
         state.memory.truncate_after(after);
         self.shared.flushed.send_replace(state.memory.flushed);
-        self.shared.enqueue(state, Work::Truncate { after });
+        self.shared.enqueue(state, QueuedWrite::Truncate { after });
         Ok(())
     }
 
@@ -287,12 +298,12 @@ impl Log {
     pub fn purge(&self, upto: EntryId) -> io::Result<()> {
         let mut state = self.shared.usable()?;
         state.memory.purge(upto);
-        self.shared.enqueue(state, Work::Purge { upto });
+        self.shared.enqueue(state, QueuedWrite::Purge { upto });
         Ok(())
     }
 
-    /// The state file and all databases durably hold the effects of the entries up to `index`, so a purge of these
-    /// loses nothing (Rule 11).
+    /// Notes that the state file and all databases durably hold the effects of the entries up to `index`, so that a purge of
+    /// these loses nothing.
     pub fn state_is_durable(&self, index: u64) {
         let next = index.saturating_add(1);
         self.shared.state_next.send_if_modified(|now| {
@@ -305,13 +316,13 @@ impl Log {
         self.shared.work.notify_all();
     }
 
-    /// The index after the last entry whose effect the state file holds.
+    /// Watches the index after the last entry whose effect the state file holds.
     pub fn state_durable(&self) -> watch::Receiver<u64> {
         self.shared.state_next.subscribe()
     }
 
     /// Waits until the entry of this index is durable on this node. Only then may it be applied, or a crash could leave
-    /// a database ahead of the log (Rule 10).
+    /// a database ahead of the log.
     pub async fn wait_flushed(&self, index: u64) -> io::Result<()> {
         let mut flushed = self.shared.flushed.subscribe();
         let next = *flushed.wait_for(|next| *next > index).await.map_err(io::Error::other)?;
@@ -328,26 +339,27 @@ impl Log {
         self.shared.state().memory.last()
     }
 
+    /// The last entry that was purged, if any.
     pub fn purged(&self) -> Option<EntryId> {
         self.shared.state().memory.purged
     }
 
-    /// Bytes of all entries in the log.
+    /// The size of all entries in the log and of their staged files, in bytes.
     pub fn bytes(&self) -> u64 {
         self.shared.state().memory.bytes()
     }
 
-    /// Bytes of the entries with these indexes.
+    /// Like [`Self::bytes`], for the entries with these indexes.
     pub fn bytes_in(&self, range: std::ops::Range<u64>) -> u64 {
         self.shared.state().memory.bytes_in(range)
     }
 
-    /// The index up to which the log has to be purged, so that at most `keep` bytes are left.
+    /// The index up to which the log has to be purged so that at most `keep` bytes are left, or `None` if it is small enough.
     pub fn purgeable(&self, keep: u64) -> Option<u64> {
         self.shared.state().memory.purgeable(keep)
     }
 
-    /// The staged files that entries of the log name. Without them, those entries would lack their pages (Rule 19).
+    /// The hashes of the staged files that entries of the log name, and that therefore must not be removed.
     pub fn staged(&self) -> HashSet<[u8; 32]> {
         self.shared.state().memory.staged()
     }
@@ -366,12 +378,13 @@ impl Shared {
         self.state.lock()
     }
 
-    /// The state, unless the log has failed or is closed.
+    /// Locks the state, unless the log has failed or is closed.
     fn usable(&self) -> io::Result<MutexGuard<'_, State>> {
         let state = self.unfailed()?;
         if state.stop { Err(io::Error::other("the Raft log is closed")) } else { Ok(state) }
     }
 
+    /// Locks the state, unless the log has failed.
     fn unfailed(&self) -> io::Result<MutexGuard<'_, State>> {
         let state = self.state();
         match &state.failed {
@@ -380,29 +393,28 @@ impl Shared {
         }
     }
 
-    fn enqueue(&self, mut state: MutexGuard<'_, State>, work: Work) {
+    fn enqueue(&self, mut state: MutexGuard<'_, State>, work: QueuedWrite) {
         state.queue.push_back(work);
         drop(state);
         self.work.notify_all();
     }
 
-    /// Waits for the next group to write. `None`: the log is closed, and nothing is left that could
-    /// be written.
-    fn next_group(&self) -> Option<Group> {
+    /// Waits for the next batch to write. Returns `None` if the log is closed, and nothing is left that could be written.
+    fn next_batch(&self) -> Option<WriteBatch> {
         let mut state = self.state();
         let mut waited = false;
         loop {
             let state_next = *self.state_next.borrow();
             let queue = &state.queue;
-            let early =
-                |work: &Work| matches!(work, Work::Purge { upto } if upto.index >= state_next);
+            // A purge that is ahead of the state file has to wait, and so has everything behind it in the queue.
+            let early = |work: &QueuedWrite| matches!(work, QueuedWrite::Purge { upto } if upto.index >= state_next);
             let ready = queue.iter().position(early).unwrap_or(queue.len());
             let mark_due = state.mark_changed && (waited || state.stop);
             if ready > 0 || !state.syncs.is_empty() || mark_due {
-                let works = state.queue.drain(..ready).collect();
+                let writes = state.queue.drain(..ready).collect();
                 let changed = std::mem::take(&mut state.mark_changed);
                 let mark = changed.then_some(CommittedMark(state.memory.committed));
-                return Some(Group { works, mark, syncs: std::mem::take(&mut state.syncs) });
+                return Some(WriteBatch { writes, mark, syncs: std::mem::take(&mut state.syncs) });
             }
             if state.stop {
                 return None;
@@ -433,7 +445,7 @@ impl Shared {
         self.flushed.send_if_modified(|now| std::mem::replace(now, flushed) != flushed);
     }
 
-    /// The writer has ended: releases everyone who still waits for it.
+    /// Closes the log once the writer has ended, and releases everyone who still waits for it.
     fn ended(&self) {
         let syncs = {
             let mut state = self.state();
@@ -455,6 +467,7 @@ impl Shared {
         Err(io::Error::new(io::ErrorKind::NotFound, format!("the staged file {staged} is missing")))
     }
 
+    /// Marks the log as failed, gives the error to all waiting callers, and tells the process to stop.
     fn fail(&self, error: &io::Error) {
         tracing::error!(%error, "writing the Raft log failed; the node must stop");
         let why = error.to_string();
@@ -464,7 +477,7 @@ impl Shared {
         let syncs = std::mem::take(&mut state.syncs);
         drop(state);
         for work in queue {
-            if let Work::Entries { done, .. } | Work::Vote { done, .. } = work {
+            if let QueuedWrite::Entries { done, .. } | QueuedWrite::Vote { done, .. } = work {
                 done(Err(io::Error::other(why.clone())));
             }
         }

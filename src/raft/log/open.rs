@@ -12,12 +12,12 @@ use super::recover::recover;
 use super::segments::JanitorJobs;
 use super::staged::StagedFiles;
 use super::writer::Writer;
-use super::{Log, LogConfig, OnFatal, Owner, Shared, State};
+use super::{Log, LogConfig, OnFatal, Shared, State, WriterHandle};
 use litefs_py_base::panics;
 use litefs_py_store::SyncTimer;
 
 impl Log {
-    /// Opens the log, or begins one.
+    /// Recovers the log from the disk, or begins an empty one, and starts its threads.
     ///
     /// # Errors
     /// The disk fails, or the log is damaged; then nothing was changed.
@@ -60,8 +60,10 @@ impl Log {
             .name("raft-log".into())
             .spawn(panics::watch(move || writer.run()))
             .map_err(io("start the writer"))?;
-        let owner =
-            Arc::new(Owner { shared: Arc::clone(&shared), thread: Mutex::new(Some(thread)) });
+        let owner = Arc::new(WriterHandle {
+            shared: Arc::clone(&shared),
+            thread: Mutex::new(Some(thread)),
+        });
         Ok(Self { shared, owner })
     }
 }

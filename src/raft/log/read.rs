@@ -1,4 +1,4 @@
-//! Reading entries: the newest from memory, older ones from disk.
+//! Reads entries of the Raft log: the newest from the cache in memory, and older ones from their files.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry as MapEntry;
@@ -11,12 +11,15 @@ use super::super::wire::{WireEntry, decode_body};
 use super::Log;
 use super::disk::DiskFile;
 use super::memory::{Found, Slot};
-use super::record::{Kind, RECORD_HEADER, SEGMENT_HEADER, SegmentHeader, parse_record, record_len};
+use super::record::{
+    RECORD_HEADER, RecordKind, SEGMENT_HEADER, SegmentHeader, parse_record, record_len,
+};
 
 impl Log {
-    /// The entries of a range, as many as fit into `limit` bytes, but at least one.
+    /// Returns the entries of a range, as many as fit into `limit` bytes, but at least one.
     pub fn read(&self, range: Range<u64>, limit: u64) -> io::Result<Vec<Entry>> {
-        // Takes a handle of each file under the lock: the segment may be retired while it is read.
+        // The handle of each file is taken under the lock, because its segment may be removed while it is read. `Ok` is a
+        // cached entry here, and `Err` is one that still has to be read.
         let found: Vec<_> = {
             let state = self.shared.state();
             let found = state.memory.find(range, limit).into_iter();
@@ -52,6 +55,7 @@ impl Log {
     }
 }
 
+/// Reads the random number in a segment's header, which is needed to verify its records.
 fn nonce_of(file: &dyn DiskFile) -> io::Result<u64> {
     let mut header = [0; SEGMENT_HEADER];
     file.read_exact_at(&mut header, 0)?;
@@ -71,7 +75,7 @@ fn read_entry(file: &dyn DiskFile, nonce: u64, slot: &Slot, offset: u32) -> io::
         )
     };
     let record = parse_record(&bytes, nonce, offset)
-        .filter(|record| record.kind == Kind::Entry)
+        .filter(|record| record.kind == RecordKind::Entry)
         .ok_or_else(|| damaged(format!("the record at offset {offset} is damaged")))?;
     let wire: WireEntry =
         decode_body("an entry", record.body).map_err(|error| damaged(error.to_string()))?;

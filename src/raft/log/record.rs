@@ -1,4 +1,5 @@
-//! The format of a segment: a header, then records.
+//! The on-disk format of the Raft log. The log is a series of preallocated files, the *segments*, each of which has a header
+//! and then records. The log's writer encodes them with this module, and recovery and readers decode them.
 //!
 //! All numbers are little-endian. The header has 64 bytes: magic (8), version (4), zero (4), number
 //! of the segment (8), nonce (8), end of the previous segment (8), CRC-32C of those 40 bytes (4),
@@ -19,48 +20,58 @@ use crc_fast::{CrcAlgorithm, Digest};
 const MAGIC: [u8; 8] = *b"LFSPYLOG";
 /// The version of the format, including the bodies of the records.
 const VERSION: u32 = 1;
-/// Bytes before the first record.
+/// The size of a segment's header, in bytes.
 pub const SEGMENT_HEADER: usize = 64;
-/// Bytes before a record's body.
+/// The size of a record's header, in bytes.
 pub const RECORD_HEADER: usize = 16;
 const ALIGN: usize = 8;
 
+/// What the body of a record contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum RecordKind {
+    /// This node's latest vote.
     Vote,
+    /// One entry of the Raft log.
     Entry,
-    /// How far the log is committed.
+    /// The id of the last committed entry.
     Committed,
-    /// All entries after this one are dropped.
+    /// The id of an entry, after which all entries are dropped.
     Truncate,
-    /// All entries up to this one are dropped.
+    /// The id of an entry, up to which all entries are dropped.
     Purge,
 }
 
-impl Kind {
+impl RecordKind {
     fn number(self) -> u8 {
         match self {
-            Kind::Vote => 1,
-            Kind::Entry => 2,
-            Kind::Committed => 3,
-            Kind::Truncate => 4,
-            Kind::Purge => 5,
+            RecordKind::Vote => 1,
+            RecordKind::Entry => 2,
+            RecordKind::Committed => 3,
+            RecordKind::Truncate => 4,
+            RecordKind::Purge => 5,
         }
     }
 
-    fn of(number: u8) -> Option<Self> {
-        [Kind::Vote, Kind::Entry, Kind::Committed, Kind::Truncate, Kind::Purge]
-            .into_iter()
-            .find(|kind| kind.number() == number)
+    fn from_number(number: u8) -> Option<Self> {
+        [
+            RecordKind::Vote,
+            RecordKind::Entry,
+            RecordKind::Committed,
+            RecordKind::Truncate,
+            RecordKind::Purge,
+        ]
+        .into_iter()
+        .find(|kind| kind.number() == number)
     }
 }
 
+/// The content of the first [`SEGMENT_HEADER`] bytes of a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SegmentHeader {
     pub number: u64,
-    /// Random, new for each use of the file.
+    /// A random number, which is new for each use of the file.
     pub nonce: u64,
-    /// Where the records of the previous segment end; 0: this is the first segment.
+    /// The offset at which the records of the previous segment end, or 0 in the first segment.
     pub previous_end: u64,
 }
 
@@ -69,7 +80,7 @@ pub struct SegmentHeader {
 pub enum HeaderError {
     /// The header is damaged, or was never completed.
     Invalid,
-    /// Written by another version of the program.
+    /// The segment was written in this other version of the format.
     Version(u32),
 }
 
@@ -116,10 +127,11 @@ impl SegmentHeader {
     }
 }
 
-/// A record in a segment.
+/// A decoded record of a segment.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Record<'a> {
-    pub kind: Kind,
+pub struct RaftLogRecord<'a> {
+    pub kind: RecordKind,
+    /// The offset up to which the segment was durable when this record was written.
     pub synced: u32,
     pub body: &'a [u8],
     /// The offset after the record.
@@ -148,7 +160,7 @@ pub fn write_record(
     out: &mut Vec<u8>,
     nonce: u64,
     offset: usize,
-    kind: Kind,
+    kind: RecordKind,
     synced: u32,
     body: &[u8],
 ) {
@@ -173,15 +185,15 @@ pub fn has_plausible_header(segment: &[u8], offset: usize) -> bool {
 }
 
 /// The record at `offset` of a segment, if it is complete and its CRC is right.
-pub fn read_record(segment: &[u8], nonce: u64, offset: usize) -> Option<Record<'_>> {
+pub fn read_record(segment: &[u8], nonce: u64, offset: usize) -> Option<RaftLogRecord<'_>> {
     parse_record(segment.get(offset..)?, nonce, offset)
 }
 
 /// The record at the beginning of `bytes`, if it is complete, its CRC is right, and it was written
 /// at `offset`.
-pub fn parse_record(bytes: &[u8], nonce: u64, offset: usize) -> Option<Record<'_>> {
+pub fn parse_record(bytes: &[u8], nonce: u64, offset: usize) -> Option<RaftLogRecord<'_>> {
     let header = bytes.get(..RECORD_HEADER)?;
-    let kind = Kind::of(*header.get(8)?)?;
+    let kind = RecordKind::from_number(*header.get(8)?)?;
     let len = usize::try_from(u32_at(header, 0)?).ok()?;
     let whole = RECORD_HEADER.checked_add(len)?.checked_next_multiple_of(ALIGN)?;
     let body = bytes.get(RECORD_HEADER..RECORD_HEADER + len)?;
@@ -191,7 +203,7 @@ pub fn parse_record(bytes: &[u8], nonce: u64, offset: usize) -> Option<Record<'_
     }
     let sound = u32_at(header, 4)? == record_crc(nonce, offset, header, body);
     let end = offset.checked_add(whole)?;
-    sound.then_some(Record { kind, synced: u32_at(header, 12)?, body, end })
+    sound.then_some(RaftLogRecord { kind, synced: u32_at(header, 12)?, body, end })
 }
 
 #[cfg(test)]
@@ -201,9 +213,9 @@ mod tests {
     #[test]
     fn a_record_with_a_wrong_nonce_offset_or_crc_is_not_read() {
         let mut bytes = vec![0; 64];
-        write_record(&mut bytes, 7, 64, Kind::Entry, 64, b"hello");
+        write_record(&mut bytes, 7, 64, RecordKind::Entry, 64, b"hello");
         let record = read_record(&bytes, 7, 64).unwrap();
-        assert_eq!((record.kind, record.body, record.end), (Kind::Entry, &b"hello"[..], 88));
+        assert_eq!((record.kind, record.body, record.end), (RecordKind::Entry, &b"hello"[..], 88));
         assert_eq!(read_record(&bytes, 8, 64), None);
         bytes.extend_from_within(64..);
         assert_eq!(read_record(&bytes, 7, 88), None, "the same bytes elsewhere");
@@ -220,7 +232,7 @@ mod tests {
     #[test]
     fn old_pages_with_a_length_and_a_kind_are_no_plausible_headers() {
         let mut bytes = vec![0; 64];
-        write_record(&mut bytes, 7, 64, Kind::Entry, 64, b"hello");
+        write_record(&mut bytes, 7, 64, RecordKind::Entry, 64, b"hello");
         bytes.extend([[0, 0, 16, 0, 0, 0, 0, 0], [2, 0, 0, 0, 0, 0, 0, 0]].concat().repeat(100));
         let offsets = (0..bytes.len()).step_by(ALIGN);
         let plausible: Vec<_> = offsets.filter(|at| has_plausible_header(&bytes, *at)).collect();

@@ -1,8 +1,11 @@
-//! Reads the log after a start.
+//! Reads the Raft log from disk when the node starts.
 //!
-//! A torn tail is cut off: incomplete records at the end of the last segment, which were never
-//! acknowledged. Any other unreadable record is damage and an error, because it may have been
-//! acknowledged (no-lost-ack).
+//! The log is a series of numbered files, the *segments*. Each has a header and then checksummed records: entries, votes,
+//! commit indexes, truncations and purges. [`recover`] replays all records to rebuild the log's index in memory.
+//!
+//! A torn tail is cut off: incomplete records at the end of the last segment, which were never acknowledged. Any other
+//! unreadable record is damage and an error, because it may have been acknowledged. To tell the two apart, each record says
+//! how far its segment had been synced when it was written, and each header says where the previous segment ends.
 //!
 //! The data may be only in the kernel's cache. The last process may have ended before its sync, or
 //! because a sync failed; after a failed sync the kernel treats the pages as clean, and no later
@@ -17,32 +20,35 @@ use super::LogError;
 use super::disk::{Disk, DiskFile};
 use super::memory::{Memory, RecordLocation, Slot};
 use super::record::{
-    HeaderError, Kind, RECORD_HEADER, Record, SEGMENT_HEADER, SegmentHeader, has_plausible_header,
-    read_record,
+    HeaderError, RECORD_HEADER, RaftLogRecord, RecordKind, SEGMENT_HEADER, SegmentHeader,
+    has_plausible_header, read_record,
 };
 use super::segments::{Segment, Spare, file_name, parse_name};
 use litefs_py_base::EntryId;
 
-/// Bytes that were never written.
+/// A stretch of a segment that was never written.
 const EMPTY: [u8; 4096] = [0; 4096];
 
 /// The log as it was found.
 pub struct Recovered {
     pub memory: Memory,
     pub segments: BTreeMap<u64, Segment>,
-    /// The segment to continue; `None`: there is no segment yet.
-    pub active: Option<Active>,
+    /// The segment to continue, or `None` if there is no segment yet.
+    pub active: Option<ActiveSegment>,
+    /// Preallocated files that can become segments.
     pub spares: Vec<Spare>,
 }
 
-/// The segment that is being written.
-pub struct Active {
+/// The last segment, in which the writer continues.
+pub struct ActiveSegment {
     pub number: u64,
+    /// The random number in the segment's header, which is part of each record's checksum.
     pub nonce: u64,
+    /// The offset after the last valid record.
     pub end: usize,
 }
 
-/// Reads all segments of a directory.
+/// Reads all segments of a directory, cuts off a torn tail, and makes what is left durable.
 pub fn recover(disk: &dyn Disk) -> Result<Recovered, LogError> {
     let io = |what: &'static str| move |source| LogError::Io { what, source };
     let mut numbers = BTreeMap::new();
@@ -73,7 +79,7 @@ pub fn recover(disk: &dyn Disk) -> Result<Recovered, LogError> {
         let header = header(number, &*file)?;
         files.push((number, file, header));
     }
-    // Each segment has the offset where the previous one ends.
+    // Each header has the offset at which the previous segment ends. The end of the last segment is unknown.
     let ends: Vec<_> =
         files.iter().skip(1).map(|(.., header)| Some(header.previous_end)).chain([None]).collect();
     for ((number, file, header), end) in files.into_iter().zip(ends) {
@@ -85,7 +91,7 @@ pub fn recover(disk: &dyn Disk) -> Result<Recovered, LogError> {
         if end.is_none() {
             check_tail(&name, &bytes, header.nonce, found)?;
             rewrite(&*segment.file, bytes, replay.proven, found)?;
-            active = Some(Active { number, nonce: header.nonce, end: found });
+            active = Some(ActiveSegment { number, nonce: header.nonce, end: found });
         } else if found != limit {
             return Err(damaged(&name, found, "the record there cannot be read"));
         }
@@ -102,7 +108,7 @@ fn read(file: &dyn DiskFile) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// A segment gets its name only after its header is durable, so an unreadable header is damage.
+/// Reads the header of a segment. A segment gets its name only after its header is durable, so an unreadable one is damage.
 fn header(number: u64, file: &dyn DiskFile) -> Result<SegmentHeader, LogError> {
     let name = file_name(number);
     let mut bytes = [0; SEGMENT_HEADER];
@@ -116,7 +122,8 @@ fn header(number: u64, file: &dyn DiskFile) -> Result<SegmentHeader, LogError> {
     }
 }
 
-/// Makes sure that no record after `end` was ever durable.
+/// Checks that the unreadable record at `end` is a torn tail. It is damage instead if a later record says that the segment
+/// had been synced beyond `end`.
 fn check_tail(name: &str, bytes: &[u8], nonce: u64, end: usize) -> Result<(), LogError> {
     let mut offset = end;
     while offset < bytes.len() {
@@ -142,9 +149,9 @@ fn check_tail(name: &str, bytes: &[u8], nonce: u64, end: usize) -> Result<(), Lo
     Ok(())
 }
 
-/// Writes everything again that is not proven to be durable, and zeros after `end`. The disk may
-/// hold other bytes there than were read, and they must not look like records once new ones are
-/// written before them.
+/// Writes the records from `proven`, the offset up to which the segment is known to be durable, to `end` again, and zeros after
+/// them. The disk may hold other bytes there than were read, and they must not look like records once new ones are written
+/// before them.
 fn rewrite(
     file: &dyn DiskFile,
     mut bytes: Vec<u8>,
@@ -177,6 +184,7 @@ struct Replay {
     /// The offset up to which the last segment is known to be durable: the header always is, and
     /// records tell how far the segment was synced when they were written.
     proven: usize,
+    /// The ids and locations of the entries so far.
     slots: VecDeque<Slot>,
     vote: Option<WireVote>,
     committed: Option<EntryId>,
@@ -202,7 +210,7 @@ impl Replay {
             let location = RecordLocation { segment: number, offset: offset as u32 };
             self.record(&record, location)
                 .map_err(|error| damaged(&file_name(number), offset, &error.to_string()))?;
-            if record.kind == Kind::Entry {
+            if record.kind == RecordKind::Entry {
                 segment.last_index =
                     segment.last_index.max(self.slots.back().map(|slot| slot.id.index));
             }
@@ -211,27 +219,32 @@ impl Replay {
         Ok(offset)
     }
 
-    fn record(&mut self, record: &Record<'_>, location: RecordLocation) -> Result<(), RecordError> {
+    /// Replays one record.
+    fn record(
+        &mut self,
+        record: &RaftLogRecord<'_>,
+        location: RecordLocation,
+    ) -> Result<(), RecordError> {
         match record.kind {
-            Kind::Vote => self.vote = Some(decode_body("a vote", record.body)?),
-            Kind::Committed => {
+            RecordKind::Vote => self.vote = Some(decode_body("a vote", record.body)?),
+            RecordKind::Committed => {
                 self.committed = decode_body("a committed mark", record.body)?;
             }
-            Kind::Truncate => {
+            RecordKind::Truncate => {
                 let after: Option<EntryId> = decode_body("a truncation", record.body)?;
                 let next = after.map_or(0, |id| id.index.saturating_add(1));
                 while self.slots.back().is_some_and(|slot| slot.id.index >= next) {
                     self.slots.pop_back();
                 }
             }
-            Kind::Purge => {
+            RecordKind::Purge => {
                 let upto: EntryId = decode_body("a purge", record.body)?;
                 self.purged = Some(upto);
                 while self.slots.front().is_some_and(|slot| slot.id.index <= upto.index) {
                     self.slots.pop_front();
                 }
             }
-            Kind::Entry => {
+            RecordKind::Entry => {
                 let entry: WireEntry = decode_body("an entry", record.body)?;
                 // The first entry may have any index: the ones before it were in segments that have
                 // been removed, and the record of their purge follows.
@@ -254,6 +267,7 @@ impl Replay {
         Ok(())
     }
 
+    /// Checks that the first entry follows the last purged one, and returns the log's index.
     fn finish(self) -> Result<Memory, LogError> {
         if let Some(purged) = self.purged
             && let Some(first) = self.slots.front()

@@ -1,4 +1,9 @@
-//! The files of the log: their names, spare files prepared in advance, and the removal of old ones.
+//! Manages the files of the Raft log, so that no commit waits for a file to be created or removed.
+//!
+//! The log is a series of numbered files, the *segments*. A segment is filled with zeros before it is used, which takes long.
+//! So a background thread, the [`Janitor`], keeps a *spare* file ready. When all entries of a segment are purged, the log's
+//! writer *retires* it, and the janitor deletes it or renames it into another spare. The writer uses the janitor through
+//! [`JanitorJobs`].
 
 use std::collections::VecDeque;
 use std::io;
@@ -26,6 +31,7 @@ pub struct Spare {
 }
 
 impl Spare {
+    /// Whether this is the name of a spare that is ready for use.
     pub fn is_name(name: &str) -> bool {
         name.starts_with("spare-") && !name.ends_with(UNFINISHED)
     }
@@ -37,10 +43,12 @@ pub const UNFINISHED: &str = ".new";
 /// and each one that is made anew has to be filled with zeros.
 const SPARES_MAX: usize = 4;
 
+/// The file name of the segment with this number.
 pub fn file_name(number: u64) -> String {
     format!("{number:020}.log")
 }
 
+/// The number of the segment with this file name, or `None` for any other file.
 pub fn parse_name(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(".log")?;
     (digits.len() == 20).then(|| digits.parse().ok())?
@@ -52,7 +60,9 @@ pub struct Retired {
     pub segment: Segment,
 }
 
+/// A task for the janitor.
 enum Job {
+    /// Prepare a spare, unless there is one.
     MakeSpare,
     Retire(Vec<Retired>),
 }
@@ -70,14 +80,16 @@ pub struct Janitor {
     retired: Mutex<VecDeque<Retired>>,
 }
 
-/// Gives the janitor its jobs.
+/// The writer's handle of the [`Janitor`].
 pub struct JanitorJobs {
     janitor: Arc<Janitor>,
-    /// `None`: there is no thread, and the caller does the job itself.
+    /// The queue of the janitor's thread, or `None` if there is no thread and the caller does the jobs itself.
     jobs: Option<Sender<Job>>,
 }
 
 impl JanitorJobs {
+    /// Starts a janitor with the spares that were found on disk. It gets a thread only if `background` is set.
+    ///
     /// # Errors
     /// The thread could not be started.
     pub fn start(
@@ -103,15 +115,15 @@ impl JanitorJobs {
             None
         };
         let this = Self { janitor, jobs };
-        this.give(Job::MakeSpare)?;
+        this.submit(Job::MakeSpare)?;
         Ok(this)
     }
 
-    /// A file of at least `len` bytes to begin a segment in.
+    /// Returns a file of at least `len` bytes in which to begin a segment. If no spare is ready or large enough, this makes one.
     pub fn take(&self, len: u64) -> io::Result<(Spare, Arc<dyn DiskFile>)> {
         if len <= self.janitor.segment_bytes {
             let spare = self.janitor.spares.lock().pop();
-            self.give(Job::MakeSpare)?;
+            self.submit(Job::MakeSpare)?;
             if let Some(spare) = spare {
                 let file = self.janitor.disk.open(&spare.name)?;
                 return Ok((spare, file));
@@ -124,10 +136,11 @@ impl JanitorJobs {
 
     /// Removes segments, the oldest first.
     pub fn retire(&self, retired: Vec<Retired>) -> io::Result<()> {
-        if retired.is_empty() { Ok(()) } else { self.give(Job::Retire(retired)) }
+        if retired.is_empty() { Ok(()) } else { self.submit(Job::Retire(retired)) }
     }
 
-    fn give(&self, job: Job) -> io::Result<()> {
+    /// Queues a job. Without a thread, this retires segments at once, and prepares no spares.
+    fn submit(&self, job: Job) -> io::Result<()> {
         match &self.jobs {
             // If the thread has ended, the log still works: spares are made when they are needed,
             // and old files stay until the next start.
@@ -160,6 +173,7 @@ impl Janitor {
         }
     }
 
+    /// Creates a spare of `len` zeros, which gets its final name only when it is complete.
     fn make(&self, len: u64) -> io::Result<Spare> {
         let name = self.spare_name();
         let unfinished = format!("{name}{UNFINISHED}");
@@ -174,6 +188,7 @@ impl Janitor {
         format!("spare-{last}")
     }
 
+    /// Deletes or recycles these segments, after those that an earlier error has left.
     fn retire(&self, retired: Vec<Retired>) -> io::Result<()> {
         let mut queue = self.retired.lock();
         queue.extend(retired);
@@ -192,8 +207,8 @@ impl Janitor {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => false,
                 removed => removed.map(|()| reuse)?,
             };
-            // After each file, because a gap between segments counts as damage; and before the file
-            // is reused, because its new header must not appear under the old name.
+            // The directory is synced after each file, because a gap between segments counts as damage. It is synced
+            // before the file is reused, because its new header must not appear under the old name.
             self.disk.sync_directory()?;
             queue.pop_front();
             if is_spare {

@@ -1,4 +1,8 @@
-//! A simulated disk. At a crash, the test chooses whether unsynced data is lost, torn or kept.
+//! A simulated disk for the crash tests of the Raft log.
+//!
+//! A test makes the disk fail from some operation on ([`SimDisk::crash_at`]), and then derives the disks that a power loss
+//! could leave ([`SimDisk::after_crash`]). It chooses whether unsynced data is lost, torn or kept, and which of the unsynced
+//! changes of the directory have survived.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,9 +23,11 @@ pub enum Tear {
     Sectors(u64),
 }
 
+/// The content of one file.
 #[derive(Debug, Clone, Default)]
 struct FileState {
     durable: Vec<u8>,
+    /// The writes since the last sync, each with its offset.
     unsynced: Vec<(usize, Vec<u8>)>,
 }
 
@@ -35,13 +41,15 @@ impl FileState {
     }
 }
 
+/// The directory: for each name, the file's index in `World::files`.
 type Names = BTreeMap<String, usize>;
 
+/// The whole state of a simulated disk.
 #[derive(Debug, Clone, Default)]
 struct World {
     files: Vec<FileState>,
     names: Names,
-    /// The names as they were after each change since the directory was synced; the first: as synced.
+    /// The directory as it was last synced, and then after each change since.
     histories: Vec<Names>,
     operations: u64,
     crash_at: Option<u64>,
@@ -66,6 +74,7 @@ impl World {
     }
 }
 
+/// A directory in memory that remembers what has not been synced. Clones are the same disk.
 #[derive(Clone, Default)]
 pub struct SimDisk(Arc<Mutex<World>>);
 
@@ -81,7 +90,7 @@ impl SimDisk {
         disk
     }
 
-    /// Every operation from this one on fails.
+    /// Makes every operation from the one with this number on fail.
     pub fn crash_at(&self, operation: u64) {
         self.0.lock().unwrap().crash_at = Some(operation);
     }
@@ -101,7 +110,7 @@ impl SimDisk {
         self.0.lock().unwrap().histories.len()
     }
 
-    /// The disk after the crash.
+    /// Returns the disk as it is after a crash. `directory` selects one of the [`Self::directories`].
     pub fn after_crash(&self, tear: Tear, directory: usize) -> SimDisk {
         let world = self.0.lock().unwrap();
         let mut left = match tear {

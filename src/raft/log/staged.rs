@@ -1,8 +1,13 @@
-//! Staged files: payloads that are too large for a log entry. Each is a file named by its SHA-256,
-//! and the entry holds only that name.
+//! Stores the payloads of transactions that are too large for an entry of the Raft log.
 //!
-//! Rule 19: a staged file is kept as long as any entry of the log names it, so that a node that catches up finds the
-//! pages.
+//! Each such payload is a *staged file*, named by its SHA-256, and the entry holds only that [`StagedName`]. The node that
+//! makes the transaction writes the file before it proposes the entry, and every other node fetches the file before it
+//! accepts the entry. After a purge of the log, compaction removes the files that no entry names. A file that was used lately
+//! is spared, because its entry may still be on its way.
+//!
+//! # Rules
+//! - **A staged file is kept as long as a log entry refers to it.** Without it, a node that catches up finds an entry without
+//!   its pages.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{File, OpenOptions};
@@ -19,10 +24,12 @@ use crate::staged_name::StagedName;
 use litefs_py_base::{hex, unhex};
 use litefs_py_store::off_worker;
 
-/// The staged files of a node.
+/// The staged files of a node. [`StagedDirectory`] is the real implementation.
 pub trait StagedFiles: Send + Sync + 'static {
-    /// Whether the file is there, complete and durable.
+    /// Whether the file is there, complete and durable. Asking also delays its removal.
     fn has(&self, sha256: [u8; 32], len: u64) -> bool;
+    /// Opens a file for reading.
+    ///
     /// # Errors
     /// The file is not there, or cannot be opened.
     fn open(&self, sha256: [u8; 32]) -> io::Result<File>;
@@ -37,9 +44,10 @@ pub trait StagedFiles: Send + Sync + 'static {
     /// # Errors
     /// A file cannot be removed.
     fn remove_unreferenced(&self, named: &HashSet<[u8; 32]>) -> io::Result<()>;
-    /// The entries that named these files are purged, so no other one is likely to be on its way.
+    /// Notes that the entries which named these files are purged. No other entry is likely to name them, so they may be
+    /// removed sooner.
     fn note_purged(&self, _named: &HashSet<[u8; 32]>) {}
-    /// Whether a file that [`Self::remove_unreferenced`] had to leave has been kept for long enough.
+    /// Whether a file that [`Self::remove_unreferenced`] had to spare has been kept for long enough.
     fn is_removal_due(&self) -> bool {
         false
     }
@@ -54,24 +62,37 @@ pub trait StagedWriter: Write + Send {
     fn finish(self: Box<Self>) -> io::Result<()>;
 }
 
-/// An unreferenced file stays this long after it was last asked for. A commit that waits for its
-/// verdict keeps asking.
+/// An unreferenced file stays this long after it was last asked for. A commit that is waiting for its outcome keeps asking.
 const RETENTION: Duration = Duration::from_mins(10);
 
-/// A file whose entry was purged stays for this share of that time, because a retried commit can be in the log twice.
-const PURGED_SHARE: u32 = 20;
+/// A file whose entry was purged stays for the retention divided by this. It is not removed at once, because a retried
+/// commit can be in the log twice.
+const PURGED_DIVISOR: u32 = 20;
 
-/// Staged files in a directory.
+/// When a file was last asked for, and how long it is kept from then on.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct LastUse {
+    at: Instant,
+    /// The retention is divided by this, which is 1 or [`PURGED_DIVISOR`].
+    divisor: u32,
+}
+
+impl LastUse {
+    fn now() -> Self {
+        Self { at: Instant::now(), divisor: 1 }
+    }
+}
+
+/// Keeps the staged files in one directory, each under its hash in hexadecimal.
 pub struct StagedDirectory {
     path: PathBuf,
     retention: Duration,
-    /// When each file was last asked for, and which share of `retention` it stays from then on.
-    last_asked: Mutex<HashMap<[u8; 32], (Instant, u32)>>,
-    /// The first to go among the files that were kept for that reason alone.
-    oldest_retained: Mutex<Option<(Instant, u32)>>,
+    last_asked: Mutex<HashMap<[u8; 32], LastUse>>,
+    /// Among the files that are kept only because they were used lately, the one that expires first.
+    oldest_retained: Mutex<Option<LastUse>>,
     /// Files whose directory entry is known to be durable.
     durable: Mutex<HashSet<[u8; 32]>>,
-    /// Numbers the temporary files.
+    /// The next number for the name of a temporary file.
     next_part: AtomicU64,
 }
 
@@ -87,7 +108,7 @@ impl StagedDirectory {
             let entry = entry?;
             match unhex(&entry.file_name().to_string_lossy()) {
                 Some(sha256) => {
-                    last_asked.insert(sha256, (Instant::now(), 1));
+                    last_asked.insert(sha256, LastUse::now());
                 }
                 None => std::fs::remove_file(entry.path())?,
             }
@@ -114,11 +135,11 @@ impl StagedDirectory {
     }
 
     fn note_asked(&self, sha256: [u8; 32]) {
-        self.last_asked.lock().insert(sha256, (Instant::now(), 1));
+        self.last_asked.lock().insert(sha256, LastUse::now());
     }
 
-    fn kept_until(&self, (asked, share): (Instant, u32)) -> Instant {
-        asked + self.retention / share
+    fn kept_until(&self, last: LastUse) -> Instant {
+        last.at + self.retention / last.divisor
     }
 
     /// Makes the directory entry of a file durable, unless it is known to be. The file may just
@@ -158,7 +179,7 @@ impl StagedFiles for StagedDirectory {
         let part = self.path.join(format!("{}.{number}.part", hex(&sha256)));
         let file = OpenOptions::new().write(true).create_new(true).open(&part)?;
         let hash = Sha256::new();
-        let part = Part { path: part, kept: false };
+        let part = TemporaryFile { path: part, kept: false };
         Ok(Box::new(DirectoryWriter { file, part, target, sha256, left: len, hash }))
     }
 
@@ -181,8 +202,8 @@ impl StagedFiles for StagedDirectory {
 
     fn note_purged(&self, named: &HashSet<[u8; 32]>) {
         let mut last_asked = self.last_asked.lock();
-        for (_, (_, share)) in last_asked.iter_mut().filter(|(sha256, _)| named.contains(*sha256)) {
-            *share = PURGED_SHARE;
+        for (_, last) in last_asked.iter_mut().filter(|(sha256, _)| named.contains(*sha256)) {
+            last.divisor = PURGED_DIVISOR;
         }
     }
 
@@ -192,12 +213,12 @@ impl StagedFiles for StagedDirectory {
 }
 
 /// A temporary file, removed when dropped unless it was kept.
-struct Part {
+struct TemporaryFile {
     path: PathBuf,
     kept: bool,
 }
 
-impl Drop for Part {
+impl Drop for TemporaryFile {
     fn drop(&mut self) {
         if !self.kept {
             let _ = off_worker(|| std::fs::remove_file(&self.path));
@@ -205,11 +226,13 @@ impl Drop for Part {
     }
 }
 
+/// Writes a staged file under a temporary name, and renames it to `target` once it has the announced length and hash.
 struct DirectoryWriter {
     file: File,
-    part: Part,
+    part: TemporaryFile,
     target: PathBuf,
     sha256: [u8; 32],
+    /// The number of bytes that have yet to be written.
     left: u64,
     hash: Sha256,
 }
@@ -246,7 +269,7 @@ impl StagedWriter for DirectoryWriter {
     }
 }
 
-/// For groups that stage nothing.
+/// An implementation without any files, for a log that has no large transactions.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoStagedFiles;
 
@@ -268,7 +291,7 @@ impl StagedFiles for NoStagedFiles {
     }
 }
 
-/// Stages `bytes` as a file: for tests and small tools.
+/// Stores `bytes` as a staged file, for tests and small tools.
 ///
 /// # Errors
 /// It cannot be staged.
@@ -311,7 +334,7 @@ mod tests {
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1, "parts are gone");
     }
 
-    /// Rule 19: no entry of the log may lose its pages.
+    /// No entry of the log may lose its pages.
     #[test]
     fn a_referenced_or_recent_staged_file_is_kept() {
         let directory = tempfile::tempdir().unwrap();
@@ -334,7 +357,7 @@ mod tests {
         let sha256 = [7; 32];
         let time = || {
             let when = files.last_asked.lock()[&sha256];
-            files.kept_until(when) - when.0
+            files.kept_until(when) - when.at
         };
         files.note_asked(sha256);
         files.note_purged(&HashSet::from([[8; 32]]));

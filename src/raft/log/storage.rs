@@ -1,4 +1,4 @@
-//! openraft's storage traits, implemented by the log.
+//! Implements openraft's storage traits for the [`Log`], by converting between openraft's types and ours.
 
 use std::fmt::Debug;
 use std::io;
@@ -30,7 +30,7 @@ impl RaftLogReader<Types> for Log {
         self.read(start..end, u64::MAX)
     }
 
-    /// Limited by bytes, because an entry may be large.
+    /// Reads entries for another node. The limit is in bytes, because one entry may be large.
     async fn limited_get_log_entries(
         &mut self,
         start: u64,
@@ -64,7 +64,7 @@ impl RaftLogStorage<Types> for Log {
             // Fails only if openraft has stopped and no longer waits.
             let _ = sender.send(result);
         });
-        Log::save_vote(self, WireVote::of(vote), done)?;
+        Log::save_vote(self, WireVote::from_openraft(vote), done)?;
         receiver.await.map_err(|_| io::Error::other("the Raft log is closed"))?
     }
 

@@ -373,7 +373,7 @@ fn a_failed_disk_stops_the_node() {
     assert_eq!(fatal.load(Ordering::SeqCst), 1);
 }
 
-/// Rule 10: what was applied before a log was closed may reach the databases after it, and must not put them ahead of
+/// What was applied before a log was closed may reach the databases after it, and must not put them ahead of
 /// the committed mark.
 #[test]
 fn closing_the_log_makes_the_committed_mark_durable() {
@@ -425,7 +425,7 @@ fn a_purge_waits_for_the_state() {
     // The committed mark does not wait behind it: databases wait for the mark.
     assert!(wait(|done| log.sync_committed(done)));
     assert!(receiver.try_recv().is_err(), "acknowledged too early");
-    // Rule 10: nor is it applied, which would put a database ahead of the log.
+    // Nor is it applied, which would put a database ahead of the log.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     let wait = Duration::from_millis(20);
     let flushed =
@@ -442,7 +442,7 @@ fn a_purge_waits_for_the_state() {
     assert_eq!(log.last(), Some(EntryId { term: 2, index: 501 }));
 }
 
-/// Rule 19: no entry may be acknowledged without its pages.
+/// No entry may be acknowledged without its pages.
 #[test]
 fn an_entry_is_flushed_only_with_its_staged_file() {
     let directory = tempfile::tempdir().unwrap();

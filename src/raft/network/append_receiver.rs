@@ -1,4 +1,11 @@
-//! The follower's side of replication: answers the append requests of the leader.
+//! The follower's side of replication: answers the append requests that the leader sends over one stream.
+//!
+//! Several requests are in flight at once. They are handed to openraft in order, and answered in order. A *quiet* request
+//! only has a new commit index, and is not answered if it succeeds.
+//!
+//! Two things happen before openraft gets a request. It is checked for a *fork*: a leader that was restored from an older
+//! copy may contradict entries that this node knows to be committed. And the *staged files* that its entries name are
+//! fetched, each of which has the pages of a transaction that is too large for an entry.
 
 use std::future::ready;
 use std::task::Poll;
@@ -17,7 +24,7 @@ use crate::wire::{WireAppend, WireAppended, decode, encode};
 /// While a staged file is fetched, the follower says so this often.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Serves a stream of append requests.
+/// Serves a stream of append requests from node `from`, until it ends or fails.
 pub async fn serve_appends(services: &Services, from: u64, stream: Stream) {
     if let Err(error) = AppendReceiver(services).serve(from, stream).await {
         tracing::debug!(from, %error, "a stream of append requests ended");
@@ -25,6 +32,7 @@ pub async fn serve_appends(services: &Services, from: u64, stream: Stream) {
     }
 }
 
+/// Serves one stream of append requests.
 struct AppendReceiver<'a>(&'a Services);
 
 impl AppendReceiver<'_> {
@@ -32,9 +40,10 @@ impl AppendReceiver<'_> {
     async fn serve(&self, from: u64, mut stream: Stream) -> Result<(), LinkError> {
         let text = |error: &dyn std::fmt::Display| LinkError::new(error.to_string());
         let raft = self.0.raft()?;
+        // The requests that openraft is working on. Each yields whether it is quiet, and its answer.
         let mut appends: FuturesOrdered<BoxFuture<'_, (bool, Result<WireAppended, LinkError>)>> =
             FuturesOrdered::new();
-        // The log does not show entries at once that were handed to openraft.
+        // Whether openraft has entries that the log may not show yet. `conflicts` cannot rely on the log then.
         let mut may_log_lag = false;
         loop {
             tokio::select! {
@@ -53,8 +62,9 @@ impl AppendReceiver<'_> {
                     let mut append: WireAppend =
                         decode("an append request", &frame).map_err(|error| text(&error))?;
                     drop(frame);
-                    // The leader may not have compared the histories before it sends a request without entries.
-                    let previous = append.previous.filter(|_| !append.entries.is_empty());
+                    // A request without entries is not checked for a fork. It adds nothing to the log, and the leader may
+                    // send it before it has compared the two logs.
+                    let previous = if append.entries.is_empty() { None } else { append.previous };
                     let entries = append.entries.iter().map(|entry| entry.id);
                     self.0.check_append(from, append.vote, previous.into_iter().chain(entries))?;
                     self.0.note_committed(append.commit);
@@ -69,7 +79,7 @@ impl AppendReceiver<'_> {
                     let mut append: BoxFuture<'_, _> = Box::pin(async move {
                         let appended = match raft.append_entries(request).await {
                             Ok(Ok(_)) if conflicts => Ok(WireAppended::Conflict),
-                            Ok(result) => Ok(WireAppended::of(&result)),
+                            Ok(result) => Ok(WireAppended::from_openraft(&result)),
                             Err(error) => Err(LinkError::new(error.to_string())),
                         };
                         (quiet, appended)
@@ -84,11 +94,12 @@ impl AppendReceiver<'_> {
         }
     }
 
-    /// Whether this node has another entry than the one that the request continues. openraft then gets only the leader's vote.
+    /// Whether this node has another entry than the one that the request continues. The caller then answers with a conflict
+    /// itself, and openraft gets only the leader's vote.
     ///
-    /// Rule 103: it would drop the log from there on at once (`ensure_log_consecutive` in
+    /// openraft would drop the log from there on at once (`ensure_log_consecutive` in
     /// `engine/handler/following_handler/mod.rs`, 0.10.2), before the leader's search has reached a fork. The last entries
-    /// of a log may have been acknowledged, although the committed mark does not say so yet.
+    /// of a log may have been acknowledged to an application, although this node's stored commit index does not say so yet.
     fn conflicts(&self, append: &WireAppend) -> bool {
         let Some(previous) = append.previous else { return false };
         match self.0.log.id_at(previous.index) {
@@ -97,8 +108,8 @@ impl AppendReceiver<'_> {
         }
     }
 
-    /// Fetches the staged files that the entries name, before openraft gets the entries. So this node never has an
-    /// entry without its pages (Rule 19).
+    /// Fetches the staged files that the entries name, and sends keep-alives meanwhile. openraft gets the entries only
+    /// afterwards, so this node never has an entry without its pages.
     async fn fetch_staged(
         &self,
         from: u64,

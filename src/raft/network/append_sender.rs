@@ -1,12 +1,15 @@
-//! The leader's side of replication: append requests over one stream to a follower.
+//! The leader's side of replication: sends openraft's append requests over one stream to a follower.
 //!
-//! Several requests are in flight at once; the answers come in the same order. A follower that has
-//! to fetch a staged file first sends keep-alives meanwhile. If it is silent, the connection is
-//! given up.
+//! Each call of openraft's `stream_append` is a [`Session`], and the stream is kept from one session to the next. Several
+//! requests are in flight at once, and the answers come in the same order. A follower that first has to fetch the separate
+//! file of a large transaction sends keep-alives meanwhile. If it is silent, the stream is given up.
 //!
-//! After each commit the leader tells the followers how far the log is committed. The answer to
-//! that would tell nothing new about their logs, so such a request is *quiet*: it is not answered,
-//! and openraft gets its result together with that of the next request.
+//! After each commit, the leader sends a *commit notice*: a request without entries that has the new commit index. Its answer
+//! would tell nothing new about the follower's log, so such a request is *quiet*: it is not answered, and openraft gets its
+//! result together with that of the next request.
+//!
+//! Two helpers sit between openraft and the stream. The [`ProbeShortcut`] answers those of openraft's probes whose entries
+//! the follower is known to have, and the [`FollowerPace`] batches requests during a burst.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -22,9 +25,9 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, Sleep, sleep_until, timeout};
 
 use super::convert::rpc_error;
-use super::pace::Pace;
+use super::pace::FollowerPace;
 use super::pacer::Pacer;
-use super::shortcut::Shortcut;
+use super::shortcut::ProbeShortcut;
 use crate::history::History;
 use crate::links::{LinkError, Stream};
 use crate::spare_streams::SpareStreams;
@@ -32,7 +35,7 @@ use crate::types::{LogId, Types};
 use crate::wire::{WireAppend, WireAppended, WireVote, decode, encode};
 use litefs_py_base::NodeId;
 
-/// Requests in flight at once, at most.
+/// The most requests that are in flight at once.
 pub const REQUESTS_IN_FLIGHT_MAX: usize = 64;
 /// No further request is sent while this many bytes are in flight.
 const BYTES_IN_FLIGHT_MAX: usize = 8 << 20;
@@ -44,13 +47,15 @@ const SILENCE_MAX: Duration = Duration::from_secs(5);
 pub enum AppendReply {
     /// The answer to the oldest unanswered request.
     Appended(WireAppended),
+    /// The follower is still fetching a file that the oldest request needs.
     KeepAlive,
 }
 
+/// What openraft gets for one request.
 type Item = Result<AppendResult<Types>, RPCError<Types>>;
 
 /// A request that has not been answered yet.
-struct Sent {
+struct InFlightRequest {
     /// The entry before the first one of the request.
     previous: Option<LogId>,
     /// The last entry of the request, or else `previous`.
@@ -58,60 +63,65 @@ struct Sent {
     bytes: usize,
 }
 
+/// Sends one sequence of openraft's requests to a follower, and yields the answers.
 struct Session<'s, S> {
-    /// Keeps the stream for the next session, if this one ends cleanly.
-    home: &'s mut Option<Stream>,
+    /// Where the stream is kept for the next session, if this one ends cleanly.
+    idle_stream: &'s mut Option<Stream>,
+    /// The stream, or `None` once the session is over.
     stream: Option<Stream>,
-    shortcut: &'s mut Shortcut,
-    /// The requests of openraft; `None` after the last one.
+    shortcut: &'s mut ProbeShortcut,
+    /// The requests of openraft, or `None` after the last one.
     input: Option<S>,
-    in_flight: VecDeque<Sent>,
+    in_flight: VecDeque<InFlightRequest>,
+    /// The total size of the requests in flight.
     bytes: usize,
-    /// When the follower last sent something.
-    heard: Instant,
+    /// When the follower last sent something, or began to owe an answer.
+    last_received: Instant,
     /// The last entry that the follower has confirmed in this session.
     answered: Option<LogId>,
-    pace: Pace,
+    pace: FollowerPace,
     /// Fires no later than the next deadline. It is moved only when that deadline is earlier, which is rare.
     timer: Pin<Box<Sleep>>,
 }
 
-/// Sends the requests of `input`. The returned stream has the answers, in the same order.
+/// Starts a session that sends the requests of `input` to node `to`. The returned stream has the answers, in the same order.
+///
+/// If there is no `idle_stream`, this opens a stream, and first checks that the follower's log has not forked from this one's.
 pub async fn session<'s, S>(
     streams: &SpareStreams,
     history: &History,
     pacer: &Arc<Pacer>,
     to: u64,
-    home: &'s mut Option<Stream>,
-    shortcut: &'s mut Shortcut,
+    idle_stream: &'s mut Option<Stream>,
+    shortcut: &'s mut ProbeShortcut,
     input: S,
 ) -> Result<BoxStream<'s, Item>, RPCError<Types>>
 where
     S: futures::Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
 {
     let mut input = input;
-    let (stream, first) = if let Some(stream) = home.take() {
+    let (stream, first) = if let Some(stream) = idle_stream.take() {
         (stream, None)
     } else {
         let Some(first) = input.next().await else { return Ok(futures::stream::empty().boxed()) };
         let mut stream = streams.open(to).await.map_err(|error| rpc_error(&error))?;
-        // The shortcut changes nothing on the follower, so both share one round trip.
-        let comparison = history.compare(NodeId(to), WireVote::of(&first.vote));
+        // The shortcut changes nothing on the follower, so it need not wait for the comparison, and both share one round trip.
+        let comparison = history.compare(NodeId(to), WireVote::from_openraft(&first.vote));
         let prepared =
             futures::future::try_join(comparison, try_shortcut(&mut stream, shortcut, &first));
         prepared.await.map_err(|error| rpc_error(&error))?;
         (stream, Some(first))
     };
     let session = Session {
-        home,
+        idle_stream,
         stream: Some(stream),
         shortcut,
         input: Some(futures::stream::iter(first).chain(input)),
         in_flight: VecDeque::new(),
         bytes: 0,
-        heard: Instant::now(),
+        last_received: Instant::now(),
         answered: None,
-        pace: Pace::new(Arc::clone(pacer), to),
+        pace: FollowerPace::new(Arc::clone(pacer), to),
         timer: Box::pin(sleep_until(Instant::now() + SILENCE_MAX)),
     };
     Ok(unfold(session, |mut session| async move {
@@ -121,16 +131,15 @@ where
     .boxed())
 }
 
-/// Asks the follower for the candidates that would spare it the request `first`, or most of its entries.
+/// Asks the follower whether it has some of the last entries of this log, which would spare it the request `first`, or most
+/// of its entries. Each question is an append request without entries, and the shortcut notes the newest success.
 async fn try_shortcut(
     stream: &mut Stream,
-    shortcut: &mut Shortcut,
+    shortcut: &mut ProbeShortcut,
     first: &AppendEntriesRequest<Types>,
 ) -> Result<(), LinkError> {
-    let Some(oldest) = first.entries.first().filter(|_| first.entries.len() > 1) else {
-        return Ok(());
-    };
-    let vote = WireVote::of(&first.vote);
+    let [oldest, _, ..] = first.entries.as_slice() else { return Ok(()) };
+    let vote = WireVote::from_openraft(&first.vote);
     let mut candidates = shortcut.candidates.clone();
     candidates.retain(|candidate| candidate.index >= oldest.log_id.index);
     for previous in candidates.iter().copied().map(Some) {
@@ -147,6 +156,7 @@ async fn try_shortcut(
     Ok(())
 }
 
+/// Decodes a frame from the follower. The end of the stream is an error.
 fn reply(frame: Option<Bytes>) -> Result<AppendReply, LinkError> {
     let frame = frame.ok_or_else(|| LinkError::new("the follower ended the stream"))?;
     decode("an answer to an append request", &frame)
@@ -161,18 +171,18 @@ impl<S> Session<'_, S>
 where
     S: futures::Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
 {
-    /// The next answer; `None`: the session is over.
+    /// Returns the next answer, or `None` when the session is over. A refusal by the follower ends the session too.
     async fn next(&mut self) -> Option<Item> {
         let mut stream = self.stream.take()?;
         match self.answer(&mut stream).await {
             Ok(None) => {
-                *self.home = Some(stream);
+                *self.idle_stream = Some(stream);
                 None
             }
             Ok(Some(item)) => {
                 let over = item.is_err();
                 if over && self.in_flight.is_empty() {
-                    *self.home = Some(stream);
+                    *self.idle_stream = Some(stream);
                 } else if !over {
                     self.stream = Some(stream);
                 }
@@ -183,6 +193,7 @@ where
         }
     }
 
+    /// Sends requests until there is an answer for openraft. Returns `None` when all requests are sent and answered.
     async fn answer(
         &mut self,
         stream: &mut Stream,
@@ -192,21 +203,21 @@ where
                 return Ok(None);
             }
             let now = Instant::now();
-            if let Some(note) = self.pace.take_note(now) {
-                // A note is only held back from a follower that has acknowledged entries in this session.
+            if let Some(notice) = self.pace.take_commit_notice(now) {
+                // A notice is only held back from a follower that has acknowledged entries in this session.
                 let quiet = true;
-                self.send(stream, &note, quiet).await?;
+                self.send(stream, &notice, quiet).await?;
             }
             let pause_ends = self.pace.pause_ends(now);
-            let silence_ends = self.in_flight.front().map(|_| self.heard + SILENCE_MAX);
-            self.wake_by([pause_ends, self.pace.note_due(now), silence_ends], now);
+            let silence_ends = self.in_flight.front().map(|_| self.last_received + SILENCE_MAX);
+            self.wake_by([pause_ends, self.pace.commit_notice_deadline(now), silence_ends], now);
             let takes_more = pause_ends.is_none()
                 && self.in_flight.len() < REQUESTS_IN_FLIGHT_MAX
                 && self.bytes < BYTES_IN_FLIGHT_MAX;
             tokio::select! {
                 biased;
                 frame = stream.receiver.receive() => {
-                    self.heard = Instant::now();
+                    self.last_received = Instant::now();
                     if let Some(result) = self.received(reply(frame?)?)? {
                         return Ok(Some(result));
                     }
@@ -218,7 +229,7 @@ where
                     },
                     None => self.input = None,
                 },
-                () = self.pace.hurried() => {}
+                () = self.pace.woken() => {}
                 () = &mut self.timer => {
                     if silence_ends.is_some_and(|ends| ends <= Instant::now()) {
                         return Err(silent());
@@ -236,6 +247,7 @@ where
         }
     }
 
+    /// Sends a request of openraft, unless the pace holds it back.
     async fn pass(
         &mut self,
         stream: &mut Stream,
@@ -247,26 +259,28 @@ where
         self.send(stream, &request, request.entries.is_empty() && is_known).await
     }
 
+    /// Sends a request, and adds it to those in flight unless it is quiet.
     async fn send(
         &mut self,
         stream: &mut Stream,
         request: &AppendEntriesRequest<Types>,
         quiet: bool,
     ) -> Result<(), LinkError> {
-        let frame = encode(&WireAppend { quiet, ..WireAppend::of(request) });
+        let frame = encode(&WireAppend { quiet, ..WireAppend::from_openraft(request) });
         if quiet {
             return stream.sender.send(frame).await;
         }
         if self.in_flight.is_empty() {
-            self.heard = Instant::now();
+            self.last_received = Instant::now();
         }
         self.bytes += frame.len();
         let previous = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(previous);
-        self.in_flight.push_back(Sent { previous, last, bytes: frame.len() });
+        self.in_flight.push_back(InFlightRequest { previous, last, bytes: frame.len() });
         stream.sender.send(frame).await
     }
 
+    /// Matches an answer with the oldest request in flight, and returns its result. A keep-alive returns `None`.
     fn received(&mut self, reply: AppendReply) -> Result<Option<AppendResult<Types>>, LinkError> {
         let AppendReply::Appended(appended) = reply else { return Ok(None) };
         let sent = self
@@ -275,7 +289,7 @@ where
             .ok_or_else(|| LinkError::new("the follower sent an answer without a request"))?;
         self.bytes -= sent.bytes;
         let result = appended.result(sent.previous, sent.last)?;
-        self.answered = sent.last.filter(|_| result.is_ok());
+        self.answered = if result.is_ok() { sent.last } else { None };
         if let Some(answered) = self.answered {
             self.pace.note_acknowledged(answered.index);
         }

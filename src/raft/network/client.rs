@@ -1,9 +1,16 @@
-//! Sending Raft's messages, as openraft asks for it.
+//! Implements openraft's network traits, and so sends Raft's messages to the other nodes.
 //!
-//! Entries go over one `raft` stream per node, with several requests in flight
-//! ([`super::append_sender`]). Heartbeats, votes and the rest are calls, so that they never wait
-//! behind entries. Snapshots and staged files have streams of their own. What is meant for the witness goes to
-//! its [`Proxy`].
+//! Entries go over one stream per node, with several requests in flight ([`super::append_sender`]). Heartbeats, votes and the
+//! rest are separate calls, so that they never wait behind entries. A snapshot has a stream of its own. The *witness*, the
+//! third voter of a two-node cluster, gets no messages: the local [`Proxy`] answers for it.
+//!
+//! openraft assumes that no disk goes back in time, but machines do get restored from older copies. So the leader compares
+//! the [`History`] of its log with a follower's before it replicates, and corrects the votes in the answers.
+//!
+//! # Rules
+//! - **A disputed term ends.** A leader steps down when a follower knows another leader of its term, and a node skips a term
+//!   in which it has forgotten its own candidacy. Without it, a restored node votes a second time in one term, and the node
+//!   that has followed the first leader refuses the second one forever.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -27,7 +34,7 @@ use super::append_sender;
 use super::convert::rpc_error;
 use super::pacer::Pacer;
 use super::peer_votes::PeerVotes;
-use super::shortcut::Shortcut;
+use super::shortcut::ProbeShortcut;
 use crate::endpoints::{AppendCall, PreVoteCall, TransferCall, VoteCall};
 use crate::group::joining::Joining;
 use crate::history::History;
@@ -55,21 +62,26 @@ const RETRY_DELAYS: [Duration; 4] = [
     Duration::from_millis(100),
 ];
 
-/// Rule 79: the answer to a heartbeat may come this long after the next one was due. Otherwise a distant node would
-/// complete no quorum.
+/// The answer to a heartbeat may come this long after the next one was due. Otherwise a distant node would complete no quorum.
 const HEARTBEAT_PATIENCE: Duration = Duration::from_secs(1);
 
 /// Limits how often the warning is logged: a node whose disk is full refuses every snapshot.
 static FAILED_SNAPSHOTS: LogThrottle = LogThrottle::new();
 
+/// The factory from which openraft gets its [`Client`]s, with all that they share.
+#[derive(Clone)]
 pub struct Network {
     pub id: NodeId,
     pub links: Arc<dyn Links>,
+    /// Streams for entries that were opened ahead of an election.
     pub spare_streams: Arc<SpareStreams>,
     pub log: Log,
     pub history: Arc<History>,
+    /// Says whether this node may stand for election.
     pub joining: Arc<Joining>,
+    /// Batches the entries for followers on which nobody waits.
     pub pacer: Arc<Pacer>,
+    /// Keeps the entries after a snapshot in the log while that snapshot is being sent.
     pub pins: Arc<Pins>,
     pub transfers: Arc<DatabaseTransfers>,
     pub proxy: Arc<Proxy>,
@@ -77,58 +89,47 @@ pub struct Network {
 
 /// What openraft uses a client for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Use {
+enum ClientPurpose {
     Entries,
     Heartbeats,
     Snapshots,
 }
 
+/// Sends to one other member, for one [`ClientPurpose`].
 pub struct Client {
     to: u64,
-    usage: Use,
+    usage: ClientPurpose,
     votes: PeerVotes,
-    links: Arc<dyn Links>,
-    spare_streams: Arc<SpareStreams>,
-    log: Log,
-    history: Arc<History>,
-    joining: Arc<Joining>,
-    pacer: Arc<Pacer>,
-    pins: Arc<Pins>,
-    transfers: Arc<DatabaseTransfers>,
-    /// The append stream, kept between two sessions.
+    network: Network,
+    /// The stream for entries, while it is idle between two calls of `stream_append`.
     stream: Option<Stream>,
-    shortcut: Shortcut,
-    /// It is there if `to` is the witness.
+    /// Speeds up the search for the end of the follower's log on a new stream.
+    shortcut: ProbeShortcut,
+    /// The proxy that answers in place of the network, if `to` is the witness.
     proxy: Option<Arc<Proxy>>,
 }
 
 impl Network {
-    fn client(&self, to: u64, member: &Member, usage: Use) -> Client {
+    fn client(&self, to: u64, member: &Member, usage: ClientPurpose) -> Client {
         Client {
             to,
             usage,
-            votes: PeerVotes { me: self.id.0, peer: to, log: self.log.clone() },
-            links: Arc::clone(&self.links),
-            spare_streams: Arc::clone(&self.spare_streams),
-            pacer: Arc::clone(&self.pacer),
-            pins: Arc::clone(&self.pins),
-            transfers: Arc::clone(&self.transfers),
-            log: self.log.clone(),
-            history: Arc::clone(&self.history),
-            joining: Arc::clone(&self.joining),
+            votes: PeerVotes { own_id: self.id.0, peer: to, log: self.log.clone() },
+            network: self.clone(),
             stream: None,
-            shortcut: Shortcut::default(),
+            shortcut: ProbeShortcut::default(),
             proxy: member.is_witness().then(|| Arc::clone(&self.proxy)),
         }
     }
 }
 
 impl Client {
-    /// Rule 120: the follower knows another leader of this term, so it will never follow. openraft ignores a vote that it cannot
-    /// order (`update_vote` in `engine/handler/vote_handler/mod.rs`, 0.10.2). This answer makes it step down.
+    /// Returns an answer that makes this leader step down, for a follower that knows another leader of this term and will
+    /// never follow. The follower's own answer does not do that, because openraft ignores a vote that it cannot order
+    /// (`update_vote` in `engine/handler/vote_handler/mod.rs`, 0.10.2).
     async fn end_disputed_term(&self, own: WireVote) -> Result<WireAppended, LinkError> {
         // A follower with another history has to halt first, or else it could win the next election.
-        self.history.compare(NodeId(self.to), own).await?;
+        self.network.history.compare(NodeId(self.to), own).await?;
         tracing::warn!(
             node = self.to,
             term = own.term,
@@ -137,9 +138,10 @@ impl Client {
         Ok(WireAppended::HigherVote(self.votes.after(own.term)))
     }
 
+    /// Fails if this node must not campaign: it is recovering a lost log, has halted, or lacks a commit that it has heard of.
     fn check_candidacy(&self, request: &VoteRequest<Types>) -> Result<(), RPCError<Types>> {
         let last = request.last_log_id.as_ref().map(entry_id);
-        self.joining.may_elect(last).map_err(|error| rpc_error(&error))
+        self.network.joining.may_elect(last).map_err(|error| rpc_error(&error))
     }
 }
 
@@ -147,21 +149,22 @@ impl RaftNetworkFactory<Types> for Network {
     type Network = Client;
 
     async fn new_client(&mut self, target: u64, member: &Member) -> Client {
-        self.client(target, member, Use::Entries)
+        self.client(target, member, ClientPurpose::Entries)
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, member: &Member) -> Client {
-        self.client(target, member, Use::Heartbeats)
+        self.client(target, member, ClientPurpose::Heartbeats)
     }
 
     async fn new_snapshot_client(&mut self, target: u64, member: &Member) -> Client {
-        self.client(target, member, Use::Snapshots)
+        self.client(target, member, ClientPurpose::Snapshots)
     }
 }
 
 impl RaftNetworkV2<Types> for Client {
     type SnapshotData = SnapshotData;
 
+    /// Sends a heartbeat. Entries go through `stream_append`.
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<Types>,
@@ -171,9 +174,10 @@ impl RaftNetworkV2<Types> for Client {
         if let Some(proxy) = &self.proxy {
             return proxy.check(self.to).map(|()| Ok(last));
         }
-        let heartbeat = WireAppend::of(&request);
+        let heartbeat = WireAppend::from_openraft(&request);
         let timeout = option.hard_ttl() + HEARTBEAT_PATIENCE;
-        let answer = AppendCall::call(&*self.links, NodeId(self.to), &heartbeat, timeout).await;
+        let answer =
+            AppendCall::call(&*self.network.links, NodeId(self.to), &heartbeat, timeout).await;
         let answer = match answer {
             Ok(WireAppended::HigherVote(rival)) if rival.is_rival_of(heartbeat.vote) => {
                 self.end_disputed_term(heartbeat.vote).await
@@ -195,15 +199,16 @@ impl RaftNetworkV2<Types> for Client {
     where
         S: futures::Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
-        if self.usage == Use::Heartbeats {
+        if self.usage == ClientPurpose::Heartbeats {
             return stream_append_sequential(self, input, option);
         }
         if let Some(proxy) = self.proxy.clone() {
             return Box::pin(std::future::ready(Ok(proxy.acknowledge_all(self.to, input))));
         }
-        let Self { to, votes, spare_streams, log, history, pacer, stream, shortcut, .. } = self;
+        let Self { to, votes, network, stream, shortcut, .. } = self;
+        let Network { spare_streams, log, history, pacer, .. } = network;
         if stream.is_none() {
-            *shortcut = Shortcut::for_log(log);
+            *shortcut = ProbeShortcut::for_log(log);
         }
         let session =
             append_sender::session(spare_streams, history, pacer, *to, stream, shortcut, input);
@@ -221,8 +226,9 @@ impl RaftNetworkV2<Types> for Client {
         if let Some(proxy) = &self.proxy {
             return proxy.grant(self.to, &request);
         }
-        let request = WireVoteRequest::of(&request);
-        let answer = VoteCall::call(&*self.links, NodeId(self.to), &request, option.hard_ttl());
+        let request = WireVoteRequest::from_openraft(&request);
+        let answer =
+            VoteCall::call(&*self.network.links, NodeId(self.to), &request, option.hard_ttl());
         answer
             .await
             .map(|answer| self.votes.correct_response(answer))
@@ -238,8 +244,9 @@ impl RaftNetworkV2<Types> for Client {
         if let Some(proxy) = &self.proxy {
             return proxy.grant(self.to, &request);
         }
-        let request = WireVoteRequest::of(&request);
-        let answer = PreVoteCall::call(&*self.links, NodeId(self.to), &request, option.hard_ttl());
+        let request = WireVoteRequest::from_openraft(&request);
+        let answer =
+            PreVoteCall::call(&*self.network.links, NodeId(self.to), &request, option.hard_ttl());
         answer
             .await
             .map(|answer| self.votes.correct_response(answer))
@@ -257,13 +264,14 @@ impl RaftNetworkV2<Types> for Client {
             proxy.acknowledge_snapshot(self.to).await?;
             return Ok(SnapshotResponse::new(vote));
         }
-        let pin = self.pins.pin(snapshot.meta.last_log_id.as_ref().map_or(0, |id| id.index));
+        let Network { links, history, pins, transfers, .. } = &self.network;
+        let pin = pins.pin(snapshot.meta.last_log_id.as_ref().map_or(0, |id| id.index));
         let send = async {
-            self.history.compare(NodeId(self.to), WireVote::of(&vote)).await?;
-            let theirs =
-                send_snapshot(&*self.links, &self.transfers, self.to, &vote, snapshot).await?;
+            history.compare(NodeId(self.to), WireVote::from_openraft(&vote)).await?;
+            let theirs = send_snapshot(&**links, transfers, self.to, &vote, snapshot).await?;
             if theirs == vote {
-                self.history.share_landmarks(NodeId(self.to)).await;
+                // The follower needs the checksums of some entries that the snapshot replaces, for later comparisons.
+                history.share_landmarks(NodeId(self.to)).await;
             }
             Ok::<_, LinkError>(theirs)
         };
@@ -276,8 +284,8 @@ impl RaftNetworkV2<Types> for Client {
         pin.release_later();
         match outcome {
             Ok(vote) => {
-                self.transfers.note_success(Some(self.to));
-                Ok(SnapshotResponse::new(self.votes.correct(WireVote::of(&vote)).vote()))
+                transfers.note_success(Some(self.to));
+                Ok(SnapshotResponse::new(self.votes.correct(WireVote::from_openraft(&vote)).vote()))
             }
             Err(error) => {
                 if error.unreachable {
@@ -287,7 +295,7 @@ impl RaftNetworkV2<Types> for Client {
                         tracing::warn!(to = self.to, %error, others, "could not send a snapshot");
                     }
                     // Each attempt reads the checksums of all databases, and may send gigabytes.
-                    let delay = self.transfers.note_failure(Some(self.to), error.to_string());
+                    let delay = transfers.note_failure(Some(self.to), error.to_string());
                     if let Ok(closed) = tokio::time::timeout(delay, cancel).await {
                         return Err(StreamingError::Closed(closed));
                     }
@@ -306,11 +314,12 @@ impl RaftNetworkV2<Types> for Client {
             return Ok(WireTransferred::Ok.response());
         }
         let request = WireTransfer {
-            from: WireVote::of(request.from_leader()),
+            from: WireVote::from_openraft(request.from_leader()),
             to: *request.to_node_id(),
             last: request.last_log_id().map(entry_id),
         };
-        let answer = TransferCall::call(&*self.links, NodeId(self.to), &request, option.hard_ttl());
+        let answer =
+            TransferCall::call(&*self.network.links, NodeId(self.to), &request, option.hard_ttl());
         answer.await.map(WireTransferred::response).map_err(|error| rpc_error(&error))
     }
 

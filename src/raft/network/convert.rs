@@ -14,12 +14,12 @@ use crate::wire::{
 };
 
 impl WireAppend {
-    pub fn of(request: &AppendEntriesRequest<Types>) -> Self {
+    pub fn from_openraft(request: &AppendEntriesRequest<Types>) -> Self {
         Self {
-            vote: WireVote::of(&request.vote),
+            vote: WireVote::from_openraft(&request.vote),
             previous: request.prev_log_id.as_ref().map(entry_id),
             commit: request.leader_commit.as_ref().map(entry_id),
-            entries: request.entries.iter().map(WireEntry::of).collect(),
+            entries: request.entries.iter().map(WireEntry::from_openraft).collect(),
             quiet: false,
         }
     }
@@ -39,15 +39,15 @@ impl WireAppend {
 }
 
 impl WireAppended {
-    pub fn of(result: &AppendResult<Types>) -> Self {
+    pub fn from_openraft(result: &AppendResult<Types>) -> Self {
         match result {
             Ok(_) => Self::Success,
             Err(AppendError::Conflict { .. }) => Self::Conflict,
-            Err(AppendError::HigherVote(vote)) => Self::HigherVote(WireVote::of(vote)),
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(WireVote::from_openraft(vote)),
         }
     }
 
-    /// The result of a request that continues the log after `previous`, up to `last`.
+    /// Converts the answer to a request that continues the log after `previous`, up to `last`, into openraft's result.
     pub fn result(
         self,
         previous: Option<LogId>,
@@ -57,7 +57,7 @@ impl WireAppended {
             (Self::Success, _) => Ok(Ok(last)),
             (Self::HigherVote(vote), _) => Ok(Err(AppendError::HigherVote(vote.vote()))),
             (Self::Conflict, Some(log_id)) => Ok(Err(AppendError::Conflict { log_id, hint: None })),
-            // openraft relies on it that only a request with a previous entry can conflict.
+            // openraft assumes that only a request with a previous entry can conflict.
             (Self::Conflict, None) => Err(LinkError::new(
                 "the follower reports a conflict before the first entry of the log",
             )),
@@ -69,15 +69,15 @@ impl WireAppended {
 }
 
 impl WireVoteRequest {
-    pub fn of(request: &VoteRequest<Types>) -> Self {
+    pub fn from_openraft(request: &VoteRequest<Types>) -> Self {
         Self {
-            vote: WireVote::of(&request.vote),
+            vote: WireVote::from_openraft(&request.vote),
             last: request.last_log_id.as_ref().map(entry_id),
             transfer: request.leadership_transfer_from.is_some(),
         }
     }
 
-    /// A transfer ends the lease of `own`, which is the vote of the node that is asked.
+    /// Converts the request for openraft. A transfer ends the lease of `own`, which is the vote of the node that is asked.
     pub fn request(self, own: WireVote) -> VoteRequest<Types> {
         VoteRequest {
             vote: self.vote.vote(),
@@ -88,9 +88,9 @@ impl WireVoteRequest {
 }
 
 impl WireVoteResponse {
-    pub fn of(response: &VoteResponse<Types>) -> Self {
+    pub fn from_openraft(response: &VoteResponse<Types>) -> Self {
         Self {
-            vote: WireVote::of(&response.vote),
+            vote: WireVote::from_openraft(&response.vote),
             last: response.last_log_id.as_ref().map(entry_id),
             granted: response.vote_granted,
         }
@@ -102,12 +102,13 @@ impl WireVoteResponse {
 }
 
 impl WireTransferred {
-    pub fn of(response: &TransferLeaderResponse<Types>) -> Self {
+    pub fn from_openraft(response: &TransferLeaderResponse<Types>) -> Self {
         match response {
             Ok(()) => Self::Ok,
-            Err(TransferLeaderError::VoteChanged { expected, actual }) => {
-                Self::VoteChanged { expected: WireVote::of(expected), actual: WireVote::of(actual) }
-            }
+            Err(TransferLeaderError::VoteChanged { expected, actual }) => Self::VoteChanged {
+                expected: WireVote::from_openraft(expected),
+                actual: WireVote::from_openraft(actual),
+            },
             Err(TransferLeaderError::LogNotFlushed { expected, actual }) => Self::NotFlushed {
                 expected: expected.as_ref().map(entry_id),
                 actual: actual.as_ref().map(entry_id),
@@ -130,7 +131,7 @@ impl WireTransferred {
     }
 }
 
-/// openraft backs off after `Unreachable` and tries again at once after `Network`.
+/// Converts a network error for openraft, which backs off after `Unreachable` and tries again at once after `Network`.
 pub fn rpc_error(error: &LinkError) -> RPCError<Types> {
     if error.unreachable {
         RPCError::Unreachable(Unreachable::new(error))

@@ -11,7 +11,7 @@ use crate::links::Stream;
 use litefs_py_base::NodeId;
 use litefs_py_mesh::{Connection, HandlerError, Purpose, RpcHandler, StreamHandler};
 
-/// Raft's handlers for the mesh.
+/// Passes the calls and streams that arrive over the mesh to the code that serves them.
 #[derive(Clone)]
 pub struct RaftHandlers {
     pub(crate) services: Arc<Services>,
@@ -30,12 +30,12 @@ impl RaftHandlers {
         }
     }
 
-    /// For streams of [`Purpose::Raft`].
+    /// The handler for streams of [`Purpose::Raft`], which carry log entries.
     pub fn raft(&self) -> Arc<dyn StreamHandler> {
         Arc::new(AppendStreams(Arc::clone(&self.services)))
     }
 
-    /// For streams of [`Purpose::Bulk`].
+    /// The handler for streams of [`Purpose::Bulk`], which carry snapshots, databases and large transactions.
     pub fn bulk(&self) -> Arc<dyn StreamHandler> {
         Arc::new(BulkStreams(Arc::clone(&self.services)))
     }

@@ -1,10 +1,11 @@
-//! Raft's messages between the nodes.
+//! Carries Raft's messages between the nodes.
 //!
-//! [`client`] sends what openraft wants to tell another node, [`server`] answers what the others
-//! send. Log entries go over a stream of their own, with several requests in flight
-//! ([`append_sender`], [`append_receiver`]). Both sides see the network through the traits of
-//! [`links`], so that tests and the simulation can replace the mesh. [`handlers`] connects the
-//! answering side to it.
+//! [`client`] sends what openraft wants to tell another node, and [`server`] answers what the others send. Both see the
+//! network through the traits of [`crate::links`], so that tests and the simulation can replace the real connections.
+//!
+//! Log entries go over a stream of their own, with several requests in flight ([`append_sender`], [`append_receiver`]). On
+//! that stream, [`shortcut`] speeds up a new leader's search for the end of a follower's log, and [`pace`] batches the
+//! requests during a burst. [`replication_health`] lets a follower notice that it gets no entries.
 
 pub mod append_receiver;
 mod append_sender;

@@ -27,17 +27,18 @@ pub const BATCH_INTERVAL: Duration = Duration::from_millis(4);
 /// A burst begins after this many requests with new entries, so the few transactions of one web request are not delayed.
 const BURST_REQUESTS_MIN: u32 = 8;
 
-/// How a follower is served at the moment.
+/// How promptly a follower gets entries and the commit index at the moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Service {
-    /// It gets everything at once.
+pub enum DeliveryMode {
+    /// The follower gets everything at once.
     Immediate,
-    /// It gets each entry at once, and the commit index once in each interval. So it applies entries in batches.
+    /// The follower gets each entry at once, and the commit index once in each interval. So it applies entries in batches.
     BatchedCommits,
-    /// It gets one request in each interval.
+    /// The quorum does not need the follower, which gets one request in each interval.
     Spare,
 }
 
+/// Detects bursts, and decides the [`DeliveryMode`] of each follower. All streams of a leader share it.
 #[derive(Default)]
 pub struct Pacer {
     state: Mutex<State>,
@@ -49,27 +50,31 @@ struct State {
     /// The highest index that was sent to any follower, and when.
     newest: u64,
     newest_at: Option<Instant>,
+    /// The number of consecutive requests with new entries that were less than [`BATCH_INTERVAL`] apart.
     burst_requests: u32,
     /// The followers to which a stream is open.
     followers: BTreeMap<u64, Follower>,
 }
 
+/// What the [`Pacer`] knows of one follower.
 #[derive(Default)]
 struct Follower {
+    /// The last index that the follower has synced, or `None` before its first answer on this stream.
     acknowledged: Option<u64>,
     is_spare: bool,
     /// When a program on that node last began to wait for the log.
     waiting_since: Option<Instant>,
+    /// Wakes the follower's stream when it must stop holding anything back.
     wake: Arc<Notify>,
 }
 
 impl Pacer {
-    /// No follower becomes a spare before this is called.
+    /// Gives the pacer the voters, from which it computes the quorum. No follower becomes a spare before this is called.
     pub fn follow(&self, membership: watch::Receiver<Membership>) {
         let _already_set = self.membership.set(membership);
     }
 
-    /// A stream to the follower begins. The result is notified when the follower must be served at once.
+    /// Registers a new stream to a follower. The result is notified when the follower must be served at once.
     pub fn open(&self, node: u64) -> Arc<Notify> {
         let mut state = self.state.lock();
         // This may be a new term, in which the log is shorter.
@@ -81,7 +86,7 @@ impl Pacer {
         wake
     }
 
-    /// The stream has ended, perhaps because the follower died. The spares take its place at once.
+    /// Unregisters the stream that got `wake`. The follower may have died, so all spares take its place at once.
     pub fn close(&self, node: u64, wake: &Arc<Notify>) {
         let mut state = self.state.lock();
         state.followers.retain(|id, follower| *id != node || !Arc::ptr_eq(&follower.wake, wake));
@@ -91,15 +96,16 @@ impl Pacer {
         }
     }
 
-    /// A program on this node waits for the log, because of a barrier, a write lock or a COMMIT.
-    pub fn hurry(&self, node: u64, now: Instant) {
+    /// Serves a follower without delay for the next interval, because a program there waits for the log: for a fresh read, a
+    /// write lock or a COMMIT.
+    pub fn expedite(&self, node: u64, now: Instant) {
         if let Some(follower) = self.state.lock().followers.get_mut(&node) {
             follower.waiting_since = Some(now);
             follower.wake.notify_one();
         }
     }
 
-    /// The entries up to `index` are being sent to a follower. Returns the highest index that any follower was sent.
+    /// Notes that the entries up to `index` are being sent to a follower. Returns the highest index that any follower was sent.
     pub fn note_sent(&self, index: u64, now: Instant) -> u64 {
         let mut state = self.state.lock();
         if index > state.newest {
@@ -111,14 +117,14 @@ impl Pacer {
         state.newest
     }
 
-    /// The follower has synced the entries up to `index`.
+    /// Notes that a follower has synced the entries up to `index`. It becomes a spare if a quorum was there before it.
     pub fn note_acknowledged(&self, node: u64, index: u64) {
         let mut state = self.state.lock();
         let is_spare = self.membership.get().is_some_and(|membership| {
             let Membership { voters, joint, .. } = &*membership.borrow();
             let ahead = state.followers.iter().filter(|(id, other)| {
                 let counts = **id != node && !other.is_spare && voters.contains(&NodeId(**id));
-                counts && other.acknowledged >= Some(index)
+                counts && other.acknowledged.is_some_and(|theirs| theirs >= index)
             });
             // The leader is the remaining member of the quorum.
             !joint && ahead.count() + 1 >= QuorumSet::size(voters.len())
@@ -129,17 +135,18 @@ impl Pacer {
         }
     }
 
-    pub fn service(&self, node: u64, now: Instant) -> Service {
+    /// How this follower is to be served at the moment.
+    pub fn delivery_mode(&self, node: u64, now: Instant) -> DeliveryMode {
         let state = self.state.lock();
-        let Some(follower) = state.followers.get(&node) else { return Service::Immediate };
+        let Some(follower) = state.followers.get(&node) else { return DeliveryMode::Immediate };
         let is_burst =
             state.burst_requests >= BURST_REQUESTS_MIN && is_recent(state.newest_at, now);
         if !is_burst || follower.acknowledged.is_none() || is_recent(follower.waiting_since, now) {
-            Service::Immediate
+            DeliveryMode::Immediate
         } else if follower.is_spare {
-            Service::Spare
+            DeliveryMode::Spare
         } else {
-            Service::BatchedCommits
+            DeliveryMode::BatchedCommits
         }
     }
 }

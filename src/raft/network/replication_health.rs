@@ -13,11 +13,12 @@ use litefs_py_base::EntryId;
 /// A failure older than this counts as resolved, because retries come sooner.
 const FAILURE_AGE_MAX: Duration = Duration::from_secs(30);
 
+/// What a follower has last heard from its leader, for health checks.
 #[derive(Debug, Default)]
-pub struct ReplicationHealth(Mutex<Known>);
+pub struct ReplicationHealth(Mutex<Reports>);
 
 #[derive(Debug, Default)]
-struct Known {
+struct Reports {
     /// When the leader last told how far the log is committed, and the index.
     committed: Option<(Instant, u64)>,
     failure: Option<(Instant, String)>,
@@ -33,6 +34,7 @@ impl ReplicationHealth {
         known.committed = Some((Instant::now(), committed.index.max(before)));
     }
 
+    /// When the leader last reported its commit index, and the highest one so far.
     pub fn committed(&self) -> Option<(Instant, u64)> {
         self.0.lock().committed
     }
@@ -41,6 +43,7 @@ impl ReplicationHealth {
         self.0.lock().failure = Some((Instant::now(), why));
     }
 
+    /// Why this node could not accept entries or a snapshot, if that has happened within [`FAILURE_AGE_MAX`].
     pub fn failure(&self) -> Option<String> {
         let known = self.0.lock();
         let (_, why) = known.failure.as_ref().filter(|(at, _)| at.elapsed() < FAILURE_AGE_MAX)?;

@@ -1,4 +1,12 @@
-//! Answers what the other nodes send.
+//! Answers the Raft calls and transfer streams of the other nodes.
+//!
+//! The *mesh*, which is the set of TLS connections between the nodes, passes them to the [`RaftHandlers`]. [`Services`]
+//! checks each request, and then hands it to openraft. The checks cover what openraft assumes never happens:
+//! - A node has lost its log. It is then *joining*, and neither votes nor accepts entries before it has asked the others.
+//! - Machines were restored from older copies. A leader's log may then contradict committed entries, which is a *fork*, and
+//!   this node halts. Or one term has had two leaders, which are *rivals*.
+//!
+//! The *witness* is a third machine without data, whose vote one node of a two-node cluster can borrow to commit alone.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -18,7 +26,7 @@ use crate::endpoints::{
 use crate::group::elections::Elections;
 use crate::group::joining::{Joining, halted};
 use crate::group::read_index::ReadIndex;
-use crate::group::view::View;
+use crate::group::view::CoreState;
 use crate::history::History;
 use crate::history::halt::Halt;
 use crate::history::messages::Finding;
@@ -46,7 +54,7 @@ const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
 /// Limits a log line: a node with a bad connection breaks off one transfer after the other.
 static FAILED_TRANSFERS: LogThrottle = LogThrottle::new();
 
-/// What this node answers the others with.
+/// The parts of the node that are needed to answer the other nodes.
 pub struct Services {
     /// Set once openraft runs. Until then callers get an error and try again.
     pub raft: OnceLock<Raft>,
@@ -55,11 +63,15 @@ pub struct Services {
     pub log: Log,
     pub history: Arc<History>,
     pub halt: Halt,
+    /// Serves and fetches the files of transactions that are too large for a log entry.
     pub staged: StagedTransfer,
+    /// Receives the databases of a snapshot.
     pub inbox: Inbox,
     pub health: ReplicationHealth,
+    /// On the leader: batches the entries for followers on which nobody waits.
     pub pacer: Arc<Pacer>,
     pub read_index: ReadIndex,
+    /// Casts the witness's vote while this node has borrowed it.
     pub proxy: Arc<Proxy>,
     pub witness: WitnessLink,
 }
@@ -69,8 +81,8 @@ impl Services {
         self.raft.get().ok_or_else(|| LinkError::new("this node is still starting"))
     }
 
-    /// Fails unless this node may take what a leader sends. Rule 103: it halts if one of the `entries` that the leader
-    /// would add to its history contradicts a committed one, so that it never serves a mixture of two histories.
+    /// Fails unless this node may take what a leader sends. If one of the `entries` that the leader would add to its history
+    /// contradicts a committed one, this node halts, so that it never serves a mixture of two histories.
     pub(super) fn check_append(
         &self,
         from: u64,
@@ -87,18 +99,20 @@ impl Services {
         Err(halted())
     }
 
-    /// The stored vote, if it is for another leader of the same term. Rule 120: the sender has to hear of it and step
-    /// down, or this node would refuse it forever. openraft refuses such a leader too, but not if the other one was
-    /// this node before its restart (`enable_leader_restore` in `config/config.rs`, 0.10.2).
+    /// The stored vote, if it is for another leader of the same term. The sender has to hear of it and step down, or this
+    /// node would refuse it forever. openraft refuses such a leader too, but not if the other one was this node before its
+    /// restart (`enable_leader_restore` in `config/config.rs`, 0.10.2).
     fn rival_of(&self, vote: WireVote) -> Option<WireVote> {
         self.log.vote().filter(|own| own.is_rival_of(vote))
     }
 
+    /// Notes the commit index that a leader has reported, which may be beyond this node's log.
     pub(super) fn note_committed(&self, committed: Option<EntryId>) {
         self.joining.note_committed(committed);
         self.health.note_committed(committed);
     }
 
+    /// Stops taking part in the group because of a fork at `index`, and writes the reason down for the operator.
     fn halt(&self, raft: &Raft, leader: u64, index: u64) {
         if !self.joining.halt() {
             return;
@@ -112,6 +126,8 @@ impl Services {
         self.halt.record(&name_of(*raft.node_id()), &name_of(leader), index);
     }
 
+    /// Acts on what the leader reports about the two histories: halts at a fork, or stores the checksums of purged entries
+    /// by which later forks are recognised.
     async fn take_finding(
         &self,
         raft: &Raft,
@@ -134,8 +150,8 @@ impl Services {
         }
     }
 
-    /// This node votes only for candidates that it can reach: if it could not reach the leader, its
-    /// applications could not write.
+    /// Fails unless this node may vote for the candidate. It votes only for candidates that it can reach, because its
+    /// applications could not write if it could not reach the leader.
     fn check_candidate(&self, from: u64, request: &WireVoteRequest) -> Result<(), LinkError> {
         check_sender(from, request.vote)?;
         self.joining.may_elect(request.last)?;
@@ -145,9 +161,10 @@ impl Services {
         Err(LinkError::new("no vote: this node cannot reach the candidate at its address"))
     }
 
-    /// Rule 93: a node that has lost its log may have committed alone. This node would refill it with an older history.
+    /// Fails if a node that has lost its log may have committed alone with the witness's vote. This node must not help it to
+    /// join then, because that would refill it with an older history.
     async fn check_joiner(&self, raft: &Raft, joiner: u64) -> Result<(), HandlerError> {
-        let witness = View::of(raft).await.map_err(HandlerError::failed)?.witness;
+        let witness = CoreState::read(raft).await.map_err(HandlerError::failed)?.witness;
         if witness.is_none() || witness == self.proxy.voter() {
             return Ok(());
         }
@@ -158,7 +175,7 @@ impl Services {
         Err(HandlerError::failed("the node without a log may have held the witness's vote"))
     }
 
-    /// Answers a call.
+    /// Decodes a call of node `from` by its method number, and returns the encoded answer.
     pub async fn answer(
         &self,
         from: u64,
@@ -183,7 +200,7 @@ impl Services {
                 let arrived = tokio::time::Instant::now();
                 let request = append.request().map_err(HandlerError::failed)?;
                 let result = raft.append_entries(request).await.map_err(HandlerError::failed)?;
-                let answer = WireAppended::of(&result);
+                let answer = WireAppended::from_openraft(&result);
                 // The silence of a leader that has been replaced says nothing about its successor.
                 if !matches!(answer, WireAppended::HigherVote(_)) {
                     self.elections.timers.note_heartbeat(vote, arrived);
@@ -193,12 +210,13 @@ impl Services {
             VoteCall::NUMBER => {
                 let mut request = VoteCall::read_request(request)?;
                 self.check_candidate(from, &request).map_err(HandlerError::failed)?;
-                // openraft's lease is longer than this node's, and only a transfer passes it.
-                let view = View::of(raft).await.map_err(HandlerError::failed)?;
+                // openraft's leader lease is longer than this node's. If this node's has ended, the request is marked
+                // as a transfer of leadership, which is the only way past openraft's.
+                let view = CoreState::read(raft).await.map_err(HandlerError::failed)?;
                 request.transfer |= self.elections.has_no_leader(raft, &view);
                 let response =
                     raft.vote(request.request(view.vote)).await.map_err(HandlerError::failed)?;
-                VoteCall::write_answer(&WireVoteResponse::of(&response))
+                VoteCall::write_answer(&WireVoteResponse::from_openraft(&response))
             }
             PreVoteCall::NUMBER => {
                 let request = PreVoteCall::read_request(request)?;
@@ -217,10 +235,10 @@ impl Services {
                 );
                 let response =
                     raft.handle_transfer_leader(request).await.map_err(HandlerError::failed)?;
-                TransferCall::write_answer(&WireTransferred::of(&response))
+                TransferCall::write_answer(&WireTransferred::from_openraft(&response))
             }
             ReadIndexCall::NUMBER => {
-                self.pacer.hurry(from, tokio::time::Instant::now());
+                self.pacer.expedite(from, tokio::time::Instant::now());
                 let read = self.read_index.read(raft, &self.proxy);
                 let asked = tokio::time::timeout(READ_INDEX_TIMEOUT, read).await;
                 let index = asked.map_err(|_| HandlerError::failed("no quorum answered"))?;
@@ -228,7 +246,7 @@ impl Services {
             }
             JoiningCall::NUMBER => {
                 self.check_joiner(raft, from).await?;
-                JoiningCall::write_answer(&self.joining.standing(&self.log))
+                JoiningCall::write_answer(&self.joining.join_status(&self.log))
             }
             SampleCall::NUMBER => SampleCall::write_answer(&self.history.sample()),
             FindingCall::NUMBER => {
@@ -249,6 +267,7 @@ impl Services {
         }
     }
 
+    /// Reads the request that opens a transfer stream, and carries it out.
     async fn transfer(&self, from: u64, mut stream: Stream) -> Result<(), LinkError> {
         match receive(&mut *stream.receiver, "a request").await? {
             Request::Snapshot { vote, meta } => {
@@ -266,7 +285,7 @@ impl Services {
         }
     }
 
-    /// Hands a complete snapshot to openraft.
+    /// Hands a complete snapshot to openraft, and returns this node's vote afterwards.
     async fn install(
         &self,
         vote: WireVote,
@@ -274,7 +293,7 @@ impl Services {
         data: SnapshotData,
     ) -> Result<Vote, LinkError> {
         let text = |error: &dyn std::fmt::Display| LinkError::new(error.to_string());
-        // The transfer may have taken hours.
+        // The check is repeated, because the transfer may have taken hours.
         self.check_append(vote.node, vote, meta.applied)?;
         let last_membership = meta.membership().map_err(|error| text(&error))?;
         let meta = SnapshotMeta { last_log_id: meta.applied.map(log_id), last_membership };
@@ -284,7 +303,7 @@ impl Services {
     }
 }
 
-/// A node may vote and append only in its own name.
+/// Checks that a node campaigns or leads only in its own name.
 fn check_sender(from: u64, vote: WireVote) -> Result<(), LinkError> {
     if vote.node == from {
         return Ok(());

@@ -14,45 +14,55 @@ use crate::log::Log;
 use crate::types::{LogId, Types};
 use litefs_py_base::EntryId;
 
-/// The candidates are 1, 2, 4 and so on entries before the end of the log.
+/// The most entries that the leader asks for. They are 1, 2, 4 and so on entries before the end of its log.
 const CANDIDATES_MAX: u32 = 13;
 
 /// An acknowledgement is used only for as long as the network could have delayed it, because a follower can lose its log.
 const AGE_MAX: Duration = Duration::from_millis(500);
 
+/// What the leader has learned about the log of one follower, ahead of openraft's search.
 #[derive(Default)]
-pub struct Shortcut {
+pub struct ProbeShortcut {
     /// The entries to ask for, newest first.
     pub candidates: Vec<EntryId>,
-    acknowledged: Option<(u64, Instant)>,
+    acknowledged: Option<Acknowledged>,
 }
 
-impl Shortcut {
+/// The newest candidate that the follower has, and when it said so.
+#[derive(Clone, Copy)]
+struct Acknowledged {
+    index: u64,
+    at: Instant,
+}
+
+impl ProbeShortcut {
     pub fn for_log(log: &Log) -> Self {
         let last = log.last().map_or(0, |last| last.index);
         let candidate = |power| log.id_at(last.checked_sub(1_u64 << power)?);
         Self { candidates: (0..CANDIDATES_MAX).map_while(candidate).collect(), acknowledged: None }
     }
 
-    /// The follower has this entry of the leader's log on its disk, and so has all earlier ones (Raft paper, §5.3).
+    /// Notes that the follower has this entry of the leader's log on its disk, and so has all earlier ones (Raft paper, §5.3).
+    /// Only the first call counts, because the candidates are asked newest first.
     pub fn note_acknowledged(&mut self, entry: EntryId, now: Instant) {
-        self.acknowledged.get_or_insert((entry.index, now));
+        self.acknowledged.get_or_insert(Acknowledged { index: entry.index, at: now });
     }
 
-    /// Returns the last entry of the request if the follower is known to have it. The first other request ends the
-    /// shortcut, and loses the entries that the follower has.
+    /// Answers a probe of openraft in the follower's place, by returning its last entry, if the follower is known to have that.
+    /// Otherwise the probe has to be sent: this removes the entries that the follower has from it, and ends the shortcut.
     pub fn answer(
         &mut self,
         request: &mut AppendEntriesRequest<Types>,
         now: Instant,
     ) -> Option<LogId> {
-        let (acknowledged, at) = self.acknowledged.take().filter(|(_, at)| now < *at + AGE_MAX)?;
+        let acknowledged = self.acknowledged.take().filter(|known| now < known.at + AGE_MAX)?;
         let last = request.entries.last()?.log_id;
-        if last.index <= acknowledged {
-            self.acknowledged = Some((acknowledged, at));
+        if last.index <= acknowledged.index {
+            self.acknowledged = Some(acknowledged);
             return Some(last);
         }
-        let known = request.entries.partition_point(|entry| entry.log_id.index <= acknowledged);
+        let known =
+            request.entries.partition_point(|entry| entry.log_id.index <= acknowledged.index);
         if let Some(previous) = request.entries.drain(..known).next_back() {
             request.prev_log_id = Some(previous.log_id);
         }
@@ -73,13 +83,13 @@ mod tests {
         AppendEntriesRequest { vote, prev_log_id: None, entries, leader_commit: None }
     }
 
-    fn is_answered(shortcut: &mut Shortcut, index: u64, now: Instant) -> bool {
+    fn is_answered(shortcut: &mut ProbeShortcut, index: u64, now: Instant) -> bool {
         shortcut.answer(&mut probe(index..=index), now).is_some_and(|last| last.index == index)
     }
 
     #[test]
     fn a_probe_continues_after_the_acknowledged_entry() {
-        let mut shortcut = Shortcut::default();
+        let mut shortcut = ProbeShortcut::default();
         let mut request = probe(50..=98);
         let now = Instant::now();
         shortcut.note_acknowledged(EntryId { term: 1, index: 96 }, now);
@@ -88,10 +98,10 @@ mod tests {
         assert!(request.entries.iter().map(|entry| entry.log_id.index).eq([97, 98]));
     }
 
-    /// no-lost-ack: a follower counts as having only what it has acknowledged.
+    /// A follower counts as having only what it has acknowledged, or a commit could be lost (no-lost-ack).
     #[test]
     fn only_probes_up_to_the_acknowledged_entry_are_answered() {
-        let mut shortcut = Shortcut::default();
+        let mut shortcut = ProbeShortcut::default();
         let now = Instant::now();
         assert!(!is_answered(&mut shortcut, 1, now));
         for index in [96, 92] {

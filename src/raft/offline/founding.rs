@@ -19,14 +19,19 @@ use litefs_py_base::NodeId;
 use litefs_py_base::durable;
 use litefs_py_logic::cluster::State;
 
-/// Creates the directory, which must not exist yet, for a group with these members and this state. Members that are
-/// no `voters` are learners.
+/// Creates the directory, which must not exist yet, for a group with these members and this state. Members that are not
+/// among the `voters` are learners.
+///
+/// The directory looks like that of a node that has made its state durable and purged its whole log, so the other nodes get
+/// the databases as from any leader. They must begin without a log: then they can vote, but not lead before they have caught
+/// up with this node.
 ///
 /// # Errors
 /// The disk failed, or there are no members.
+// RENAME found -> found_group
 pub fn found(
     directory: &Path,
-    me: NodeId,
+    own_id: NodeId,
     members: &Members,
     voters: &BTreeSet<NodeId>,
     state: &State,
@@ -40,12 +45,12 @@ pub fn found(
     let applied = log_id(state.applied());
     let membership = StoredMembership::new(Some(applied), membership);
     let (file, _) = StateFile::open(directory)?;
-    file.write(&WireMeta::of(Some(&applied), &membership), state).map_err(io)?;
+    file.write(&WireMeta::from_openraft(Some(&applied), &membership), state).map_err(io)?;
     // The vote must have at least the term of the last entry (Raft paper §5.4.1).
     let disk = Directory::new(&directory.join("log")).map_err(io)?;
     let failed = Arc::new(|why| tracing::error!(why, "the Raft log failed"));
     let log = Log::open(Arc::new(disk), LogConfig::default(), Arc::new(NoStagedFiles), failed)?;
-    let vote = WireVote { term: state.applied().term, node: me.0, committed: false };
+    let vote = WireVote { term: state.applied().term, node: own_id.0, committed: false };
     let saved = wait_durable(|done| log.save_vote(vote, done));
     log.close();
     saved.map_err(|error| RaftError::Stopped(error.to_string()))

@@ -17,7 +17,7 @@ use crate::history::halt;
 use crate::log::disk::{Directory, Disk};
 use crate::log::staged::StagedFiles;
 use crate::log::{Log, LogConfig, wait_durable};
-use crate::state::machine::Now;
+use crate::state::machine::AppliedState;
 use crate::state_file::StateFile;
 use crate::types::{
     Entry, Member, Members, Membership, Payload, Proposal, entry_id, log_id, nodes_of,
@@ -26,7 +26,7 @@ use crate::wire::WireVote;
 use litefs_py_base::{DatabaseName, EntryId, NodeId};
 use litefs_py_logic::cluster::{Change, Claims, DatabaseState, Node, Part, Registration};
 
-/// What a stopped node has.
+/// What a stopped node has, with all entries of its log applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Survivor {
     /// The last entry of its log.
@@ -34,7 +34,9 @@ pub struct Survivor {
     /// The last entry that it knew to be committed.
     pub committed: Option<EntryId>,
     pub members: Members,
+    /// The registered witness, which is the third voter of a two-node cluster.
     pub witness: Option<Registration>,
+    /// The marks by which the cluster recognises a backup as its own.
     pub claims: Claims,
     /// The databases as of the last entry.
     pub databases: BTreeMap<DatabaseName, DatabaseState>,
@@ -44,31 +46,37 @@ pub struct Survivor {
 ///
 /// # Errors
 /// The directory cannot be read, or is damaged.
+// RENAME look -> inspect_survivor
 pub fn look(directory: &Path, staged: Arc<dyn StagedFiles>) -> Result<Survivor, RaftError> {
     let (log, survivor) = open(directory, staged)?;
     log.close();
     Ok(survivor)
 }
 
-/// Makes the node the only member of its group. The other members are removed for good: if one of
-/// them comes back, it can neither vote nor replicate into this node.
+/// Makes the node the only member of its group, and returns what it had before. The other members are removed for good: if
+/// one of them comes back, it can neither vote nor replicate into this node.
+///
+/// Like etcd's `--force-new-cluster` and Consul's `peers.json`, this bypasses Raft, because an operator says that the other
+/// nodes will never come back. Entries that only they had are lost. All entries in the log of this node stay, whether it knew
+/// them to be committed or not. Some may have been acknowledged to an application, and no other node can tell any more.
 ///
 /// # Errors
-/// Like [`look`], or the disk failed.
+/// Like [`inspect_survivor`], or the disk failed.
+// RENAME go_on_alone -> force_new_cluster
 pub fn go_on_alone(
     directory: &Path,
     staged: Arc<dyn StagedFiles>,
     id: NodeId,
-    me: Member,
+    own: Member,
 ) -> Result<Survivor, RaftError> {
     let (log, survivor) = open(directory, staged)?;
     let term = log.vote().map_or(0, |vote| vote.term).max(survivor.last.map_or(0, |id| id.term));
     let term = term.saturating_add(1);
     let first = survivor.last.map_or(0, |id| id.index.saturating_add(1));
     // The survivor may have been a learner, or about to leave.
-    let record = Node { name: me.name.clone(), address: me.address.clone(), part: Part::Voter };
+    let record = Node { name: own.name.clone(), address: own.address.clone(), part: Part::Voter };
     let stays = Payload::Normal(Proposal::Change(Change::Register { node: id, record }));
-    let alone = Membership::new(vec![[id.0].into()], BTreeMap::from([(id.0, me)]))
+    let alone = Membership::new(vec![[id.0].into()], BTreeMap::from([(id.0, own)]))
         .map_err(|error| RaftError::Membership(error.to_string()))?;
     let gone = survivor.members.iter().filter(|(other, _)| **other != id).map(|(other, member)| {
         let name = member.name.clone();
@@ -93,11 +101,13 @@ pub fn go_on_alone(
     let vote = WireVote { term, node: id.0, committed: false };
     wait_durable(|done| log.save_vote(vote, done)).map_err(failed)?;
     wait_durable(|done| log.append(entries, done)).map_err(failed)?;
+    // A node that has halted because its history differs from its leader's may start again.
     halt::lift(directory).map_err(failed)?;
     log.close();
     Ok(survivor)
 }
 
+/// Opens the log, and replays all of it in memory on top of the state file.
 fn open(directory: &Path, staged: Arc<dyn StagedFiles>) -> Result<(Log, Survivor), RaftError> {
     let io = |source| RaftError::Directory { path: directory.to_owned(), source };
     let disk = Directory::new(&directory.join("log")).map_err(io)?;
@@ -107,8 +117,8 @@ fn open(directory: &Path, staged: Arc<dyn StagedFiles>) -> Result<(Log, Survivor
         return Err(io(source));
     }
     let now = match content {
-        Some((meta, state)) => Now::read(&meta, state)?,
-        None => Now::default(),
+        Some((meta, state)) => AppliedState::read(&meta, state)?,
+        None => AppliedState::default(),
     };
     let log = Log::open(
         Arc::new(disk),

@@ -9,6 +9,10 @@ use std::sync::Arc;
 use crate::replica::{IncomingDatabase, Replica};
 use litefs_py_logic::cluster::State;
 
+/// A snapshot as openraft passes it around: the replicated state, and where its databases are.
+///
+/// A node's own snapshot refers to its live databases, and nothing is copied until it is sent. A snapshot from another
+/// node has its databases in files.
 pub struct SnapshotData {
     pub state: Arc<State>,
     source: Source,
@@ -27,7 +31,7 @@ impl SnapshotData {
     }
 
     pub fn received(state: State, mut databases: Vec<IncomingDatabase>) -> Self {
-        // Rule 73: the tree is installed first, so that no reader finds a row before its file.
+        // The tree is installed first, so that no reader finds a row before the file that it names.
         databases.sort_by_key(|database| !database.name.is_tree());
         Self { state: Arc::new(state), source: Source::Received(databases) }
     }

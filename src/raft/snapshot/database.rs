@@ -1,6 +1,6 @@
-//! One database, for a node whose own copy is damaged, and must be neither served nor spread (Rule 13, converges).
+//! Copies a single database to a node whose own copy is damaged, and must be neither served nor spread.
 //!
-//! It comes page by page, and is handed on only when it has arrived completely.
+//! The database comes page by page, and is handed on only when it has arrived completely.
 
 use super::header::DatabaseHeader;
 use super::messages::{Part, Request};
@@ -12,7 +12,7 @@ use crate::snapshot::pages::inbox::Inbox;
 use crate::wire::encode;
 use litefs_py_mesh::Purpose;
 
-/// Sends this node's database.
+/// Sends this node's copy of a database to node `from`, which has asked for it.
 pub async fn send(
     inbox: &Inbox,
     from: u64,

@@ -5,17 +5,18 @@ use serde::{Deserialize, Serialize};
 use crate::replica::{Content, IncomingDatabase};
 use litefs_py_base::{DatabaseName, Incarnation};
 
-/// Comes before the bytes of a database.
+/// Identifies a database that is requested or offered, and says how current it is.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DatabaseHeader {
     pub name: DatabaseName,
+    /// Tells the database from earlier ones of the same name.
     pub incarnation: Incarnation,
-    /// The last log entry that the bytes hold.
+    /// The last log entry that the database includes, or in a request has to include.
     pub index: u64,
 }
 
 impl DatabaseHeader {
-    /// The database, now that its content has arrived.
+    /// Combines the header with the content that has arrived for it.
     pub fn with(self, content: Content) -> IncomingDatabase {
         let Self { name, incarnation, index } = self;
         IncomingDatabase { name, incarnation, index, content }

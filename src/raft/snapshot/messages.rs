@@ -1,7 +1,11 @@
-//! The messages on a `bulk` stream.
+//! The messages of a stream that carries a Raft snapshot, one database, or the *staged file* of a transaction that is too
+//! large for a log entry.
 //!
-//! The node that opens the stream sends one [`Request`]. Then one side sends [`Part`]s: items of a
-//! header, chunks of bytes and an end. The receiver of pages or of a snapshot sends [`Reply`]s.
+//! The node that opens the stream sends one [`Request`]. Then the side that has the data sends [`Part`]s, and the receiver of
+//! a database or a snapshot sends [`Reply`]s. A long byte string is an *item*: `Part::Chunk`s, and then `Part::End`.
+//!
+//! A database goes in rounds. Each begins with an [`Offer`] of the database at one *position*, the state after one
+//! transaction. The receiver replies with the pages that it lacks, and only those are sent.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -10,7 +14,8 @@ use super::header::DatabaseHeader;
 use crate::snapshot::offer::Offer;
 use crate::wire::{WireMeta, WireVote};
 
-/// Keeps the number of a variant that is no longer sent. It cannot be decoded.
+/// The content of a variant that is never sent, and stays only so that the later variants keep their numbers. It cannot be
+/// decoded.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Retired {}
 
@@ -18,22 +23,22 @@ pub enum Retired {}
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Request {
     LtxSnapshot(Retired),
-    /// Send this staged file.
+    /// Asks the other node for the staged file with this hash and length.
     Staged {
         sha256: [u8; 32],
         len: u64,
     },
     LtxDatabase(Retired),
-    /// Install this snapshot. Answered by `Ready`.
+    /// Announces a snapshot from the leader with this vote. The other node answers with `Reply::Ready`.
     Snapshot {
         vote: WireVote,
         meta: WireMeta,
     },
-    /// Send this database, at least as current as the header says.
+    /// Asks the other node for this database, at least as current as the header says.
     Database(DatabaseHeader),
 }
 
-/// A part of what is sent.
+/// A message from the side that sends the data.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Part {
     /// The replicated state follows, in chunks.
@@ -44,12 +49,12 @@ pub enum Part {
     End,
     /// Everything has been sent.
     Done,
-    /// It cannot be sent, for this reason.
+    /// The sender cannot continue, for this reason.
     Failed(String),
     /// A database is offered page by page; the checksums of its pages follow in chunks.
     Offer(Offer),
-    /// The missing pages follow. `last`: they are all of the position that was offered, and none is
-    /// missing afterwards.
+    /// The missing pages follow. If `last` is set, they are all of the position that was offered, and none is missing
+    /// afterwards.
     Round {
         last: bool,
     },
@@ -70,7 +75,7 @@ pub enum Reply {
     Failed(String),
     /// The receiver takes the snapshot.
     Ready,
-    /// A part of the set of missing pages.
+    /// A piece of the bitmap of the missing pages.
     Missing(Bytes),
     /// The pages of a round have arrived.
     RoundReceived,

@@ -6,11 +6,11 @@ use crate::snapshot::header::DatabaseHeader;
 use litefs_py_base::{Checksum, Position};
 use litefs_py_logic::ltx::lock_page;
 
-/// The checksums of the pages follow in chunks, 8 bytes each, big-endian.
+/// Announces a database at one position. The checksums of its pages follow in chunks, 8 bytes each, big-endian.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offer {
     pub header: DatabaseHeader,
-    /// Bytes.
+    /// The page size in bytes.
     pub page_size: u32,
     pub pages: u32,
     pub position: Position,
@@ -28,11 +28,12 @@ pub enum OfferError {
 }
 
 impl Offer {
-    /// Bytes of the database.
+    /// The size of the database in bytes.
     pub fn bytes(&self) -> u64 {
         u64::from(self.pages) * u64::from(self.page_size)
     }
 
+    /// Checks that the offer is possible, and that the checksums of its pages add up to the checksum of its position.
     pub fn check(&self, checksums: &[u64]) -> Result<(), OfferError> {
         let size = self.page_size;
         if !size.is_power_of_two() || !(512..=65536).contains(&size) {

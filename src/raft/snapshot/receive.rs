@@ -17,8 +17,8 @@ use litefs_py_mesh::LogThrottle;
 /// Limits how often the warning is logged, because the leader keeps retrying.
 static FAILED_SNAPSHOTS: LogThrottle = LogThrottle::new();
 
-/// Receives a snapshot, installs it and answers. It replaces a snapshot that is still
-/// arriving.
+/// Receives a snapshot from the leader `from`, passes it to `install`, and sends the leader the result. This cancels an
+/// earlier snapshot that is still arriving.
 pub async fn receive_snapshot<F>(
     inbox: &Inbox,
     from: u64,
@@ -48,12 +48,13 @@ where
     answer(stream.sender, installed).await
 }
 
+/// Sends the leader the outcome of its snapshot, and closes the stream.
 async fn answer(
     mut sender: Box<dyn Sender>,
     installed: Result<Vote, LinkError>,
 ) -> Result<(), LinkError> {
     let reply = match installed {
-        Ok(vote) => Reply::Installed(WireVote::of(&vote)),
+        Ok(vote) => Reply::Installed(WireVote::from_openraft(&vote)),
         Err(error) => Reply::Failed(error.to_string()),
     };
     sender.send(encode(&reply)).await?;

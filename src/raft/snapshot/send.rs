@@ -18,7 +18,7 @@ use litefs_py_mesh::Purpose;
 
 type Snapshot = SnapshotOf<Types, SnapshotData>;
 
-/// Sends a snapshot and waits until it is installed. Returns the receiver's vote.
+/// Sends this node's snapshot to node `to`, and waits until it is installed there. Returns the receiver's vote.
 pub async fn send_snapshot(
     links: &dyn Links,
     transfers: &DatabaseTransfers,
@@ -30,8 +30,9 @@ pub async fn send_snapshot(
     let not_own = || LinkError::new("a received snapshot cannot be forwarded");
     let replica = data.live_replica().ok_or_else(not_own)?;
     let mut stream = links.stream(to, Purpose::Bulk).await?;
-    let meta = WireMeta::of(snapshot.meta.last_log_id.as_ref(), &snapshot.meta.last_membership);
-    let request = Request::Snapshot { vote: WireVote::of(vote), meta };
+    let meta =
+        WireMeta::from_openraft(snapshot.meta.last_log_id.as_ref(), &snapshot.meta.last_membership);
+    let request = Request::Snapshot { vote: WireVote::from_openraft(vote), meta };
     stream.sender.send(encode(&request)).await?;
     match receive(&mut *stream.receiver, "an answer to a snapshot").await? {
         Reply::Ready => {}
@@ -42,13 +43,14 @@ pub async fn send_snapshot(
     replica.sends_snapshot();
     let state = data.state.encode();
     let (sender, mut parts) = mpsc::channel(PARTS_AHEAD);
-    read_parts(sender, None, move |give| {
-        give(Part::State)?;
-        read_chunks(&mut state.as_slice(), give)
+    read_parts(sender, None, move |emit| {
+        emit(Part::State)?;
+        read_chunks(&mut state.as_slice(), emit)
     });
     send_parts(&mut *stream.sender, &mut parts).await?;
     let index = data.state.applied().index;
-    // Rule 73: each database is sent as it is at its turn. The tree goes last, so that it has the files of all rows.
+    // Each database is sent as it is when its turn comes. The tree goes last, so that it has every file that a row of the
+    // other databases names.
     let mut databases: Vec<_> = data.state.databases().collect();
     databases.sort_by_key(|(name, _)| name.is_tree());
     for (name, database) in databases {

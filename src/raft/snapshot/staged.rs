@@ -1,5 +1,5 @@
-//! Fetching the staged files that log entries name from the node that proposed them, so that no entry lacks its pages
-//! (Rule 19).
+//! Copies staged files between nodes. A *staged file* has the pages of a transaction that is too large for a log entry, and
+//! the entry has only its hash. A node fetches the file before it accepts such an entry, so that no entry lacks its pages.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -20,7 +20,8 @@ use litefs_py_mesh::Purpose;
 const DISK_PAUSE_MAX: Duration = Duration::from_secs(15);
 const DISK_BYTES_A_SECOND_MIN: u64 = 1 << 20;
 
-/// Fails if the disk hangs, because a commit on another node waits for as long as this node is fetching (bounded-answer).
+/// Runs blocking work that syncs `synced_bytes`. Fails if the disk hangs, because a commit on another node waits for as long
+/// as this node is fetching.
 async fn on_disk<T: Send + 'static>(
     synced_bytes: u64,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
@@ -30,7 +31,7 @@ async fn on_disk<T: Send + 'static>(
     done.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the disk does not answer"))?
 }
 
-/// This node's staged files, and the way to those of other nodes.
+/// Fetches staged files from other nodes, and serves this node's own.
 pub struct StagedTransfer {
     pub links: Arc<dyn Links>,
     pub files: Arc<dyn StagedFiles>,
@@ -43,6 +44,7 @@ impl StagedTransfer {
         named.filter(|name| !self.files.has(name.sha256, name.len)).collect()
     }
 
+    /// Fetches these files from node `from`, and stores them durably.
     pub async fn fetch(&self, from: u64, names: Vec<StagedName>) -> Result<(), LinkError> {
         for name in names {
             self.fetch_one(from, name).await?;
@@ -69,8 +71,8 @@ impl StagedTransfer {
     pub async fn send(&self, name: StagedName, stream: Stream) -> Result<(), LinkError> {
         let (sender, mut parts) = mpsc::channel(PARTS_AHEAD);
         let files = Arc::clone(&self.files);
-        read_parts(sender, Some(Part::Done), move |give| {
-            read_chunks(&mut files.open(name.sha256)?, give)
+        read_parts(sender, Some(Part::Done), move |emit| {
+            read_chunks(&mut files.open(name.sha256)?, emit)
         });
         let Stream { mut sender, .. } = stream;
         send_parts(&mut *sender, &mut parts).await?;

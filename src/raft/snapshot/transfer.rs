@@ -1,8 +1,10 @@
-//! Sending and receiving the parts of an item over a `bulk` stream.
+//! Helpers for the streams on which one node sends another a snapshot, a database or a large transaction.
 //!
-//! The sender reads from disk on a thread of its own, a few parts ahead of the network. The
-//! receiver writes to files first, and hands on only what has arrived completely, so that an
-//! installation never has to wait for the network.
+//! The sender's messages are [`Part`]s, and the receiver's are [`Reply`]s. A long byte string, such as the encoded
+//! replicated state, is an *item*: a series of `Part::Chunk`s and a `Part::End`.
+//!
+//! The sender reads from disk on a thread of its own ([`read_parts`]), a few parts ahead of the network ([`send_parts`]).
+//! Either side gives up on a stream that stays silent, so the receiver wraps long work in [`keep_alive`].
 
 use std::future::Future;
 use std::io::{self, Read};
@@ -19,9 +21,9 @@ use crate::types::Vote;
 use crate::wire::{decode, encode};
 use litefs_py_logic::cluster::State;
 
-/// Bytes in a chunk.
+/// The size of a chunk, in bytes.
 const CHUNK_BYTES: usize = 256 << 10;
-/// Parts that are read ahead of the network.
+/// The number of parts that are read ahead of the network.
 pub const PARTS_AHEAD: usize = 8;
 /// The stream is given up if the other side sends nothing for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
@@ -32,41 +34,42 @@ const STATE_MAX: usize = 256 << 20;
 /// The most databases in a snapshot.
 pub const DATABASES_MAX: usize = 100_000;
 
-/// Where a reader puts the parts that it has read.
-pub type Give<'a> = &'a mut dyn FnMut(Part) -> io::Result<()>;
+/// The callback to which a reading thread passes each part. It blocks while the queue is full, and fails once the stream
+/// has ended.
+pub type PartSink<'a> = &'a mut dyn FnMut(Part) -> io::Result<()>;
 
-/// Runs `read` on a thread of its own. Its parts go into `parts`, followed by `end`, or by the
-/// error.
+/// Runs `read` on a thread of its own, and queues the parts that it produces in `parts`. They are followed by `end` if `read`
+/// succeeds, and by `Part::Failed` if not.
 pub fn read_parts(
     parts: mpsc::Sender<Part>,
     end: Option<Part>,
-    read: impl FnOnce(Give<'_>) -> io::Result<()> + Send + 'static,
+    read: impl FnOnce(PartSink<'_>) -> io::Result<()> + Send + 'static,
 ) {
     tokio::task::spawn_blocking(move || {
-        let mut give =
+        let mut emit =
             |part| parts.blocking_send(part).map_err(|_| io::Error::other("the stream has ended"));
-        let last = match read(&mut give) {
+        let last = match read(&mut emit) {
             Ok(()) => end,
             Err(error) => Some(Part::Failed(error.to_string())),
         };
         // Fails only if the stream has ended, and then nobody needs to know.
-        let _ = last.map(give);
+        let _ = last.map(emit);
     });
 }
 
-/// Gives everything that `reader` has, in chunks, and the end of the item.
-pub fn read_chunks(mut reader: &mut dyn Read, give: Give<'_>) -> io::Result<()> {
+/// Passes everything that `reader` has to `emit` as one item: its chunks, and the end mark.
+pub fn read_chunks(mut reader: &mut dyn Read, emit: PartSink<'_>) -> io::Result<()> {
     loop {
         let mut chunk = Vec::with_capacity(CHUNK_BYTES);
         Read::take(&mut reader, CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
         if chunk.is_empty() {
-            return give(Part::End);
+            return emit(Part::End);
         }
-        give(Part::Chunk(chunk.into()))?;
+        emit(Part::Chunk(chunk.into()))?;
     }
 }
 
-/// Sends parts as they are read.
+/// Sends the queued parts until the reading thread has ended. A `Part::Failed` is sent too, and then returned as the error.
 pub async fn send_parts(
     sender: &mut dyn Sender,
     parts: &mut mpsc::Receiver<Part>,
@@ -84,7 +87,7 @@ pub async fn send_parts(
     Ok(())
 }
 
-/// The next message from the other side. `what` names it in errors.
+/// Receives the next message from the other side. `what` names it in errors.
 pub async fn receive<T: DeserializeOwned>(
     receiver: &mut dyn Receiver,
     what: &'static str,
@@ -94,7 +97,7 @@ pub async fn receive<T: DeserializeOwned>(
     decode(what, &frame).map_err(|error| LinkError::new(error.to_string()))
 }
 
-/// The next chunk of an item; `None`: the item is complete.
+/// Receives the next chunk of an item, or returns `None` at the end of the item.
 pub async fn receive_chunk(receiver: &mut dyn Receiver) -> Result<Option<Bytes>, LinkError> {
     match receive(receiver, "a chunk").await? {
         Part::Chunk(chunk) => Ok(Some(chunk)),
@@ -104,7 +107,7 @@ pub async fn receive_chunk(receiver: &mut dyn Receiver) -> Result<Option<Bytes>,
     }
 }
 
-/// The replicated state of a snapshot.
+/// Receives the replicated state of a snapshot, which is one item.
 pub async fn receive_state(receiver: &mut dyn Receiver) -> Result<State, LinkError> {
     let mut bytes = Vec::new();
     while let Some(chunk) = receive_chunk(receiver).await? {

@@ -1,7 +1,15 @@
-//! The state machine that openraft drives.
+//! The Raft state machine, which openraft drives.
 //!
-//! It applies committed entries to the [`State`] in memory and tells the databases of each
-//! ([`Replica`]). It also makes the state durable and installs snapshots.
+//! It has two parts. The replicated [`State`] is in memory: the cluster's metadata, and the position of each database. The
+//! databases themselves are behind the [`Replica`], which is told of each applied entry. Building a snapshot copies nothing:
+//! it syncs the databases and writes the `State` to the *state file*, after which the log may be purged. The *committed
+//! mark* is the commit index as the log stores it, and a restart replays the log from the state file up to that mark.
+//!
+//! # Rules
+//! - **No database gets ahead of the log.** A node applies only what its log has synced, and the committed mark is durable
+//!   before pages reach a database file. Without it, the file is ahead of what the log replays.
+//! - **The log is purged last.** The node first writes the pages into the database, then syncs the database, its directory
+//!   and its metadata, and only then purges the log. Without it, the log has dropped entries that the file still lacks.
 
 use std::io;
 use std::sync::Arc;
@@ -32,20 +40,20 @@ use litefs_py_supervision::Job;
 /// The pause before the state is made durable again, if an application kept a database busy.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// openraft, with this state machine.
+/// The handle of openraft, running with this state machine.
 pub type Raft = openraft::Raft<Types, Machine>;
 
 type Snapshot = SnapshotOf<Types, SnapshotData>;
 
-/// The state, and the entry that it is as of.
+/// The replicated state and the membership, as of the entry `applied`. That is `None` before the first entry.
 #[derive(Clone, Default)]
-pub struct Now {
+pub struct AppliedState {
     pub state: Arc<State>,
     pub applied: Option<LogId>,
     pub membership: StoredMembership,
 }
 
-impl Now {
+impl AppliedState {
     fn meta(&self) -> SnapshotMeta {
         SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() }
     }
@@ -53,22 +61,24 @@ impl Now {
 
 /// The state machine, as openraft and the rest of the node share it.
 pub struct SharedMachine {
-    now: Mutex<Now>,
-    /// Members compare these, so that different rows do not go unnoticed (Rule 112). It is locked after `now`.
+    now: Mutex<AppliedState>,
+    /// Recent checksums of the databases' positions. Members compare them, so that different data does not go unnoticed.
+    /// This is locked after `now`.
     pub digests: Mutex<Digests>,
     /// The last entry that was applied.
     applied: watch::Sender<Option<EntryId>>,
-    /// Is notified after each [`Change`] and each snapshot.
+    /// A notification after each snapshot, and after each [`Change`] of the cluster's metadata.
     pub changes: watch::Sender<()>,
     pub replica: Arc<dyn Replica>,
     pub file: StateFile,
     pub log: Log,
-    /// `false` only in openraft's test suite, which applies entries that were never in a log.
+    /// Whether an entry is applied only once the log has synced it. This is `false` only in openraft's test suite, which
+    /// applies entries that were never in a log.
     waits_for_log: bool,
 }
 
 impl SharedMachine {
-    pub fn new(replica: Arc<dyn Replica>, file: StateFile, log: Log, now: Now) -> Self {
+    pub fn new(replica: Arc<dyn Replica>, file: StateFile, log: Log, now: AppliedState) -> Self {
         let applied = watch::Sender::new(now.applied.as_ref().map(entry_id));
         let digests = Mutex::new(Digests::of(&now.state));
         let changes = watch::Sender::default();
@@ -91,10 +101,11 @@ impl SharedMachine {
     }
 
     /// A copy of the state. It is cheap unless entries are applied while the copy is in use.
-    pub fn now(&self) -> Now {
+    pub fn now(&self) -> AppliedState {
         self.now.lock().clone()
     }
 
+    /// The cluster's version, which limits the features that may be used during an upgrade.
     pub fn version(&self) -> ClusterVersion {
         self.now.lock().state.version()
     }
@@ -103,16 +114,16 @@ impl SharedMachine {
         self.applied.subscribe()
     }
 
-    /// Makes the state durable in the order of Rule 11: committed mark, databases, state file. Only then the log may be
-    /// purged up to there, or it would drop entries that a file lacks.
-    async fn make_durable(self: &Arc<Self>, now: Now) -> io::Result<()> {
+    /// Makes the state durable in this order: committed mark, databases, state file. Only then may the log be purged up to
+    /// there, or it would drop entries that a file lacks.
+    async fn make_durable(self: &Arc<Self>, now: AppliedState) -> io::Result<()> {
         let Some(applied) = now.applied.as_ref().map(entry_id) else { return Ok(()) };
         let shared = Arc::clone(self);
         blocking(move || {
-            // The log does not recover from a failure, whatever its kind.
+            // The log does not recover from a failure. So the error's kind is hidden, and the caller does not retry.
             shared.sync_committed().map_err(io::Error::other)?;
             shared.replica.make_durable(applied)?;
-            let meta = WireMeta::of(now.applied.as_ref(), &now.membership);
+            let meta = WireMeta::from_openraft(now.applied.as_ref(), &now.membership);
             shared.file.write(&meta, &now.state)?;
             shared.log.state_is_durable(applied.index);
             Ok(())
@@ -120,21 +131,22 @@ impl SharedMachine {
         .await
     }
 
-    /// Rule 10: durably marks the applied entries as committed, before any of them is written into a database file.
-    /// Otherwise that file could be ahead of what a restart replays. Blocks until the thread of the log has done it.
+    /// Durably marks the applied entries as committed, which must happen before any of them is written into a database
+    /// file. Otherwise that file could be ahead of what a restart replays. Blocks until the log's writer has synced the mark.
     pub fn sync_committed(&self) -> io::Result<()> {
         wait_durable(|done| self.log.sync_committed(done))
     }
 }
 
-/// The handle that openraft owns.
+/// The handle of the state machine that openraft owns.
 pub struct Machine(pub Arc<SharedMachine>);
 
 impl Machine {
+    /// Applies one committed entry to the state, and then passes it to the replica.
     async fn apply_entry(&self, entry: Entry) -> io::Result<ProposalResponse> {
         let id = entry_id(&entry.log_id);
-        // Rule 10: openraft applies entries that a majority has flushed; this node must have flushed them too, or a
-        // crash could leave its databases ahead of its log.
+        // openraft applies entries that a majority has flushed. This node must have flushed them too, or a crash could
+        // leave its databases ahead of its log.
         if self.0.waits_for_log {
             self.0.log.wait_flushed(id.index).await?;
         }
@@ -148,6 +160,7 @@ impl Machine {
             let mut digests = self.0.digests.lock();
             let state = Arc::make_mut(&mut now.state);
             let applied = match entry.payload {
+                // `pass` only advances the last applied entry.
                 Payload::Blank => {
                     state.pass(id);
                     (None, None)
@@ -155,7 +168,7 @@ impl Machine {
                 Payload::Membership(new) => {
                     state.pass(id);
                     now.membership = StoredMembership::new(Some(entry.log_id), new);
-                    membership = Some(Membership::of(&now.membership));
+                    membership = Some(Membership::from_stored(&now.membership));
                     (None, None)
                 }
                 Payload::Normal(Proposal::Command(command)) => {
@@ -217,7 +230,7 @@ impl RaftStateMachine<Types> for Machine {
         meta: &SnapshotMeta,
         snapshot: SnapshotData,
     ) -> Result<(), io::Error> {
-        let now = Now {
+        let now = AppliedState {
             state: Arc::clone(&snapshot.state),
             applied: meta.last_log_id,
             membership: meta.last_membership.clone(),
@@ -228,7 +241,7 @@ impl RaftStateMachine<Types> for Machine {
         blocking(move || {
             let mut databases = snapshot.into_databases()?.into_iter();
             shared.replica.install_snapshot(&installed.state, &mut databases)?;
-            let meta = WireMeta::of(installed.applied.as_ref(), &installed.membership);
+            let meta = WireMeta::from_openraft(installed.applied.as_ref(), &installed.membership);
             shared.file.write(&meta, &installed.state)?;
             Ok(())
         })
@@ -242,14 +255,14 @@ impl RaftStateMachine<Types> for Machine {
         Ok(())
     }
 
-    /// The snapshot refers to the live state and databases; nothing is copied until it is sent.
+    /// Returns a snapshot that refers to the live state and databases. Nothing is copied until it is sent.
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
         let now = self.0.now();
         Ok(now.applied.is_some().then(|| snapshot(&self.0, &now)))
     }
 }
 
-fn snapshot(shared: &SharedMachine, now: &Now) -> Snapshot {
+fn snapshot(shared: &SharedMachine, now: &AppliedState) -> Snapshot {
     Snapshot {
         meta: now.meta(),
         snapshot: SnapshotData::live(Arc::clone(&now.state), Arc::clone(&shared.replica)),
@@ -259,7 +272,7 @@ fn snapshot(shared: &SharedMachine, now: &Now) -> Snapshot {
 /// Makes the state durable, which openraft calls building a snapshot.
 pub struct Builder {
     shared: Arc<SharedMachine>,
-    now: Now,
+    now: AppliedState,
 }
 
 impl RaftSnapshotBuilder<Types> for Builder {
@@ -282,8 +295,8 @@ impl RaftSnapshotBuilder<Types> for Builder {
     }
 }
 
-impl Now {
-    /// The content of the state file.
+impl AppliedState {
+    /// Converts the content of the state file.
     pub fn read(meta: &WireMeta, state: State) -> Result<Self, crate::wire::WireError> {
         Ok(Self {
             state: Arc::new(state),

@@ -10,17 +10,19 @@ use parking_lot::Mutex;
 /// The entries after a snapshot stay this long after it has arrived.
 const RELEASE_DELAY: Duration = Duration::from_secs(10);
 
+/// The parts of the log that snapshot transfers hold on to. A node that is receiving a snapshot needs the entries after it next,
+/// so compaction spares them.
 #[derive(Default)]
 pub struct Pins(Mutex<Pinned>);
 
 #[derive(Default)]
 struct Pinned {
     last_number: u64,
-    /// For each pin the index after which entries stay.
+    /// For each pin, by its number, the index after which entries stay.
     after: BTreeMap<u64, u64>,
 }
 
-/// Released when dropped.
+/// Keeps entries in the log until it is dropped.
 pub struct Pin {
     pins: Arc<Pins>,
     number: u64,
@@ -43,6 +45,7 @@ impl Pins {
 }
 
 impl Pin {
+    /// Drops the pin after [`RELEASE_DELAY`].
     pub fn release_later(self) {
         tokio::spawn(async move {
             tokio::time::sleep(RELEASE_DELAY).await;

@@ -1,5 +1,5 @@
-//! Full nodes of which some are restored from older copies. They must neither overwrite an intact history (Rules 103 to
-//! 106), nor leave a term disputed forever (Rule 120).
+//! Full nodes of which some are restored from older copies. They must neither overwrite an intact history, nor leave a term
+//! disputed forever.
 //!
 //! No timer starts an election here, so each test decides who leads in which term.
 
@@ -15,8 +15,8 @@ use super::SMALL_LOG;
 use super::network::{Net, NetLinks};
 use super::witness_cluster::{member, until};
 use crate::endpoints::VoteCall;
-use crate::group::view::View;
-use crate::log::Mark;
+use crate::group::view::CoreState;
+use crate::log::EntryDigest;
 use crate::testing::TestReplica;
 use crate::wire::{WireVote, WireVoteRequest, encode};
 use crate::{Compaction, NoStagedFiles, RaftConfig, RaftError, RaftNode, go_on_alone, look};
@@ -99,7 +99,7 @@ impl Group {
 
     async fn campaign(&self, id: u64) {
         let raft = &self.node(id).inner.raft;
-        let vote = View::of(raft).await.unwrap().vote;
+        let vote = CoreState::read(raft).await.unwrap().vote;
         if vote.committed {
             let request = TransferLeaderRequest::new(vote.vote(), id, None);
             raft.handle_transfer_leader(request).await.unwrap().unwrap();
@@ -173,8 +173,8 @@ impl Group {
         until("the purge", || purged().is_some_and(|purged| purged.index > beyond.index)).await;
     }
 
-    fn marks(&self, id: u64) -> Vec<Mark> {
-        self.node(id).inner.log.marks(0..1000)
+    fn marks(&self, id: u64) -> Vec<EntryDigest> {
+        self.node(id).inner.log.digests(0..1000)
     }
 
     fn has_halted(&self, id: u64) -> bool {
@@ -185,13 +185,13 @@ impl Group {
     async fn assert_halts(&mut self, id: u64) {
         self.net.cut(&[id], &[1, 2, 3, 4, 5]);
         self.start([id]).await;
-        let marks = self.marks(id);
+        let marks = self.digests(id);
         let applied = *self.node(id).applied().borrow();
         self.net.cut(&[], &[]);
-        until("a halt, or a change", || self.has_halted(id) || self.marks(id) != marks).await;
+        until("a halt, or a change", || self.has_halted(id) || self.digests(id) != marks).await;
         assert!(self.has_halted(id), "it has taken the other history");
         assert!(!self.node(id).may_vote());
-        assert_eq!(self.marks(id), marks);
+        assert_eq!(self.digests(id), marks);
         assert_eq!(*self.node(id).applied().borrow(), applied);
         self.stop([id]).await;
         let refused = self.start_with(self.config(id)).await.unwrap_err();
@@ -227,7 +227,7 @@ async fn one_term_twice(lost: usize) -> (Group, EntryId) {
 }
 
 #[tokio::test]
-async fn rule_103_a_node_halts_until_the_operator_chooses_its_history() {
+async fn a_node_halts_until_the_operator_chooses_its_history() {
     for (size, new_entries) in [(3, 1), (5, 20)] {
         let (mut group, lost) = restored_followers(size, 10).await;
         group.commit(2, new_entries).await;
@@ -244,7 +244,7 @@ async fn rule_103_a_node_halts_until_the_operator_chooses_its_history() {
 }
 
 #[tokio::test]
-async fn rule_103_a_follower_of_an_older_version_notices_a_fork_by_itself() {
+async fn a_follower_of_an_older_version_notices_a_fork_by_itself() {
     for new_entries in [1, 20] {
         let (mut group, _) = restored_followers(3, 10).await;
         *group.net.has_empty_samples.lock().unwrap() = true;
@@ -255,7 +255,7 @@ async fn rule_103_a_follower_of_an_older_version_notices_a_fork_by_itself() {
 
 /// The committed mark is not synced, so such entries may have been acknowledged.
 #[tokio::test]
-async fn rule_103_the_entries_after_the_committed_mark_stay_too() {
+async fn the_entries_after_the_committed_mark_stay_too() {
     let mut group = Group::new(3).await;
     *group.net.has_empty_samples.lock().unwrap() = true;
     group.stop([2, 3]).await;
@@ -291,7 +291,7 @@ async fn a_replaced_leader_and_one_restored_node_follow_without_a_halt() {
         let command = group.next_command();
         group.node(1).submit(NodeId(1), term, command).await.unwrap();
     }
-    until("the entries", || group.marks(1).len() == 15).await;
+    until("the entries", || group.digests(1).len() == 15).await;
     group.stop([1]).await;
     group.start([2, 3]).await;
     group.elect(2).await;
@@ -302,12 +302,12 @@ async fn a_replaced_leader_and_one_restored_node_follow_without_a_halt() {
     group.commit(2, 1).await;
     for id in [1, 3] {
         assert!(!group.has_halted(id));
-        assert_eq!(group.marks(id), group.marks(2));
+        assert_eq!(group.digests(id), group.marks(2));
     }
 }
 
 #[tokio::test]
-async fn rule_104_equal_terms_and_indexes_do_not_hide_a_fork() {
+async fn equal_terms_and_indexes_do_not_hide_a_fork() {
     for new_entries in [1, 5, 80] {
         let (mut group, _) = one_term_twice(5).await;
         group.commit(1, new_entries).await;
@@ -316,13 +316,13 @@ async fn rule_104_equal_terms_and_indexes_do_not_hide_a_fork() {
 }
 
 #[tokio::test]
-async fn rule_104_a_leader_that_only_lacks_entries_of_its_own_term_is_noticed() {
+async fn a_leader_that_only_lacks_entries_of_its_own_term_is_noticed() {
     let (mut group, _) = one_term_twice(5).await;
     group.assert_halts(3).await;
 }
 
 #[tokio::test]
-async fn rule_104_a_cluster_that_is_founded_again_does_not_replace_the_first_one() {
+async fn a_cluster_that_is_founded_again_does_not_replace_the_first_one() {
     let mut group = Group::new(3).await;
     group.restore([(3, tempfile::tempdir().unwrap())].into()).await;
     group.directories.insert(1, tempfile::tempdir().unwrap());
@@ -332,7 +332,7 @@ async fn rule_104_a_cluster_that_is_founded_again_does_not_replace_the_first_one
 }
 
 #[tokio::test]
-async fn rule_105_a_snapshot_does_not_replace_another_history() {
+async fn a_snapshot_does_not_replace_another_history() {
     let (mut group, lost) = one_term_twice(40).await;
     group.commit(1, 60).await;
     group.purge(1, lost).await;
@@ -343,7 +343,7 @@ async fn rule_105_a_snapshot_does_not_replace_another_history() {
 }
 
 #[tokio::test]
-async fn rule_105_a_node_that_got_a_snapshot_knows_the_terms_before_it() {
+async fn a_node_that_got_a_snapshot_knows_the_terms_before_it() {
     let (mut group, lost) = restored_followers(5, 10).await;
     group.stop([5]).await;
     group.commit(2, 30).await;
@@ -358,7 +358,7 @@ async fn rule_105_a_node_that_got_a_snapshot_knows_the_terms_before_it() {
 }
 
 #[tokio::test]
-async fn rule_106_a_node_that_has_heard_of_a_commit_elects_nobody_without_it() {
+async fn a_node_that_has_heard_of_a_commit_elects_nobody_without_it() {
     cov_mark::check!(candidate_lacks_a_commit);
     let mut group = Group::new(3).await;
     group.stop([2, 3]).await;
@@ -390,7 +390,7 @@ async fn rule_106_a_node_that_has_heard_of_a_commit_elects_nobody_without_it() {
 }
 
 #[tokio::test]
-async fn rule_120_a_node_that_knows_another_leader_of_the_term_follows_in_the_next_one() {
+async fn a_node_that_knows_another_leader_of_the_term_follows_in_the_next_one() {
     let mut group = Group::new(3).await;
     group.stop_all().await;
     let images = group.images([1, 2]);
@@ -408,11 +408,11 @@ async fn rule_120_a_node_that_knows_another_leader_of_the_term_follows_in_the_ne
     *group.net.starved.lock().unwrap() = None;
     group.start([3]).await;
     group.elect_after_stepping_down(2, term).await;
-    assert_eq!(group.marks(3), group.marks(2));
+    assert_eq!(group.digests(3), group.marks(2));
 }
 
 #[tokio::test]
-async fn rule_120_the_first_leader_of_the_term_follows_only_in_the_next_one() {
+async fn the_first_leader_of_the_term_follows_only_in_the_next_one() {
     let mut group = Group::new(3).await;
     group.stop_all().await;
     let images = group.images([2, 3]);
@@ -425,11 +425,11 @@ async fn rule_120_the_first_leader_of_the_term_follows_only_in_the_next_one() {
 
     group.start([1]).await;
     group.elect_after_stepping_down(2, term).await;
-    assert_eq!(group.marks(1), group.marks(2));
+    assert_eq!(group.digests(1), group.marks(2));
 }
 
 #[tokio::test]
-async fn rule_120_a_restored_leader_skips_the_term_that_it_has_forgotten() {
+async fn a_restored_leader_skips_the_term_that_it_has_forgotten() {
     let mut group = Group::new(3).await;
     group.stop_all().await;
     let images = group.images([1, 2]);
@@ -448,5 +448,5 @@ async fn rule_120_a_restored_leader_skips_the_term_that_it_has_forgotten() {
     *group.net.starved.lock().unwrap() = None;
     group.start([3]).await;
     group.elect_after_stepping_down(1, forgotten).await;
-    assert_eq!(group.marks(3), group.marks(1));
+    assert_eq!(group.digests(3), group.marks(1));
 }

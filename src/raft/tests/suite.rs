@@ -10,7 +10,7 @@ use super::super::NoStagedFiles;
 use super::super::log::disk::Directory;
 use super::super::log::{Log, LogConfig};
 use super::super::types::Types;
-use crate::state::machine::{Machine, Now, SharedMachine};
+use crate::state::machine::{AppliedState, Machine, SharedMachine};
 use crate::state_file::StateFile;
 use crate::testing::TestReplica;
 
@@ -28,7 +28,8 @@ impl StoreBuilder<Types, Log, Machine, TempDir> for Builder {
         // The suite purges what no state holds, and applies what no log has flushed.
         log.state_is_durable(u64::MAX);
         let shared =
-            SharedMachine::new(TestReplica::empty(), file, log.clone(), Now::default()).unflushed();
+            SharedMachine::new(TestReplica::empty(), file, log.clone(), AppliedState::default())
+                .unflushed();
         Ok((directory, log, Machine(Arc::new(shared))))
     }
 }

@@ -55,7 +55,7 @@ async fn a_leader_whose_successor_dies_in_a_switchover_is_elected_again() {
 }
 
 #[tokio::test]
-async fn rule_89_the_proxy_acknowledges_only_what_is_synced() {
+async fn the_proxy_acknowledges_only_what_is_synced() {
     cov_mark::check!(proxy_waits_for_the_disk);
     let directory = tempfile::tempdir().unwrap();
     let disk = Arc::new(Directory::new(directory.path()).unwrap());
@@ -78,7 +78,7 @@ async fn rule_89_the_proxy_acknowledges_only_what_is_synced() {
 }
 
 #[tokio::test]
-async fn rules_90_and_99_the_proxy_stops_and_the_partner_gets_everything_before_the_return() {
+async fn the_proxy_stops_and_the_partner_gets_everything_before_the_return() {
     cov_mark::check!(proxy_stops_before_the_return);
     let (mut cluster, holder, partner) = Cluster::new().await;
     cluster.stop(partner).await;
@@ -108,7 +108,7 @@ async fn a_holder_needs_no_witness_while_its_partner_comes_and_goes() {
 }
 
 #[tokio::test]
-async fn rule_92_a_return_that_arrives_late_does_not_end_the_next_loan() {
+async fn a_return_that_arrives_late_does_not_end_the_next_loan() {
     let (mut cluster, holder, partner) = Cluster::new().await;
     cluster.stop(partner).await;
     cluster.allow_loan(holder);
@@ -124,7 +124,7 @@ async fn rule_92_a_return_that_arrives_late_does_not_end_the_next_loan() {
 }
 
 #[tokio::test]
-async fn rule_93_a_node_that_is_joining_does_not_borrow() {
+async fn a_node_that_is_joining_does_not_borrow() {
     cov_mark::check!(joining_node_cannot_borrow);
     let (mut cluster, leader, joiner) = Cluster::new().await;
     cluster.stop(leader).await;
@@ -137,7 +137,7 @@ async fn rule_93_a_node_that_is_joining_does_not_borrow() {
 }
 
 #[tokio::test]
-async fn rule_93_a_wiped_holder_is_not_refilled_by_the_stale_leader() {
+async fn a_wiped_holder_is_not_refilled_by_the_stale_leader() {
     let (mut cluster, stale, holder) = Cluster::new().await;
     cluster.net.cut(&[stale], &[1, 2]);
     cluster.allow_loan(holder);
@@ -186,7 +186,7 @@ async fn a_witness_that_forgets_a_loan_is_told_again_and_an_emptied_one_gets_a_n
 }
 
 #[tokio::test]
-async fn rule_96_the_witness_votes_only_beside_two_nodes() {
+async fn the_witness_votes_only_beside_two_nodes() {
     let (mut cluster, ..) = Cluster::new().await;
     let first_number = cluster.record().voter;
     cluster.start(3).await;
@@ -205,7 +205,7 @@ async fn rule_96_the_witness_votes_only_beside_two_nodes() {
 }
 
 #[tokio::test]
-async fn rule_100_the_witness_holds_back_no_purge_of_the_log() {
+async fn the_witness_holds_back_no_purge_of_the_log() {
     let (mut cluster, ..) = Cluster::new().await;
     let first = cluster.commit().await;
     for _ in 0..40 {
@@ -224,7 +224,7 @@ async fn rule_100_the_witness_holds_back_no_purge_of_the_log() {
 
 #[tokio::test]
 #[expect(clippy::await_holding_lock, reason = "the lock makes the disk hang")]
-async fn rule_101_a_node_whose_disk_hangs_does_not_borrow() {
+async fn a_node_whose_disk_hangs_does_not_borrow() {
     let (mut cluster, sick, partner) = Cluster::new().await;
     let disk = Arc::clone(&cluster.nodes[&sick].disk);
     let hang = disk.0.write();

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use super::witness_cluster::{Cluster, until};
 use litefs_py_base::{EntryId, NodeId};
 use litefs_py_logic::cluster::{Change, Registration};
-use litefs_py_witness::{Caller, Credit, Question, Record};
+use litefs_py_witness::{Caller, Credibility, Question, Record};
 
 fn copy_directory(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
@@ -25,7 +25,7 @@ fn problem(cluster: &Cluster, id: u64) -> String {
 }
 
 /// A process in the name of this node, which has all that the record asks for and never stops.
-fn twin(cluster: &Cluster, id: u64, credit: Credit) -> Question {
+fn twin(cluster: &Cluster, id: u64, credit: Credibility) -> Question {
     let caller = Caller {
         node: NodeId(id),
         process: 1,
@@ -50,7 +50,7 @@ async fn during_a_loan() -> (Cluster, u64, u64) {
 }
 
 #[tokio::test]
-async fn rule_107_a_restored_node_that_starts_first_waits_for_its_partner() {
+async fn a_restored_node_that_starts_first_waits_for_its_partner() {
     let (mut cluster, intact, restored) = Cluster::new().await;
     let image = tempfile::tempdir().unwrap();
     cluster.stop(restored).await;
@@ -72,11 +72,11 @@ async fn rule_107_a_restored_node_that_starts_first_waits_for_its_partner() {
 }
 
 #[tokio::test]
-async fn rule_108_a_clone_does_not_borrow_even_after_its_original_has_stopped() {
+async fn a_clone_does_not_borrow_even_after_its_original_has_stopped() {
     let (mut cluster, clone, partner) = Cluster::new().await;
     cluster.stop(partner).await;
     cluster.stop(clone).await;
-    let mut original = twin(&cluster, clone, Credit::Paired);
+    let mut original = twin(&cluster, clone, Credibility::Paired);
     let mut poll = |cluster: &Cluster| {
         let receipt = cluster.witness.lock().answer(original.clone()).receipt;
         original.caller.as_mut().unwrap().receipt = Some(receipt);
@@ -100,7 +100,7 @@ async fn a_record_that_a_clone_has_spoiled_is_renewed_when_the_clone_is_gone() {
     let (mut cluster, leader, follower) = Cluster::new().await;
     let before = cluster.record();
     let spoiled = before.with_holder(Some(NodeId(leader)), Some(EntryId { term: 999, index: 999 }));
-    let borrow = Question { swap: Some(spoiled), ..twin(&cluster, leader, Credit::Paired) };
+    let borrow = Question { swap: Some(spoiled), ..twin(&cluster, leader, Credibility::Paired) };
     // The nodes have been cut off from the witness, so it has forgotten them.
     cluster.witness.lock().is_down = true;
     until("the clone's loan", || cluster.witness.lock().answer(borrow.clone()).is_swapped).await;
@@ -121,7 +121,7 @@ async fn a_record_that_a_clone_has_spoiled_is_renewed_when_the_clone_is_gone() {
 }
 
 #[tokio::test]
-async fn rule_109_a_witness_that_goes_back_to_the_loan_of_the_other_node_is_corrected() {
+async fn a_witness_that_goes_back_to_the_loan_of_the_other_node_is_corrected() {
     let (mut cluster, first, second) = during_a_loan().await;
     let image = cluster.record();
     cluster.start(second).await;
@@ -138,7 +138,7 @@ async fn rule_109_a_witness_that_goes_back_to_the_loan_of_the_other_node_is_corr
 }
 
 #[tokio::test]
-async fn rule_110_a_fresh_report_rests_on_a_write_of_the_witness() {
+async fn a_fresh_report_rests_on_a_write_of_the_witness() {
     let (cluster, node, _) = Cluster::new().await;
     for is_broken in [true, false] {
         cluster.witness.lock().is_disk_broken = is_broken;
@@ -151,7 +151,7 @@ async fn rule_110_a_fresh_report_rests_on_a_write_of_the_witness() {
 }
 
 #[tokio::test]
-async fn rule_111_a_recovery_stops_the_holder() {
+async fn a_recovery_stops_the_holder() {
     cov_mark::check!(holder_stops_at_a_recovery);
     let (cluster, holder, _) = during_a_loan().await;
     let emptied = cluster.record().emptied();
@@ -163,7 +163,7 @@ async fn rule_111_a_recovery_stops_the_holder() {
 }
 
 #[tokio::test]
-async fn rule_101_a_node_whose_disk_is_full_does_not_borrow() {
+async fn a_node_whose_disk_is_full_does_not_borrow() {
     let (mut cluster, full, partner) = Cluster::new().await;
     cluster.has_room.store(false, SeqCst);
     cluster.stop(partner).await;

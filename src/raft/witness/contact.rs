@@ -1,5 +1,8 @@
-//! Judges whether this node and its partner can work together. This decides when the vote is borrowed and returned, and
-//! has no bearing on safety.
+//! The failure detector of a two-node cluster with a witness, a third machine whose Raft vote a node can borrow.
+//!
+//! [`measure`] samples Raft's state at short ticks, and publishes how well this node works with the other one, its
+//! *partner*. The `loan` module borrows the vote when the [`Contact`] is lost, and returns it when the contact is steady.
+//! A wrong judgement only borrows or returns the vote at a bad time, and has no bearing on safety.
 
 use std::time::Duration;
 
@@ -7,14 +10,16 @@ use openraft::async_runtime::WatchReceiver;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::group::view::View;
+use crate::group::view::CoreState;
 use crate::node::Inner;
 use litefs_py_base::NodeId;
 
-/// Time is counted in ticks, so that a pause of this process is not blamed on the partner. The patience has this many.
+/// The number of ticks in the link's `patience`, which is 0.5 s by default. Time is counted in ticks, so that a pause of this
+/// process is not blamed on the partner.
 const TICKS: u32 = 10;
 
-/// Rule 101: the leader borrows first, so a cut cable between the two does not move the leadership.
+/// The partner is lost after this much silence. The leader's limit is the shorter one, so that it borrows first, and a cut
+/// cable between the two does not move the leadership.
 const LEADER_SILENCE_TICKS: u32 = TICKS;
 const FOLLOWER_SILENCE_TICKS: u32 = 2 * TICKS;
 /// A partner that answers heartbeats may take this long to sync an entry.
@@ -22,38 +27,48 @@ const LAG_TICKS: u32 = 6 * TICKS;
 /// The partner has to keep up for this long before the vote is returned.
 const STEADY_TICKS: u32 = 4 * TICKS;
 
+/// How well this node and its partner work together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Contact {
+    /// The partner is dead, silent or too far behind.
     Lost,
+    /// The partner is not lost, but has not kept up for long enough.
     Doubtful,
+    /// The partner has answered and kept up for [`STEADY_TICKS`].
     Steady,
 }
 
+/// Turns the samples of consecutive ticks into a [`Contact`]. It starts over when this node gains or loses the leadership.
 #[derive(Default)]
-struct Meter {
+struct ContactMeter {
     is_leader: bool,
     silence_ticks: u32,
-    /// The length of this node's log at some moment, and for how long the partner has had less than that.
+    /// The length that this node's log had when the partner last reached the previous target.
     target: u64,
+    /// For how long the partner's log has been shorter than `target`.
     lag_ticks: u32,
+    /// For how long the partner has been neither silent nor lagging.
     steady_ticks: u32,
 }
 
+/// What this node has observed of its partner in one tick.
 struct Sample {
     is_leader: bool,
-    has_heard: bool,
+    /// Whether a heartbeat, or an answer to one, has arrived since the previous tick.
+    has_new_contact: bool,
+    /// Whether the partner's process was found dead since the previous tick.
     has_died: bool,
     /// The lengths of the durable logs of this node and of its partner. Only a leader knows both.
     lengths: Option<(u64, u64)>,
 }
 
-impl Meter {
+impl ContactMeter {
     fn tick(&mut self, sample: &Sample) -> Contact {
         if sample.is_leader != self.is_leader {
             *self = Self { is_leader: sample.is_leader, ..Self::default() };
         }
         let limit = if self.is_leader { LEADER_SILENCE_TICKS } else { FOLLOWER_SILENCE_TICKS };
-        self.silence_ticks = match (sample.has_died, sample.has_heard) {
+        self.silence_ticks = match (sample.has_died, sample.has_new_contact) {
             (true, _) => limit,
             (false, true) => 0,
             (false, false) => self.silence_ticks.saturating_add(1),
@@ -79,36 +94,40 @@ impl Meter {
     }
 }
 
-/// Publishes the contact until Raft stops.
+/// Judges the contact with `partner` at each tick and publishes it in `contact`, until Raft stops.
 pub async fn measure(node: &Inner, partner: NodeId, contact: &watch::Sender<Contact>) {
     let link = &node.services.witness;
-    let mut meter = Meter::default();
-    let mut last_heard = None;
+    let mut meter = ContactMeter::default();
+    let mut previous_contact = None;
     let tick = (link.patience / TICKS).max(Duration::from_millis(1));
+    // Discards a death from before this measurement.
     link.take_death();
-    while let Ok(view) = View::of(&node.raft).await {
-        let (heard, lengths) = if view.is_leader {
+    while let Ok(view) = CoreState::read(&node.raft).await {
+        let (last_contact, lengths) = if view.is_leader {
             let metrics = node.raft.metrics();
             let metrics = metrics.borrow_watched();
-            let heard = metrics.heartbeat.as_ref().and_then(|all| *all.get(&partner.0)?);
+            let last_contact = metrics.heartbeat.as_ref().and_then(|all| *all.get(&partner.0)?);
             let matched = metrics.replication.as_ref().and_then(|all| *all.get(&partner.0)?);
             let lengths = (node.log.flushed(), matched.map_or(0, |id| id.index + 1));
-            (heard.map(|at| *at), Some(lengths))
+            (last_contact.map(|at| *at), Some(lengths))
+        } else if view.follows(partner) {
+            (view.last_contact, None)
         } else {
-            (view.heard.filter(|_| view.follows(partner)), None)
+            (None, None)
         };
         let sample = Sample {
             is_leader: view.is_leader,
-            has_heard: heard.is_some() && heard != last_heard,
+            has_new_contact: last_contact.is_some() && last_contact != previous_contact,
             has_died: link.take_death() == Some(partner),
             lengths,
         };
-        last_heard = heard;
+        previous_contact = last_contact;
         let now = meter.tick(&sample);
+        // The witness prefers a process that works with its partner to a clone of that process.
         if now == Contact::Steady {
-            link.introduction.lock().note_steady_contact();
+            link.identity.lock().note_steady_contact();
         } else {
-            link.introduction.lock().note_unsteady_contact();
+            link.identity.lock().note_unsteady_contact();
         }
         contact.send_if_modified(|before| std::mem::replace(before, now) != now);
         sleep(tick).await;
@@ -121,18 +140,18 @@ mod tests {
 
     /// After how many ticks the contact has this value.
     fn ticks_until(wanted: Contact, sample: impl Fn(u64) -> Sample) -> Option<u64> {
-        let mut meter = Meter::default();
+        let mut meter = ContactMeter::default();
         (1..1000).find(|tick| meter.tick(&sample(*tick)) == wanted)
     }
 
-    fn leading(has_heard: bool, ours: u64, theirs: u64) -> Sample {
-        Sample { is_leader: true, has_heard, has_died: false, lengths: Some((ours, theirs)) }
+    fn leading(has_new_contact: bool, ours: u64, theirs: u64) -> Sample {
+        Sample { is_leader: true, has_new_contact, has_died: false, lengths: Some((ours, theirs)) }
     }
 
     #[test]
     fn a_leader_gives_up_on_its_partner_before_a_follower_does() {
         let following =
-            |has_died| Sample { is_leader: false, has_heard: false, has_died, lengths: None };
+            |has_died| Sample { is_leader: false, has_new_contact: false, has_died, lengths: None };
         assert_eq!(ticks_until(Contact::Lost, |_| leading(false, 5, 5)), Some(10));
         assert_eq!(ticks_until(Contact::Lost, |_| following(false)), Some(20));
         assert_eq!(ticks_until(Contact::Lost, |_| following(true)), Some(1));

@@ -1,4 +1,17 @@
-//! This node's requests to the witness that the log names, and the last answer.
+//! This node's requests to the witness, the third machine that lends its Raft vote to one of two nodes.
+//!
+//! The witness keeps a *record* that names the holder of the vote. [`WitnessLink`] reads and *swaps* (compare-and-swap) that
+//! record on the witness whose `Registration` (address and token) is in the Raft log, and caches the last answer. The task
+//! that borrows the vote uses it, and so do status reports. Each request also describes this node, so that the witness can
+//! refuse a restored image of it, or a *clone*: a second process that runs as the same node.
+//!
+//! # Rules
+//! - **Each request names the node's last committed entry.** That raises the record's *floor*, which the log of a borrower
+//!   must reach. Without it, node B is restored from last night's image, boots before node A, and leads without the day's
+//!   transactions.
+//! - **Only one process speaks for a node.** The witness lends nothing to a process while it hears from a better one of the
+//!   same node ([`ProcessIdentity`]), and a node refuses a process while another one answers at that member's address.
+//!   Without it, a clone that cannot reach its original borrows the vote, or leads the other nodes in the original's term.
 
 use std::io;
 use std::sync::Arc;
@@ -8,7 +21,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::introduction::Introduction;
+use super::introduction::ProcessIdentity;
 use crate::blocking::blocking;
 use crate::config::{CheckRoom, Dial, RaftConfig};
 use crate::log::Log;
@@ -18,11 +31,12 @@ use litefs_py_base::{EntryId, NodeId};
 use litefs_py_logic::cluster::{Change, Registration};
 use litefs_py_witness::{Answer, Caller, Question, Record, Witness, WitnessError};
 
-/// The time between two requests, and the silence after which the witness takes this process for dead, as multiples of the
-/// patience.
+/// The time between two requests, as a multiple of [`WitnessLink::patience`].
 const POLL_PATIENCES: u32 = 4;
+/// The silence after which the witness takes this process for dead, in the same unit.
 const SILENCE_PATIENCES: u32 = 10;
 
+/// Why this node has no answer from a witness.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum NoAnswer {
     #[error("this node knows of no witness")]
@@ -33,35 +47,40 @@ pub enum NoAnswer {
     Failed(#[from] WitnessError),
 }
 
-/// The outcome of the last request to a witness.
-type Outcome = Option<(Registration, Result<Answer, WitnessError>)>;
+/// The outcome of a request, and the witness to which it went.
+#[derive(Clone)]
+struct Outcome {
+    asked: Registration,
+    answer: Result<Answer, WitnessError>,
+}
 
-/// A witness that this node has dialled.
-struct Dialled {
+/// The client of one witness, and what the next request has to repeat of its last answer.
+struct WitnessSession {
     registration: Registration,
     client: Arc<dyn Witness>,
-    /// The record in its last answer.
+    /// The record in the last answer. A witness that was restored from a backup catches up with it.
     seen: Option<Record>,
-    /// The receipt in its last answer.
+    /// The id of the last answer. Repeating it proves that this process was alive to receive that answer.
     receipt: u64,
 }
 
+/// The connection to the cluster's present witness, which follows changes of the registration.
 pub struct WitnessLink {
     /// How long a leader waits for a silent partner: 0.5 s by default. The other times of a loan are multiples of it.
     pub patience: Duration,
-    pub(super) introduction: Mutex<Introduction>,
+    pub(super) identity: Mutex<ProcessIdentity>,
     pub(super) check_room: CheckRoom,
     node: NodeId,
     dial: Dial,
     machine: Arc<SharedMachine>,
-    /// A registration that is in the log, and was not known to be committed.
+    /// A registration at the end of the log that was not known to be committed, with its entry ([`Self::look_ahead`]).
     unapplied: Mutex<Option<(EntryId, Registration)>>,
-    /// It is locked during a request, so that the answers are in order.
-    dialled: tokio::sync::Mutex<Option<Dialled>>,
-    outcome: watch::Sender<Outcome>,
+    /// The present client. It is locked during a request, so that the answers are in order.
+    session: tokio::sync::Mutex<Option<WitnessSession>>,
+    outcome: watch::Sender<Option<Outcome>>,
     /// The witness's time in the last answer, and when that arrived.
     clock: Mutex<Option<(i64, Instant)>>,
-    /// The last node whose process was found dead.
+    /// The last node whose process was found dead, until the task that watches the partner takes the news.
     dead: Mutex<Option<NodeId>>,
 }
 
@@ -69,19 +88,21 @@ impl WitnessLink {
     pub fn new(config: &RaftConfig, machine: &Arc<SharedMachine>) -> Self {
         Self {
             patience: config.election.1 * 5 / 3,
-            introduction: Mutex::new(Introduction::new()),
+            identity: Mutex::new(ProcessIdentity::new()),
             check_room: Arc::clone(&config.check_room),
             node: config.id,
             dial: Arc::clone(&config.dial),
             machine: Arc::clone(machine),
             unapplied: Mutex::default(),
-            dialled: tokio::sync::Mutex::default(),
+            session: tokio::sync::Mutex::default(),
             outcome: watch::Sender::default(),
             clock: Mutex::default(),
             dead: Mutex::default(),
         }
     }
 
+    /// The witness to ask: the one found by [`Self::look_ahead`] while its entry is in the log and unapplied, and otherwise
+    /// the one in the replicated state.
     pub fn registration(&self) -> Result<Registration, NoAnswer> {
         let state = self.machine.now().state;
         let unapplied = self.unapplied.lock().clone().filter(|(entry, _)| {
@@ -106,38 +127,42 @@ impl WitnessLink {
         self.send(Question { swap, ..Question::default() }).await
     }
 
-    /// Rule 110: makes the witness write to its disk, so that a worn one is noticed before a loan needs it.
+    /// Makes the witness write to its disk, so that a worn one is noticed before this node needs to borrow the vote.
     pub async fn test_disk(&self) -> Result<Answer, NoAnswer> {
         self.send(Question { must_write: true, ..Question::default() }).await
     }
 
     async fn send(&self, question: Question) -> Result<Answer, NoAnswer> {
-        let mut dialled = self.dialled.lock().await;
-        let registration = self.registration().inspect_err(|_| *dialled = None)?;
-        let former = dialled.take_if(|dialled| dialled.registration != registration);
+        let mut session = self.session.lock().await;
+        let registration = self.registration().inspect_err(|_| *session = None)?;
+        let former = session.take_if(|session| session.registration != registration);
+        // A witness with the same token has only changed its address, so the record that was seen is still its own.
         let moved = former.filter(|former| former.registration.token == registration.token);
-        let Dialled { client, seen, receipt, .. } = dialled.get_or_insert_with(|| Dialled {
-            registration: registration.clone(),
-            client: (self.dial)(&registration),
-            seen: moved.and_then(|moved| moved.seen),
-            receipt: 0,
-        });
+        let WitnessSession { client, seen, receipt, .. } =
+            session.get_or_insert_with(|| WitnessSession {
+                registration: registration.clone(),
+                client: (self.dial)(&registration),
+                seen: moved.and_then(|moved| moved.seen),
+                receipt: 0,
+            });
         let caller = Some(self.caller(seen.clone(), *receipt));
         let answer = client.ask(Question { caller, ..question }).await;
+        // Only a witness of an old release does not judge the caller.
         let answer = answer
             .and_then(|answer| answer.recognition.map(|_| answer).ok_or(WitnessError::TooOld));
         if let Ok(answer) = &answer {
             *seen = Some(answer.record.clone());
             *receipt = answer.receipt;
             *self.clock.lock() = Some((answer.unix_ms, Instant::now()));
-            self.introduction.lock().note_recognition(answer.recognition);
+            self.identity.lock().note_recognition(answer.recognition);
         }
-        self.outcome.send_replace(Some((registration, answer.clone())));
+        self.outcome.send_replace(Some(Outcome { asked: registration, answer: answer.clone() }));
         Ok(answer?)
     }
 
+    /// Describes this process and its log for the witness.
     fn caller(&self, seen: Option<Record>, receipt: u64) -> Caller {
-        let Introduction { process, credit, voter } = *self.introduction.lock();
+        let ProcessIdentity { process, credit, voter } = *self.identity.lock();
         Caller {
             node: self.node,
             process,
@@ -154,11 +179,14 @@ impl WitnessLink {
     /// The outcome of the last request to the present witness.
     pub fn last(&self) -> Result<Answer, NoAnswer> {
         let registration = self.registration()?;
-        let outcome = self.outcome.borrow().clone().filter(|(asked, _)| *asked == registration);
-        Ok(outcome.ok_or(NoAnswer::NotAsked)?.1?)
+        let outcome = self.outcome.borrow().clone();
+        match outcome {
+            Some(Outcome { asked, answer }) if asked == registration => Ok(answer?),
+            _ => Err(NoAnswer::NotAsked),
+        }
     }
 
-    /// Returns the record of the last answer, as soon as it fulfils the condition.
+    /// Waits until the record in the last answer fulfils the condition, and returns it. This sends no request itself.
     pub async fn until(&self, holds: impl Fn(&Record) -> bool) -> Record {
         let mut outcomes = self.outcome.subscribe();
         loop {
@@ -170,8 +198,8 @@ impl WitnessLink {
         }
     }
 
-    /// Keeps the last answer fresh and the connection open, and tells the witness how far the log is. So a node that is
-    /// restored from an older image cannot borrow (Rule 107).
+    /// Asks the witness periodically, forever. That keeps the last answer fresh and the connection open, and tells the
+    /// witness how far the log is, so that a node that is restored from an older image cannot borrow.
     pub async fn poll(&self) {
         let mut was_reachable = true;
         loop {
@@ -184,6 +212,7 @@ impl WitnessLink {
         }
     }
 
+    /// The present time on the witness's clock, extrapolated from its last answer, if there was one.
     pub fn unix_ms(&self) -> Option<i64> {
         self.clock
             .lock()

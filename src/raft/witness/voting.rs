@@ -1,8 +1,15 @@
-//! The leader gives the registered witness a vote while exactly two nodes vote. With more, a holder would have no
-//! single partner to wait for before it returns the vote (Rule 96).
+//! On the leader: makes the witness a Raft voter, and takes its vote away again.
 //!
-//! Every change of the voting nodes takes that vote away in the same step. The witness then gets a new number and a new
-//! record, so whatever an earlier holder or an old disk knows of it is useless (Rule 95).
+//! The witness is a third machine without data. It keeps a *record* that says which of two nodes has borrowed its vote, and
+//! may commit alone. An operator only adds or removes the witness's `Registration` in the replicated state. The leader
+//! then calls [`RaftNode::adjust_witness`] repeatedly, which brings the record and Raft's membership into line with that.
+//!
+//! Every change of the voting nodes takes the witness's vote away in the same step. The witness then gets a new voter id
+//! and a new record, so whatever an earlier holder or an old disk knows of the vote is useless.
+//!
+//! # Rules
+//! - **The witness votes only beside exactly two voting nodes.** Without it, a holder of the vote has no single *partner*
+//!   that must catch up before the vote is returned.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,12 +19,13 @@ use openraft::ChangeMembers;
 
 use super::link::NoAnswer;
 use crate::group::members::{FormerVoters, change_membership};
-use crate::group::view::View;
+use crate::group::view::CoreState;
 use crate::{Member, Membership, RaftError, RaftNode};
 use litefs_py_base::NodeId;
 use litefs_py_logic::cluster::Registration;
 use litefs_py_witness::{Answer, Owner, Recognition, Record};
 
+/// How long the leader waits for a quorum to confirm its read index.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn failed(why: &impl ToString) -> RaftError {
@@ -41,14 +49,18 @@ impl RaftNode {
         let membership = self.membership().borrow().clone();
         let state = self.state();
         match (membership.witness, state.witness()) {
+            // A change of the voters is under way.
             _ if membership.joint => Ok(false),
             (None, None) => Ok(false),
+            // The witness is registered, and not in Raft's membership.
             (None, Some(registration)) => {
                 self.renew_record(&membership, registration, cluster).await
             }
+            // The witness has lost its vote, and is left over as a learner.
             (Some(id), _) if membership.pair.is_empty() => {
                 self.remove_learner(id).await.map(|()| true)
             }
+            // The witness votes. It loses the vote if it is unregistered, or if its record has to be renewed.
             (Some(id), registration) => {
                 if registration.is_some() && !self.has_lost_record(id).await {
                     return Ok(false);
@@ -77,13 +89,14 @@ impl RaftNode {
             && others.all(|id| self.inner.links.reaches(id.0) && status.has_caught_up(*id))
     }
 
-    /// Whether the record is of no use to this cluster. A floor beyond the leader's log is the work of a clone, or both nodes
-    /// were restored.
+    /// Whether the witness's record is of no use to this cluster: it is for another voter id, or its *floor*, the committed
+    /// entry that a borrower's log must reach, is beyond the leader's log. Such a floor was reported by a clone of a node, or
+    /// both nodes were restored.
     async fn has_lost_record(&self, voter: NodeId) -> bool {
         let link = &self.inner.services.witness;
         let is_lost = |Answer { record, recognition, .. }: Answer| {
-            // Rule 108: while a running process has that floor, these two nodes may be the clones, which must not take
-            // the record from it.
+            // While a running process has that floor, these two nodes may be the clones. The witness then does not
+            // recognise this node, which must not take the record from that process.
             let is_foreign = recognition.is_some() && record.floor > self.inner.log.last();
             (record.voter != Some(voter) || is_foreign)
                 && recognition.is_none_or(Recognition::is_rightful)
@@ -92,7 +105,8 @@ impl RaftNode {
         link.last().is_ok_and(is_lost) && link.ask(None).await.is_ok_and(is_lost)
     }
 
-    /// Replaces the record of a witness that has no vote, and gives it one if two nodes vote.
+    /// Replaces the record of a witness that has no vote, and makes it a voter if exactly two nodes vote. Returns whether
+    /// anything had to be done.
     async fn renew_record(
         &self,
         membership: &Membership,
@@ -104,6 +118,7 @@ impl RaftNode {
         match link.last() {
             // Waiting for a witness that is down would hold up other changes.
             Err(NoAnswer::Failed(error)) => return Err(failed(&error)),
+            // The record is already that of a witness without a vote.
             Ok(answer)
                 if !gets_vote && answer.record.owner.is_some() && answer.record.voter.is_none() =>
             {
@@ -113,19 +128,20 @@ impl RaftNode {
         }
         let answer = link.ask(None).await.map_err(|error| failed(&error))?;
         answer.check_usable(registration.id).map_err(|error| failed(&error))?;
-        // The read comes first. So if a later leader has given the witness a vote, either this fails or the swap does.
+        // The record was read before this confirms the leadership. So if a later leader has given the witness a vote,
+        // either the confirmation fails, or the compare-and-swap of the record below does.
         let committed =
             self.inner.services.read_index.read(&self.inner.raft, &self.inner.services.proxy);
         let committed = tokio::time::timeout(READ_TIMEOUT, committed).await;
         let committed = committed.map_err(|_| RaftError::Timeout(READ_TIMEOUT))??;
-        let view = View::of(&self.inner.raft).await?;
+        let view = CoreState::read(&self.inner.raft).await?;
         let is_settled = view.witness.is_none()
             && view.quorum(None).voters() == membership.voters
-            && Some(committed.index) >= membership.index;
+            && membership.index.is_none_or(|index| committed.index >= index);
         if !is_settled {
             return Err(failed(&"the voters are changing"));
         }
-        // Nodes are numbered from 1.
+        // Nodes are numbered from 1, so an id with the top bit set collides with none of theirs.
         let voter = gets_vote.then(|| NodeId(rand::random::<u64>() | 1 << 63));
         let owner = Some(Owner { id: registration.id, cluster: cluster.to_owned() });
         let record = Record { owner, voter, floor: Some(committed), ..answer.record.emptied() };

@@ -78,7 +78,7 @@ fn process(node: NodeId, index: u64) -> Caller {
     Caller {
         node,
         process: rand::random(),
-        credit: Credit::New,
+        credit: Credibility::New,
         silence_max_ms: SILENCE_MAX.as_millis() as u64,
         voter: Some(W),
         last: entry(1, index),
@@ -89,7 +89,7 @@ fn process(node: NodeId, index: u64) -> Caller {
 }
 
 #[test]
-fn rule_107_a_copy_that_lacks_a_reported_entry_is_refused() {
+fn a_copy_that_lacks_a_reported_entry_is_refused() {
     let mut witness = Bench::running();
     witness.poll(&process(A, 50));
     witness.uptime += SILENCE_MAX;
@@ -124,7 +124,7 @@ fn the_floor_reaches_the_disk_in_time_however_often_it_rises() {
 }
 
 #[test]
-fn rule_108_a_clone_does_not_borrow_beside_its_original() {
+fn a_clone_does_not_borrow_beside_its_original() {
     let mut witness = Bench::running();
     let original = process(A, 5);
     let clone = process(A, 5);
@@ -139,7 +139,7 @@ fn rule_108_a_clone_does_not_borrow_beside_its_original() {
     assert!(!witness.borrow(&clone), "the record names its node");
 
     // The clone remembers what it was told, and is in nobody's way.
-    let clone = Caller { credit: Credit::Clone, ..clone };
+    let clone = Caller { credit: Credibility::Clone, ..clone };
     witness.poll(&clone);
     witness.lender.hang_up(original.process);
     assert!(!witness.borrow(&clone));
@@ -178,7 +178,7 @@ fn the_process_that_works_with_the_partner_comes_first() {
     let mut witness = Bench::running();
     let clone = process(A, 5);
     witness.poll(&clone);
-    assert!(witness.borrow(&Caller { credit: Credit::Paired, ..process(A, 5) }));
+    assert!(witness.borrow(&Caller { credit: Credibility::Paired, ..process(A, 5) }));
     assert!(!witness.borrow(&clone));
 }
 
@@ -227,7 +227,7 @@ async fn after_a_crash_the_next_process_does_not_wait() {
 }
 
 #[test]
-fn rule_109_a_witness_whose_disk_went_back_learns_the_loan_before_it_lends() {
+fn a_witness_whose_disk_went_back_learns_the_loan_before_it_lends() {
     cov_mark::check!(resumed_witness_waits);
     let loan_to_b = first_record().with_holder(Some(B), entry(1, 3));
     let loan_to_a = loan_to_b.with_holder(None, None).with_holder(Some(A), entry(1, 5));
@@ -241,7 +241,7 @@ fn rule_109_a_witness_whose_disk_went_back_learns_the_loan_before_it_lends() {
 }
 
 #[test]
-fn rule_109_a_node_that_was_restored_with_the_witness_does_not_overtake_its_partner() {
+fn a_node_that_was_restored_with_the_witness_does_not_overtake_its_partner() {
     let mut witness = Bench::started(first_record());
     let intact = process(A, 50);
     let restored = process(B, 5);
@@ -258,7 +258,7 @@ fn a_witness_without_a_vote_has_nothing_to_wait_for() {
 }
 
 #[test]
-fn rule_110_a_disk_that_takes_no_write_is_found_on_demand_and_in_time() {
+fn a_disk_that_takes_no_write_is_found_on_demand_and_in_time() {
     let mut witness = Bench::running();
     assert_eq!(witness.ask(Question::default()).fault, None);
     witness.is_disk_broken = true;

@@ -27,7 +27,7 @@ fn swap(next: Record) -> Question {
     let caller = next.holder.map(|node| crate::Caller {
         node,
         process: node.0,
-        credit: crate::Credit::Paired,
+        credit: crate::Credibility::Paired,
         silence_max_ms: 0,
         voter: next.voter,
         last: next.floor,
@@ -65,28 +65,28 @@ impl Drop for Running {
 }
 
 #[test]
-fn rule_88_the_vote_is_lent_to_one_node_at_a_time() {
+fn the_vote_is_lent_to_one_node_at_a_time() {
     cov_mark::check!(lent_vote_is_not_lent_again);
     let lent = first_record().with_holder(Some(A), entry(1, 5));
-    assert_eq!(lent.may_lend(W, B, entry(9, 9)), Err(NoLoan::Held(A)));
+    assert_eq!(lent.may_lend(W, B, entry(9, 9)), Err(LoanRefusal::Held(A)));
     assert_eq!(lent.may_lend(W, A, entry(1, 5)), Ok(()));
 }
 
 #[test]
-fn rule_94_a_borrower_has_all_that_was_committed_at_the_last_swap() {
+fn a_borrower_has_all_that_was_committed_at_the_last_swap() {
     let returned = first_record().with_holder(Some(A), entry(2, 5)).with_holder(None, entry(2, 8));
     for old in [None, entry(2, 7), entry(1, 20)] {
-        assert_eq!(returned.may_lend(W, B, old), Err(NoLoan::Behind));
+        assert_eq!(returned.may_lend(W, B, old), Err(LoanRefusal::Behind));
     }
     assert_eq!(returned.may_lend(W, B, entry(2, 8)), Ok(()));
     assert_eq!(returned.with_holder(Some(B), None).floor, entry(2, 8));
 }
 
 #[test]
-fn rule_95_only_the_record_of_this_vote_lends_it() {
+fn only_the_record_of_this_vote_lends_it() {
     cov_mark::check!(empty_witness_refuses);
-    assert_eq!(Record::default().may_lend(W, A, entry(1, 1)), Err(NoLoan::NoRecord));
-    assert_eq!(first_record().may_lend(NodeId(8), A, entry(1, 1)), Err(NoLoan::NoRecord));
+    assert_eq!(Record::default().may_lend(W, A, entry(1, 1)), Err(LoanRefusal::NoRecord));
+    assert_eq!(first_record().may_lend(NodeId(8), A, entry(1, 1)), Err(LoanRefusal::NoRecord));
 }
 
 #[test]

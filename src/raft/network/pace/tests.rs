@@ -11,7 +11,7 @@ use litefs_py_logic::cluster::Command;
 const LEADER: u64 = 1;
 const STEP: Duration = Duration::from_micros(100);
 
-/// A request with the entry of this index and proposer, or a note.
+/// A request with the entry of this index and proposer, or a commit notice.
 fn request(entry: Option<(u64, u64)>, committed: u64) -> Request {
     let id = |index| log_id(EntryId { term: 1, index });
     let entries = entry.map(|(index, node)| {
@@ -30,7 +30,7 @@ fn request(entry: Option<(u64, u64)>, committed: u64) -> Request {
 /// The leader's streams to the nodes 2, 3 and so on.
 struct Leader {
     pacer: Arc<Pacer>,
-    followers: Vec<Pace>,
+    followers: Vec<FollowerPace>,
     now: Instant,
     last: u64,
 }
@@ -42,7 +42,7 @@ impl Leader {
             Membership { voters: (1..=voters).map(NodeId).collect(), ..Membership::default() };
         pacer.follow(watch::channel(membership).1);
         let followers =
-            (2..=voters + learners).map(|to| Pace::new(Arc::clone(&pacer), to)).collect();
+            (2..=voters + learners).map(|to| FollowerPace::new(Arc::clone(&pacer), to)).collect();
         Self { pacer, followers, now: Instant::now(), last: 0 }
     }
 
@@ -101,13 +101,13 @@ fn the_last_commit_of_a_burst_is_told_within_one_interval() {
         let Leader { mut followers, now, .. } = Leader::new(3, 0).in_a_burst();
         let pace = &mut followers[0];
         assert!(!has_note || pace.pass(request(None, 10), now).is_none());
-        let due = pace.note_due(now).expect("a note is held back");
-        assert!(due <= now + BATCH_INTERVAL && pace.take_note(now).is_none());
+        let due = pace.commit_notice_deadline(now).expect("a note is held back");
+        assert!(due <= now + BATCH_INTERVAL && pace.take_commit_notice(now).is_none());
         assert_eq!(
-            pace.take_note(due).map(|note| committed(&note)),
+            pace.take_commit_notice(due).map(|note| committed(&note)),
             Some(if has_note { 10 } else { 9 })
         );
-        assert_eq!(pace.note_due(due), None);
+        assert_eq!(pace.commit_notice_deadline(due), None);
     }
 }
 
@@ -135,7 +135,7 @@ fn a_spare_is_woken_when_the_stream_to_another_follower_ends() {
     let mut leader = Leader::new(3, 0).in_a_burst();
     leader.followers.remove(0);
     assert_eq!(leader.paused(), [0; 0]);
-    assert!(futures::FutureExt::now_or_never(leader.followers[0].hurried()).is_some());
+    assert!(futures::FutureExt::now_or_never(leader.followers[0].woken()).is_some());
 }
 
 #[test]
@@ -149,11 +149,11 @@ fn a_spare_that_is_behind_gets_its_requests_without_a_pause() {
 #[test]
 fn a_follower_on_which_a_program_waits_is_served_at_once() {
     let mut leader = Leader::new(3, 0).in_a_burst();
-    leader.pacer.hurry(3, leader.now);
+    leader.pacer.expedite(3, leader.now);
     assert_eq!(leader.paused(), [0; 0]);
-    assert!(futures::FutureExt::now_or_never(leader.followers[1].hurried()).is_some());
-    assert!(leader.followers[1].take_note(leader.now).is_some());
-    assert!(leader.followers[0].take_note(leader.now).is_none());
+    assert!(futures::FutureExt::now_or_never(leader.followers[1].woken()).is_some());
+    assert!(leader.followers[1].take_commit_notice(leader.now).is_some());
+    assert!(leader.followers[0].take_commit_notice(leader.now).is_none());
 }
 
 #[test]
@@ -169,7 +169,7 @@ fn a_follower_is_told_at_once_that_its_own_proposal_is_committed() {
 #[test]
 fn a_follower_that_returns_to_an_idle_leader_catches_up_without_a_pause() {
     let mut leader = Leader::new(3, 0).in_a_burst().in_a_burst();
-    leader.followers[1] = Pace::new(Arc::clone(&leader.pacer), 3);
+    leader.followers[1] = FollowerPace::new(Arc::clone(&leader.pacer), 3);
     for index in 1..20 {
         leader.followers[1].pass(request(Some((index, LEADER)), index), leader.now);
         leader.followers[1].note_acknowledged(index);

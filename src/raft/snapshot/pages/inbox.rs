@@ -7,9 +7,10 @@ use crate::replica::Replica;
 use crate::snapshot::pages::ReceivePermits;
 use crate::transfer_progress::DatabaseTransfers;
 
+/// What a node needs to receive databases: where their files go, and which transfer may write them.
 pub struct Inbox {
     pub directory: PathBuf,
-    /// This node's databases: pages that they already have are not sent.
+    /// This node's databases. Pages that they already have need not be sent.
     pub replica: Arc<dyn Replica>,
     pub transfers: Arc<DatabaseTransfers>,
     pub permits: ReceivePermits,

@@ -1,4 +1,7 @@
-//! Sending a database page by page, but only the pages that the other node lacks.
+//! Copies a database to another node page by page, but only the pages that the other node lacks.
+//!
+//! [`send_pages`] and [`receive_pages`] are the two sides. The receiver collects the pages in a file that survives a broken
+//! connection ([`partial`]). A *position* is the state of a database after one transaction: its number and a checksum.
 //!
 //! ```text
 //! sender                                       receiver
@@ -16,9 +19,9 @@
 //! positions, and the next offer tells which of them have changed since. Only the last, short round
 //! is read at one position.
 //!
-//! converges: pages that arrived before a connection broke are not sent again. one-history: the
-//! offered checksums must add up to the checksum of the position, and each page must match its own,
-//! so that a complete database is exactly the one that the position names.
+//! Pages that arrived before a connection broke are not sent again, so even a transfer over a bad link ends. The offered
+//! checksums must add up to the checksum of the position, and each page must match its own. So a complete database is
+//! exactly the one that the position names.
 
 pub mod inbox;
 mod page_set;

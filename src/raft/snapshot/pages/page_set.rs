@@ -1,10 +1,11 @@
 //! A set of page numbers, one bit each.
 
+/// A set of page numbers, which begin at 1, as a bitmap.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PageSet(Vec<u8>);
 
 impl PageSet {
-    /// An empty set for a database of so many pages.
+    /// Returns an empty set for a database of so many pages.
     pub fn empty(pages: u32) -> Self {
         Self(vec![0; Self::bytes_for(pages)])
     }

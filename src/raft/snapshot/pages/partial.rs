@@ -1,5 +1,11 @@
-//! The file that pages are received into. It survives a broken connection and the end of the
-//! process, and the next attempt continues with it.
+//! The file in which a node collects the pages of a database that another node sends it.
+//!
+//! The sender *offers* the database with a checksum of each page. [`PartialFile::compare`] finds the pages that have to be
+//! sent, [`PartialFile::write`] stores them, and [`PartialFile::finish`] turns the file into [`ReceivedPages`], which can be
+//! installed. SQLite's lock-byte page never has data, and is skipped throughout.
+//!
+//! The file survives a broken connection and the end of the process, and the next attempt continues with it. It is named by
+//! the database's *incarnation*, a number that tells the database from earlier ones of the same name.
 
 use std::fs::{self, File};
 use std::io;
@@ -15,23 +21,23 @@ use crate::page_source::Pages;
 use crate::received_pages::ReceivedPages;
 use crate::received_pages::{PARTIAL, RECEIVED, keep_for_next_attempt};
 use crate::snapshot::offer::Offer;
-use crate::transfer_progress::{Stage, Transferring};
+use crate::transfer_progress::{Stage, TransferProgress};
 use litefs_py_base::Incarnation;
 use litefs_py_logic::ltx::{lock_page, page_checksum, unpack};
 use litefs_py_store::{PageFile, PeriodicSync};
 
 /// A start removes incomplete files that are older than this.
 const PARTIAL_AGE_MAX: Duration = Duration::from_hours(24);
-/// Numbers the complete files of this process.
+/// The next number for the name of a complete file.
 static NEXT_RECEIVED: AtomicU64 = AtomicU64::new(1);
 /// Bytes that are read at a time.
 const READ_BYTES: usize = 1 << 20;
 
 /// A database of which some pages have arrived.
-pub struct Partial {
+pub struct PartialFile {
     path: PathBuf,
     file: File,
-    /// 0: the content of the file has not been read yet.
+    /// The page size in bytes, or 0 before the first comparison has read the file.
     page_size: u32,
     /// The checksums of the pages in the file.
     sums: Vec<u64>,
@@ -39,18 +45,18 @@ pub struct Partial {
     wanted: Vec<u64>,
     /// Bytes written since the last sync.
     unsynced: usize,
-    progress: Arc<Transferring>,
-    /// Keeps other transfers from writing to the file.
+    progress: Arc<TransferProgress>,
+    /// The permit keeps other transfers from writing to the file.
     _permit: ReceivePermit,
 }
 
-impl Partial {
+impl PartialFile {
     /// Opens the file that an earlier attempt left for this incarnation of a database, or a new
     /// one.
     pub fn open(
         directory: &Path,
         incarnation: Incarnation,
-        progress: Arc<Transferring>,
+        progress: Arc<TransferProgress>,
         permit: ReceivePermit,
     ) -> io::Result<Self> {
         let path = partial_path(directory, incarnation);
@@ -61,8 +67,8 @@ impl Partial {
         Ok(Self { path, file, page_size: 0, sums, wanted, unsynced: 0, progress, _permit: permit })
     }
 
-    /// Takes over the offered pages that are in the file or in `here`, this node's own database.
-    /// Returns the missing ones. Blocks.
+    /// Compares the file with an offer, whose page checksums are `wanted`, and returns the pages that must be sent. Pages
+    /// that `here`, this node's own database of that name, has with the right checksum are copied from there. This blocks.
     pub fn compare(
         &mut self,
         offer: &Offer,
@@ -106,8 +112,8 @@ impl Partial {
         Ok(missing)
     }
 
-    /// Fails early if the disk is too small, before gigabytes are sent. A database that this node
-    /// does not have yet is on the disk twice until it is in its place.
+    /// Fails early if the disk has no room for a database of `end` bytes, before gigabytes are sent. A database that this
+    /// node does not have yet (`is_here` is false) is on the disk twice until it is in its place.
     fn check_space(&self, end: u64, is_here: bool) -> io::Result<()> {
         let disk = rustix::fs::fstatvfs(&self.file)?;
         let free = disk.f_bavail.saturating_mul(disk.f_frsize);
@@ -125,7 +131,7 @@ impl Partial {
         Err(io::Error::other(why))
     }
 
-    /// The checksums of the first pages of the file.
+    /// Computes the checksums of the first `pages` pages of the file, reading many pages at a time.
     fn scan(&self, pages: u64) -> io::Result<Vec<u64>> {
         let size = self.page_size as usize;
         let pages = u32::try_from(pages).unwrap_or(u32::MAX);
@@ -145,6 +151,7 @@ impl Partial {
         Ok(sums)
     }
 
+    /// Whether the file has this page with the offered checksum.
     fn has(&self, pgno: u32) -> bool {
         let at = pgno as usize - 1;
         self.sums.get(at) == self.wanted.get(at)
@@ -159,6 +166,7 @@ impl Partial {
         self.keep(pgno, page, sum).map(|()| true)
     }
 
+    /// Writes a page whose checksum is `sum`, and syncs the file from time to time.
     fn keep(&mut self, pgno: u32, page: &[u8], sum: u64) -> io::Result<()> {
         let at = pgno as usize - 1;
         let size = self.page_size as usize;
@@ -174,7 +182,8 @@ impl Partial {
         Ok(())
     }
 
-    /// Writes received pages. `exact`: they must be the offered ones. Blocks.
+    /// Decompresses and writes the received pages with these numbers. With `exact`, each must have its offered checksum.
+    /// Without it, the sender may have read a page after a later transaction. This blocks.
     pub fn write(&mut self, numbers: &[u32], lz4: &[u8], exact: bool) -> io::Result<()> {
         let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
         let size = self.page_size as usize;
@@ -196,7 +205,7 @@ impl Partial {
         Ok(())
     }
 
-    /// Checks that the database is complete, syncs the file and renames it. Blocks.
+    /// Checks that the database is complete, syncs the file and renames it. This blocks.
     pub fn finish(self, offer: &Offer) -> io::Result<ReceivedPages> {
         let lock = lock_page(offer.page_size);
         if let Some(pgno) = (1..=offer.pages).find(|pgno| *pgno != lock && !self.has(*pgno)) {
@@ -229,7 +238,7 @@ pub fn forget(directory: &Path, incarnation: Incarnation) {
     let _ = fs::remove_file(partial_path(directory, incarnation));
 }
 
-/// At a start: keeps complete files for the next attempt, and removes old incomplete ones.
+/// Tidies the directory when the node starts: keeps complete files for the next attempt, and removes old incomplete ones.
 pub fn clean(directory: &Path, now: SystemTime) -> io::Result<()> {
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();

@@ -7,12 +7,13 @@ use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 
 use crate::links::LinkError;
 
-/// Kept for as long as a transfer writes into a file.
+/// The right to write into the files in which databases are received. A transfer keeps it for as long as it writes.
 pub type ReceivePermit = Arc<OwnedMutexGuard<()>>;
 
+/// Lets one transfer at a time have the [`ReceivePermit`].
 pub struct ReceivePermits {
     busy: Arc<Mutex<()>>,
-    /// The number of the latest snapshot.
+    /// Counts the snapshots that have begun to arrive.
     latest: watch::Sender<u64>,
 }
 
@@ -23,7 +24,7 @@ impl Default for ReceivePermits {
 }
 
 impl ReceivePermits {
-    /// Waits until the current transfer is over.
+    /// Waits until the current transfer is over, and takes the permit.
     pub async fn wait(&self) -> ReceivePermit {
         Arc::new(Arc::clone(&self.busy).lock_owned().await)
     }

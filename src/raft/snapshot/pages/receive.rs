@@ -1,4 +1,10 @@
-//! The receiver's side.
+//! Receives a SQLite database from another node, as a part of a snapshot or to replace a damaged copy.
+//!
+//! The transfer has *rounds*. In each, the sender *offers* the database at one *position* (the state after one transaction)
+//! with a checksum of each page. This node answers with the pages that it lacks, and writes those into a [`PartialFile`].
+//! The sender's database is in use, so rounds repeat until the sender marks one as the last.
+//!
+//! All transfers into a node share its [`Inbox`], and only one at a time may write files ([`ReceivePermits`]).
 
 use std::io;
 use std::sync::Arc;
@@ -6,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::page_set::PageSet;
-use super::partial::{self, Partial};
+use super::partial::{self, PartialFile};
 use super::permits::ReceivePermit;
 use crate::blocking::blocking;
 use crate::links::{LinkError, Receiver, Sender};
@@ -20,7 +26,8 @@ use crate::wire::encode;
 /// Bytes of the set of missing pages in one frame.
 const FRAME_BYTES: usize = 256 << 10;
 
-/// Receives the database that `offer` announces.
+/// Receives the database that `offer` announces, from node `from`. Returns it as a complete file that is ready to be
+/// installed, or without content if this node already has the database at the offered position.
 pub async fn receive_pages(
     inbox: &Inbox,
     from: u64,
@@ -33,7 +40,7 @@ pub async fn receive_pages(
         |error: io::Error| LinkError::new(format!("cannot store a received database: {error}"));
     let first = offer.header.clone();
     let progress = inbox.transfers.begin(&first.name, from);
-    let mut partial: Option<Partial> = None;
+    let mut partial: Option<PartialFile> = None;
     loop {
         let sums = receive_checksums(receiver, offer.pages).await?;
         offer.check(&sums).map_err(|error| LinkError::new(error.to_string()))?;
@@ -43,7 +50,7 @@ pub async fn receive_pages(
             sender.send(encode(&Reply::RoundReceived)).await?;
             let directory = inbox.directory.clone();
             let incarnation = first.incarnation;
-            // The file is gone when it is closed, too: that takes a while if it is large.
+            // This runs on a blocking thread, because freeing a large file takes a while, also if closing it does that.
             blocking(move || {
                 drop(partial);
                 partial::forget(&directory, incarnation);
@@ -61,7 +68,7 @@ pub async fn receive_pages(
         let compare = blocking(move || {
             let mut partial = match partial {
                 Some(partial) => partial,
-                None => Partial::open(&directory, offered.header.incarnation, counted, permit)?,
+                None => PartialFile::open(&directory, offered.header.incarnation, counted, permit)?,
             };
             let mut here = replica.pages_here(&offered.header.name);
             let compared = partial.compare(&offered, sums, here.as_mut());
@@ -108,6 +115,7 @@ pub async fn receive_pages(
     }
 }
 
+/// Tells the sender which pages this node lacks.
 async fn send_missing(sender: &mut dyn Sender, missing: &PageSet) -> Result<(), LinkError> {
     for bytes in missing.as_bytes().chunks(FRAME_BYTES) {
         let missing = Reply::Missing(Bytes::copy_from_slice(bytes));
@@ -116,7 +124,7 @@ async fn send_missing(sender: &mut dyn Sender, missing: &PageSet) -> Result<(), 
     Ok(())
 }
 
-/// The round that follows if no page is missing.
+/// Receives the last round without pages, which the sender sends if no page is missing.
 async fn receive_empty_round(receiver: &mut dyn Receiver) -> Result<(), LinkError> {
     match receive(receiver, "a round of pages").await? {
         Part::Round { last: true } => {}
@@ -128,8 +136,8 @@ async fn receive_empty_round(receiver: &mut dyn Receiver) -> Result<(), LinkErro
     }
 }
 
-/// Hands the file back with the result. If the disk is full, removes the file to make room.
-fn discard_if_full<T>(partial: Partial, done: io::Result<T>) -> io::Result<(Partial, T)> {
+/// Returns the file together with the result of work on it. If the disk is full, removes the file to make room.
+fn discard_if_full<T>(partial: PartialFile, done: io::Result<T>) -> io::Result<(PartialFile, T)> {
     match done {
         Ok(done) => Ok((partial, done)),
         Err(error) => {
@@ -141,6 +149,7 @@ fn discard_if_full<T>(partial: Partial, done: io::Result<T>) -> io::Result<(Part
     }
 }
 
+/// Receives the checksums that follow an offer of so many pages.
 async fn receive_checksums(receiver: &mut dyn Receiver, pages: u32) -> Result<Vec<u64>, LinkError> {
     let mut sums = Vec::new();
     while let Some(bytes) = receive_chunk(receiver).await? {
@@ -153,6 +162,7 @@ async fn receive_checksums(receiver: &mut dyn Receiver, pages: u32) -> Result<Ve
     Ok(sums)
 }
 
+/// The error for a part that is not the expected one, which may be the sender's report of its own failure.
 fn out_of_order(part: Part) -> LinkError {
     match part {
         Part::Failed(why) => LinkError::new(why),

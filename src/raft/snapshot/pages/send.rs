@@ -1,4 +1,11 @@
-//! The sender's side.
+//! Sends a live SQLite database to another node, as a part of a snapshot or to replace a damaged copy.
+//!
+//! The transfer has *rounds*. In each, the sender *offers* the database at its present *position* (the state after one
+//! transaction) with a checksum of each page. The receiver answers with the pages that it lacks, and the sender sends those.
+//!
+//! Reading at one position means holding it, like a read transaction, which keeps the WAL from being reset. So while much is
+//! missing, the sender releases the position every few megabytes, and the next round repairs the pages that have changed
+//! meanwhile. Only the last round, which is normally short, is read entirely at the offered position.
 
 use std::io;
 use std::sync::Arc;
@@ -14,8 +21,8 @@ use crate::replica::Replica;
 use crate::snapshot::header::DatabaseHeader;
 use crate::snapshot::messages::{Part, Reply};
 use crate::snapshot::offer::Offer;
-use crate::snapshot::transfer::{Give, PARTS_AHEAD, read_parts, receive, send_parts};
-use crate::transfer_progress::{Stage, Transferring};
+use crate::snapshot::transfer::{PARTS_AHEAD, PartSink, read_parts, receive, send_parts};
+use crate::transfer_progress::{Stage, TransferProgress};
 use crate::wire::encode;
 use litefs_py_logic::ltx::{lock_page, pack, page_checksum};
 
@@ -29,12 +36,12 @@ const FRAME_BYTES: usize = 256 << 10;
 /// Except in the last round, the position is released after reading this many bytes.
 const HELD_BYTES_MAX: u64 = 8 << 20;
 
-/// Sends a database that is at least as current as `wanted`.
+/// Sends the database that `wanted` names, as of its log index or a later one. Returns when the receiver has all pages.
 pub async fn send_pages(
     replica: &Arc<dyn Replica>,
     stream: &mut Stream,
     wanted: &DatabaseHeader,
-    progress: &Arc<Transferring>,
+    progress: &Arc<TransferProgress>,
 ) -> Result<(), LinkError> {
     for round in 1.. {
         let replica = Arc::clone(replica);
@@ -54,20 +61,22 @@ pub async fn send_pages(
             pages: u32::try_from(offered.sums.len()).unwrap_or(u32::MAX),
             position: offered.position,
         };
-        let short = round > 1 || offer.bytes() <= LAST_ROUND_BYTES;
-        if !short {
+        // Whether this round may be the last. The first round of a large database is not, because the receiver's
+        // comparison can take long, and the position would be held meanwhile.
+        let may_be_last = round > 1 || offer.bytes() <= LAST_ROUND_BYTES;
+        if !may_be_last {
             offered.pages.let_go();
         }
         send_offer(stream, &offer, &offered.sums).await?;
         let missing = receive_missing(stream, offer.pages).await?;
         let bytes = missing.len() * u64::from(offer.page_size);
         progress.compared(offer.bytes(), offer.bytes().saturating_sub(bytes), Stage::Sending);
-        let last = bytes == 0 || short && bytes <= LAST_ROUND_BYTES || round >= ROUNDS_MAX;
+        let last = bytes == 0 || may_be_last && bytes <= LAST_ROUND_BYTES || round >= ROUNDS_MAX;
         stream.sender.send(encode(&Part::Round { last })).await?;
         let (sender, mut parts) = mpsc::channel(PARTS_AHEAD);
         let counted = Arc::clone(progress);
-        read_parts(sender, Some(Part::End), move |give| {
-            read_missing(offered, &offer, &missing, last, &counted, give)
+        read_parts(sender, Some(Part::End), move |emit| {
+            read_missing(offered, &offer, &missing, last, &counted, emit)
         });
         send_parts(&mut *stream.sender, &mut parts).await?;
         wait_round_received(stream).await?;
@@ -78,6 +87,7 @@ pub async fn send_pages(
     Ok(())
 }
 
+/// Sends the offer, followed by the checksums of the pages in chunks.
 async fn send_offer(stream: &mut Stream, offer: &Offer, sums: &[u64]) -> Result<(), LinkError> {
     stream.sender.send(encode(&Part::Offer(offer.clone()))).await?;
     for sums in sums.chunks(FRAME_BYTES / 8) {
@@ -87,7 +97,7 @@ async fn send_offer(stream: &mut Stream, offer: &Offer, sums: &[u64]) -> Result<
     stream.sender.send(encode(&Part::End)).await
 }
 
-/// The pages that the other node lacks.
+/// Receives the set of the pages that the other node lacks, out of `pages` in all.
 async fn receive_missing(stream: &mut Stream, pages: u32) -> Result<PageSet, LinkError> {
     let len = PageSet::bytes_for(pages);
     let mut bytes = Vec::with_capacity(len);
@@ -120,13 +130,15 @@ fn unexpected(reply: Reply) -> LinkError {
     }
 }
 
+/// Reads the missing pages of one round, and passes them to `emit` in compressed frames. In the `last` round, the offered
+/// position is still held, and each page is checked against its offered checksum. SQLite's lock-byte page is skipped.
 fn read_missing(
     mut offered: Offered,
     offer: &Offer,
     missing: &PageSet,
     last: bool,
-    progress: &Transferring,
-    give: Give<'_>,
+    progress: &TransferProgress,
+    emit: PartSink<'_>,
 ) -> io::Result<()> {
     let size = offer.page_size as usize;
     let lock = lock_page(offer.page_size);
@@ -154,7 +166,7 @@ fn read_missing(
         bytes.extend_from_slice(&page);
         read += size as u64;
         if bytes.len() + size > FRAME_BYTES {
-            give_pages(&mut numbers, &mut bytes, progress, give)?;
+            emit_pages(&mut numbers, &mut bytes, progress, emit)?;
             if !last && read >= HELD_BYTES_MAX {
                 offered.pages.let_go();
                 offered.pages.hold()?;
@@ -162,14 +174,15 @@ fn read_missing(
             }
         }
     }
-    give_pages(&mut numbers, &mut bytes, progress, give)
+    emit_pages(&mut numbers, &mut bytes, progress, emit)
 }
 
-fn give_pages(
+/// Emits the pages that were collected as one frame, and empties the two buffers.
+fn emit_pages(
     numbers: &mut Vec<u32>,
     bytes: &mut Vec<u8>,
-    progress: &Transferring,
-    give: Give<'_>,
+    progress: &TransferProgress,
+    emit: PartSink<'_>,
 ) -> io::Result<()> {
     if numbers.is_empty() {
         return Ok(());
@@ -177,5 +190,5 @@ fn give_pages(
     progress.add(bytes.len() as u64);
     let lz4 = Bytes::from(pack(bytes));
     bytes.clear();
-    give(Part::Pages { numbers: std::mem::take(numbers), lz4 })
+    emit(Part::Pages { numbers: std::mem::take(numbers), lz4 })
 }

@@ -139,7 +139,7 @@ async fn once(
     let header = DatabaseHeader { name: name.clone(), incarnation: Incarnation(7), index: 20 };
     let sent = DatabaseTransfers::default().begin(&name, 2);
     let inbox = Inbox::new(directory, Arc::clone(taker), Arc::default());
-    let give = async {
+    let emit = async {
         let given = send_pages(giver, &mut ours, &header, &sent).await;
         drop(ours);
         given
@@ -155,7 +155,7 @@ async fn once(
         progress.lock().unwrap().extend(inbox.transfers.now());
         Ok(taken)
     };
-    let (given, taken) = tokio::join!(give, take);
+    let (given, taken) = tokio::join!(emit, take);
     let (position, bytes) = match taken.ok()?.content {
         Content::Here(position) => (position, None),
         Content::Pages(pages) => {
