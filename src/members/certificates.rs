@@ -17,7 +17,6 @@ use std::time::{Duration, SystemTime};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::tls_files::{TlsFileError, read};
 use litefs_py_base::clock::unix_ms;
 use litefs_py_config::{Config, TlsSettings};
 use litefs_py_logic::cluster::Root;
@@ -25,6 +24,7 @@ use litefs_py_mesh::{
     Ca, Identity, Mesh, MeshError, ca_sha256, certificate_dates, is_signed_by, request_certificate,
     write_private, write_public,
 };
+use litefs_py_store::off_worker;
 
 /// What a node reports to the leader about its certificates.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -247,6 +247,31 @@ fn split(pem: &str) -> Vec<String> {
         .filter(|part| part.ends_with(END))
         .map(|part| format!("{}\n", part.trim_start()))
         .collect()
+}
+
+/// A file of the TLS settings that cannot be read.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot read {path}: {source}; see mesh.tls in the configuration")]
+pub struct TlsFileError {
+    path: String,
+    source: std::io::Error,
+}
+
+/// Reads a PEM file of the TLS settings.
+pub fn read(path: &Path) -> Result<String, TlsFileError> {
+    let text = off_worker(|| std::fs::read(path)).and_then(|bytes| decode_pem(&bytes));
+    text.map_err(|source| TlsFileError { path: path.display().to_string(), source })
+}
+
+/// The text of a PEM file, in whichever encoding it was saved.
+fn decode_pem(bytes: &[u8]) -> std::io::Result<String> {
+    // A DER sequence (X.690): a certificate as browsers and Windows save it, or PKCS #12.
+    if bytes.starts_with(&[0x30, 0x82]) {
+        let why =
+            "it is binary (DER), and PEM is wanted: openssl x509 -inform der -in FILE -out NEW";
+        return Err(std::io::Error::other(why));
+    }
+    litefs_py_base::text::decode(bytes).map_err(std::io::Error::other)
 }
 
 #[cfg(test)]

@@ -15,13 +15,23 @@ use tokio::time::timeout;
 
 use super::endpoints::EngineCall;
 use super::membership::{ANSWER_TIMEOUT, Membership};
-use super::other_engine::OtherEngine;
 use litefs_py_base::NodeId;
 use litefs_py_base::engine::{ProblemKind, SafetyProblem};
 use litefs_py_base::members::MemberRefusal;
 use litefs_py_config::EngineKind;
 use litefs_py_logic::cluster::{Change, ClusterEngine};
 use litefs_py_mesh::Call;
+
+/// The error with which a node stops if its engine is not that of its cluster.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error(
+    "this node belongs to a cluster with the engine {cluster}, and its configuration says engine: {own}; its data are \
+     kept. Set engine: {cluster}, and start it again. litefs-py convert changes the engine of a whole cluster"
+)]
+pub struct OtherEngine {
+    pub(super) cluster: EngineKind,
+    pub(super) own: EngineKind,
+}
 
 /// How often the log is checked until the engine is recorded. A transaction can change the result, but causes no notification.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

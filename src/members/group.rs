@@ -7,6 +7,7 @@
 //! A *staged* file has the pages of a transaction that is too large for a log entry. The *tree* is the internal database that
 //! stores the ordinary files.
 
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,16 +16,16 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio::time::timeout;
 
 use super::commit_pause::CommitPause;
-use super::lag_meter::LagMeter;
 use super::raft_port::{RaftPort, leadership_of};
 use super::roster::Roster;
 use litefs_py_base::{DatabaseName, Incarnation, NodeId, QuorumSet};
 use litefs_py_commit::WRITE_METHOD;
 use litefs_py_commit::peers::{Group, GroupError, Leadership};
 use litefs_py_config::Config;
-use litefs_py_logic::cluster::Command;
+use litefs_py_logic::cluster::{Change, Command, Commit, Resize};
 use litefs_py_mesh::{Mesh, PeerEventKind};
 use litefs_py_raft::{IncomingDatabase, RaftNode, StagedFiles};
 use litefs_py_supervision::Tasks;
@@ -307,5 +308,136 @@ impl Group for NodeGroup {
 
     fn sync_committed_mark(&self) -> io::Result<()> {
         self.raft.sync_committed_mark()
+    }
+}
+
+/// How long the leader waits until it has applied the transaction's base.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl NodeGroup {
+    /// On the leader: proposes a change of the page size, if a transaction's page size differs from its database's.
+    ///
+    /// The state machine accepts only transactions with the page size that it knows, so [`Change::Resize`] has to come first.
+    /// If the transaction then never arrives, the next one changes the size back in the same way.
+    pub(super) async fn resize_for(
+        &self,
+        raft: &RaftNode,
+        commit: &Commit,
+    ) -> Result<(), GroupError> {
+        // This is `None` if the page size stays, and otherwise says whether the database is at the transaction's base.
+        let is_due = |raft: &RaftNode| {
+            let state = raft.state();
+            let present = state.database(&commit.database)?;
+            let is_resized = present.page_size != commit.page_size;
+            is_resized.then_some(present.position == commit.base)
+        };
+        let mut applied = raft.applied();
+        let reached =
+            async { while is_due(raft) == Some(false) && applied.changed().await.is_ok() {} };
+        // After the timeout, the log refuses a transaction whose base does not match.
+        let _ = timeout(APPLY_TIMEOUT, reached).await;
+        if is_due(raft) != Some(true) {
+            return Ok(());
+        }
+        let Some(incarnation) = commit.incarnation else { return Ok(()) };
+        let database = commit.database.clone();
+        let base = commit.base;
+        let page_size = commit.page_size;
+        let resize = Resize { database, incarnation, base, page_size };
+        let changed = raft.change_registry(Change::Resize(resize)).await;
+        // If the database has changed since, the log refuses the transaction.
+        Ok(changed.map(drop)?)
+    }
+}
+
+/// When this many reports of the leader are stored, every second one is dropped.
+const REPORTS_MAX: usize = 4096;
+
+/// Measures how far a node lags, as the last moment at which the leader had committed no more than the node has applied by now.
+#[derive(Debug, Default)]
+pub struct LagMeter {
+    /// The leader's commit indexes that this node has not applied yet, each with the time when the leader last reported it.
+    reports: VecDeque<(Instant, u64)>,
+    up_to_date: Option<Instant>,
+}
+
+impl LagMeter {
+    /// The moment as of which this node is up to date, or `None` if it never was. It never moves backwards.
+    pub fn up_to_date(&self) -> Option<Instant> {
+        self.up_to_date
+    }
+
+    /// On a follower: notes the leader's last report, which is a time and a commit index, and this node's applied index.
+    pub fn note_report(&mut self, committed: (Instant, u64), applied: Option<u64>) {
+        // While the leader commits nothing, only the time of its last report moves on.
+        self.reports.pop_back_if(|last| last.1 == committed.1);
+        if self.reports.len() >= REPORTS_MAX {
+            self.reports = self.reports.iter().step_by(2).copied().collect();
+        }
+        self.reports.push_back(committed);
+        let is_applied = |index| applied.is_some_and(|applied| applied >= index);
+        let reached =
+            std::iter::from_fn(|| self.reports.pop_front_if(|report| is_applied(report.1)));
+        // The last report of a deposed leader is from before its own term.
+        self.up_to_date = self.up_to_date.max(reached.last().map(|(at, _)| at));
+    }
+
+    /// On a leader: notes that a quorum answers it, which means that it is up to date.
+    pub fn note_quorum(&mut self, now: Instant) {
+        self.up_to_date = Some(now);
+    }
+
+    /// Drops the reports, because the node has stopped following the leader that has made them.
+    pub fn forget_reports(&mut self) {
+        self.reports.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    fn report(
+        meter: &mut LagMeter,
+        committed: (Instant, u64),
+        applied: Option<u64>,
+    ) -> Option<Instant> {
+        meter.note_report(committed, applied);
+        meter.up_to_date()
+    }
+
+    #[test]
+    fn the_lag_is_measured_by_what_the_leader_committed() {
+        let start = Instant::now();
+        let at = |ms| start + Duration::from_millis(ms);
+        let mut lag_meter = LagMeter::default();
+        assert_eq!(report(&mut lag_meter, (at(0), 7), None), None, "it has nothing yet");
+        assert_eq!(report(&mut lag_meter, (at(1), 7), Some(7)), Some(at(1)));
+        // Heartbeats arrive, but no entries: it is not up to date.
+        assert_eq!(report(&mut lag_meter, (at(2), 8), Some(7)), Some(at(1)));
+        assert_eq!(report(&mut lag_meter, (at(900), 9), Some(7)), Some(at(1)));
+        // Under load there is always more to apply, and it keeps up all the same.
+        assert_eq!(report(&mut lag_meter, (at(950), 12), Some(8)), Some(at(2)));
+        assert_eq!(report(&mut lag_meter, (at(960), 13), Some(12)), Some(at(950)));
+        assert_eq!(report(&mut lag_meter, (at(970), 13), Some(13)), Some(at(970)));
+        // After a long time without entries it gets nearly all at once.
+        for second in 1..=100 {
+            assert_eq!(
+                report(&mut lag_meter, (at(second * 1000), 13 + second), Some(13)),
+                Some(at(970))
+            );
+        }
+        assert_eq!(report(&mut lag_meter, (at(100_050), 114), Some(112)), Some(at(99_000)));
+    }
+
+    #[test]
+    fn a_deposed_leader_does_not_lag_by_its_whole_term() {
+        let elected = Instant::now();
+        let deposed = elected + Duration::from_hours(1);
+        let mut lag_meter = LagMeter::default();
+        lag_meter.note_quorum(deposed);
+        assert_eq!(report(&mut lag_meter, (elected, 7), Some(900)), Some(deposed));
     }
 }

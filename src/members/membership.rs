@@ -18,8 +18,8 @@ use tokio::time::timeout;
 
 use super::certificates::{CertificateReport, Certificates};
 use super::endpoints::IdentityCall;
+use super::engine::OtherEngine;
 use super::leaders::Leaders;
-use super::other_engine::OtherEngine;
 use super::peers::Peers;
 use super::roster::{Known, Roster};
 use litefs_py_base::NodeId;

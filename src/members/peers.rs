@@ -9,16 +9,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use super::endpoints::ProposeCall;
 use super::group::NodeGroup;
 use super::roster::{Known, Roster};
-use litefs_py_base::{NodeId, QuorumSet};
+use litefs_py_base::applications::ApplicationError;
+use litefs_py_base::{ClusterVersion, NodeId, QuorumSet, UpgradeUnfinished};
 use litefs_py_commit::peers::Group;
+use litefs_py_logic::cluster::{Change, Refused};
 use litefs_py_mesh::{
-    CallError, CodecError, Connection, Mesh, MeshError, PeerEvent, Purpose, Transport,
+    Call, CallError, CodecError, Connection, Mesh, MeshError, PeerEvent, Purpose, Transport,
 };
-use litefs_py_raft::RaftNode;
+use litefs_py_raft::{ProposeError, RaftNode};
 
 /// A handle of the other members and of the Raft log. It is cheap to clone.
 #[derive(Clone)]
@@ -104,5 +109,138 @@ impl Transport for Peers {
 
     fn codec_error(node: NodeId, error: CodecError) -> CallError {
         Mesh::codec_error(node, error)
+    }
+}
+
+/// The delay before a retry while there is no leader.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// Why a change has not been made, or may not have been.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum ChangeFailure {
+    #[error(transparent)]
+    UpgradeUnfinished(#[from] UpgradeUnfinished),
+    #[error(transparent)]
+    Refused(#[from] Refused),
+    #[error("no leader is known, so nothing was changed; try again when the cluster has a quorum")]
+    NoLeader,
+    #[error("no quorum has confirmed the change, which may still take effect: {0}")]
+    Unconfirmed(String),
+}
+
+impl From<ChangeFailure> for ApplicationError {
+    fn from(failure: ChangeFailure) -> Self {
+        let why = failure.to_string();
+        match failure {
+            ChangeFailure::UpgradeUnfinished(_) | ChangeFailure::Refused(_) => Self::Refused(why),
+            ChangeFailure::NoLeader | ChangeFailure::Unconfirmed(_) => Self::Unavailable(why),
+        }
+    }
+}
+
+/// On the leader: proposes a change, and returns an index at which it is applied.
+pub(super) async fn propose_here(raft: &RaftNode, change: Change) -> Result<u64, ChangeFailure> {
+    // A new leader may not have applied the entry that raised the version.
+    let mut leadership = raft.leadership();
+    let _stopped =
+        leadership.wait_for(|now| !now.me_leading || now.first_entry_applied).await.is_err();
+    match raft.change_registry(change).await {
+        Ok(verdict) => Ok(verdict.map(|()| raft.state().applied().index)?),
+        Err(ProposeError::NotLeader { .. }) => Err(ChangeFailure::NoLeader),
+        Err(ProposeError::UpgradeUnfinished(why)) => Err(why.into()),
+        Err(error) => Err(ChangeFailure::Unconfirmed(error.to_string())),
+    }
+}
+
+impl Peers {
+    /// Asks the leader to put a change into the log, at most once. Returns when this node has applied it, with an index at which
+    /// it is applied. `feature` names the change in the message about an unfinished upgrade.
+    pub async fn propose(
+        &self,
+        change: Change,
+        feature: &str,
+        timeout: Duration,
+    ) -> Result<u64, ChangeFailure> {
+        self.require(change.needed_version(), feature).await?;
+        let deadline = Instant::now() + timeout;
+        let late = |_| ChangeFailure::Unconfirmed(format!("no answer within {timeout:?}"));
+        let index = loop {
+            match timeout_at(deadline, self.propose_once(&change, timeout)).await.map_err(late)? {
+                Err(ChangeFailure::NoLeader) if Instant::now() + 2 * RETRY_DELAY < deadline => {
+                    sleep(RETRY_DELAY).await;
+                }
+                outcome => break outcome?,
+            }
+        };
+        timeout_at(deadline, self.raft.until_applied(index)).await.map_err(late)?;
+        Ok(index)
+    }
+
+    /// Makes one attempt with the present leader. Only after `NoLeader` is it safe to try again.
+    async fn propose_once(&self, change: &Change, timeout: Duration) -> Result<u64, ChangeFailure> {
+        let leader = self.raft.leadership().borrow().leader;
+        let leader = leader.filter(|leader| self.is_up(*leader)).ok_or(ChangeFailure::NoLeader)?;
+        if leader == self.me() {
+            return propose_here(&self.raft, change.clone()).await;
+        }
+        match ProposeCall::call(self, leader, change, timeout).await {
+            Ok(outcome) => outcome,
+            Err(why) if why.never_arrived() => Err(ChangeFailure::NoLeader),
+            Err(why) => Err(ChangeFailure::Unconfirmed(why.to_string())),
+        }
+    }
+}
+
+/// How long a feature waits for a version that is being raised, or whose entry this node has yet to apply.
+const RAISE_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Peers {
+    /// The cluster's version, as far as this node has applied the log.
+    pub fn cluster_version(&self) -> ClusterVersion {
+        self.raft.cluster_version()
+    }
+
+    /// Checks that the cluster has the version that a feature needs, such as "litefs-py app rollback". Unless some member is
+    /// known to run an older release, this waits a few seconds for the version to be raised.
+    pub async fn require(
+        &self,
+        needed: ClusterVersion,
+        feature: &str,
+    ) -> Result<(), UpgradeUnfinished> {
+        if self.cluster_version() >= needed {
+            return Ok(());
+        }
+        let mut changes = self.raft.changes();
+        let is_older = |node| match self.mesh.release_of(node) {
+            Some(Ok(newest)) => newest < needed,
+            // The member's release is refused.
+            Some(Err(_)) => true,
+            None => false,
+        };
+        if !self.others().into_iter().any(is_older) {
+            let raised = changes.wait_for(|()| self.cluster_version() >= needed);
+            let _late = timeout(RAISE_TIMEOUT, raised).await.is_err();
+        }
+        self.cluster_version().require(needed, feature)
+    }
+
+    /// Returns a sentence for each member that keeps the version from being raised, or whose release is refused. A member that
+    /// does not answer is in the way too, because it may have gone back to the release before.
+    pub fn upgrade_obstacles(&self) -> Vec<String> {
+        let is_raised = self.cluster_version() >= ClusterVersion::NEWEST;
+        let obstacle = |(node, name): (NodeId, String)| match self.mesh.release_of(node) {
+            Some(Ok(newest)) if newest >= ClusterVersion::NEWEST => None,
+            Some(Ok(_)) => Some(format!("{name} runs the release before; upgrade it")),
+            Some(Err(why)) => Some(format!("{name} {why}")),
+            None if is_raised => None,
+            None => Some(format!("{name} does not answer; start it, or remove it")),
+        };
+        // The roster follows Raft's list a moment later, and a new node has only the roster.
+        let members = self.raft.membership().borrow().members.clone();
+        let mut all: std::collections::BTreeMap<_, _> =
+            members.into_iter().map(|(node, member)| (node, member.name)).collect();
+        all.extend(self.others().into_iter().map(|node| (node, self.name_of(node))));
+        all.remove(&self.me());
+        all.into_iter().filter_map(obstacle).collect()
     }
 }

@@ -1,4 +1,5 @@
-//! The calls to Raft that the *write path*, the code that commits transactions, makes. The real node and the simulation share them.
+//! The calls to Raft that the *write path*, the code that commits transactions, makes. The real node and the simulation
+//! share them.
 
 use std::io;
 use std::sync::{Arc, OnceLock};

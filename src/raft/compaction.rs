@@ -8,6 +8,7 @@
 //! A transaction that is too large for an entry has its pages in a *staged file*. Such a file is removed only after its entry
 //! is purged, or a node that catches up would find an entry without its pages.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -19,12 +20,11 @@ use tokio::time::timeout;
 use crate::RaftError;
 use crate::blocking::blocking;
 use crate::config::Compaction;
-use crate::group::metrics;
+use crate::group::status;
 use crate::history::History;
 use crate::log::Log;
 use crate::log::staged::StagedFiles;
-use crate::state::machine::{Raft, SharedMachine};
-use crate::state::pins::Pins;
+use crate::state_machine::{Raft, SharedMachine};
 use crate::types::witness_of;
 
 /// How long openraft may take to note that the state is durable.
@@ -74,9 +74,9 @@ impl Compactor {
                 reached.map_err(|error| failed(&error))?;
             }
             // This waits for nothing but the end of openraft.
-            stopped = metrics::until(&self.raft, |_| false) => return stopped,
+            stopped = status::until(&self.raft, |_| false) => return stopped,
         }
-        let noted = metrics::until(&self.raft, |metrics| {
+        let noted = status::until(&self.raft, |metrics| {
             metrics.snapshot.as_ref().is_some_and(|id| id.index >= applied)
         });
         timeout(NOTE_TIMEOUT, noted).await.map_err(|_| RaftError::Timeout(NOTE_TIMEOUT))??;
@@ -103,7 +103,7 @@ impl Compactor {
             self.raft.trigger().purge_log(upto).await.map_err(|error| failed(&error))?;
             // Waits for the purge, so that the caller sees the size after it; openraft may postpone
             // it.
-            let purged = metrics::until(&self.raft, |metrics| {
+            let purged = status::until(&self.raft, |metrics| {
                 metrics.purged.as_ref().is_some_and(|id| id.index >= upto)
             });
             let _ = timeout(POLL_INTERVAL, purged).await;
@@ -177,5 +177,58 @@ pub async fn compact_by_size(
                 return;
             }
         }
+    }
+}
+
+/// The entries after a snapshot stay this long after it has arrived.
+const RELEASE_DELAY: Duration = Duration::from_secs(10);
+
+/// The parts of the log that snapshot transfers hold on to. A node that is receiving a snapshot needs the entries after it next,
+/// so compaction spares them.
+#[derive(Default)]
+pub struct Pins(Mutex<Pinned>);
+
+#[derive(Default)]
+struct Pinned {
+    last_number: u64,
+    /// For each pin, by its number, the index after which entries stay.
+    after: BTreeMap<u64, u64>,
+}
+
+/// Keeps entries in the log until it is dropped.
+pub struct Pin {
+    pins: Arc<Pins>,
+    number: u64,
+}
+
+impl Pins {
+    /// Keeps the entries after `index`.
+    pub fn pin(self: &Arc<Self>, index: u64) -> Pin {
+        let mut pinned = self.0.lock();
+        pinned.last_number += 1;
+        let number = pinned.last_number;
+        pinned.after.insert(number, index);
+        Pin { pins: Arc::clone(self), number }
+    }
+
+    /// The last index that no pin keeps.
+    pub fn purgeable(&self) -> u64 {
+        self.0.lock().after.values().copied().min().unwrap_or(u64::MAX)
+    }
+}
+
+impl Pin {
+    /// Drops the pin after [`RELEASE_DELAY`].
+    pub fn release_later(self) {
+        tokio::spawn(async move {
+            tokio::time::sleep(RELEASE_DELAY).await;
+            drop(self);
+        });
+    }
+}
+
+impl Drop for Pin {
+    fn drop(&mut self) {
+        self.pins.0.lock().after.remove(&self.number);
     }
 }

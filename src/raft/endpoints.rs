@@ -1,7 +1,7 @@
 //! The calls that Raft makes to other nodes, with their numbers and formats. Numbers from 64 on belong to other crates.
 
 use crate::group::joining::JoinStatus;
-use crate::history::messages::{Finding, Sample};
+use crate::history::{Finding, Sample};
 use crate::wire::{
     WireAppend, WireAppended, WireTransfer, WireTransferred, WireVoteRequest, WireVoteResponse,
 };

@@ -10,8 +10,6 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-pub use super::log::fuzzing::{log, logs, record, records};
-use super::snapshot::header::DatabaseHeader;
 use super::snapshot::messages::{Part, Reply, Request};
 use super::types::Member;
 use super::wire::{
@@ -19,12 +17,14 @@ use super::wire::{
     WireTransferred, WireVote, WireVoteRequest, WireVoteResponse, decode, decode_body, encode,
     encode_body,
 };
-use crate::snapshot::offer::Offer;
+use crate::snapshot::messages::{DatabaseHeader, Offer};
 use crate::state_file;
 use litefs_py_base::{
     Boot, Checksum, DatabaseName, EntryId, Incarnation, NodeId, Position, TransactionId, Txid,
 };
 use litefs_py_logic::cluster::{Change, Command, State};
+
+pub use super::log::fuzzing::{log, logs, record, records};
 
 /// Decodes a value, and checks that it survives encoding and decoding. Returns `None` if the bytes are no such value. This
 /// compares the encodings, because not all types can be compared.

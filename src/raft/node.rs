@@ -26,40 +26,39 @@ use tokio::time::{Instant, timeout};
 
 use super::blocking::blocking;
 use super::config::{Compaction, RaftConfig};
-use super::group::bootstrap::bootstrap;
 use super::group::elections::Elections;
-use super::group::joiner::Joiner;
 use super::group::joining::Joining;
 use super::group::read_index::ReadIndex;
 use super::group::status::{Leadership, RaftStatus};
 use super::group::view::CoreState;
-use super::group::{members, metrics, transfer};
+use super::group::{members, transfer};
 use super::log::Log;
 use super::log::disk::{Directory, Disk};
 use super::log::staged::StagedFiles;
 use super::membership::Membership;
 use super::network::client::Network;
-use super::network::handlers::RaftHandlers;
 use super::network::replication_health::ReplicationHealth;
 use super::network::server::Services;
 use super::replica::{IncomingDatabase, Replica};
 use super::snapshot::database;
-use super::snapshot::header::DatabaseHeader;
 use super::snapshot::staged::StagedTransfer;
-use super::state::machine::{AppliedState, Machine, Raft, SharedMachine};
-use super::state::pins::Pins;
 use super::types::{CommittedLeaderId, Member, Members, Proposal, entry_id};
 use super::wire::{WireEntry, WirePayload, encoded_body_len};
 use super::{ProposeError, RaftError};
-use crate::compaction::{Compactor, compact_by_size};
+use crate::compaction::{Compactor, Pins, compact_by_size};
 use crate::endpoints::ReadIndexCall;
-use crate::group::members::FormerVoters;
+use crate::group::joining::Joiner;
+use crate::group::members::{FormerVoters, bootstrap};
+use crate::group::status;
 use crate::history::History;
 use crate::history::halt::Halt;
 use crate::links::Links;
-use crate::snapshot::pages::inbox::Inbox;
-use crate::staged_name::StagedName;
+use crate::log::staged::StagedName;
+use crate::network::server::RaftHandlers;
+use crate::snapshot::messages::DatabaseHeader;
+use crate::snapshot::pages::Inbox;
 use crate::state_file::StateFile;
+use crate::state_machine::{AppliedState, Machine, Raft, SharedMachine};
 use crate::transfer_progress::DatabaseTransfer;
 use crate::witness::{Proxy, WitnessLink};
 use litefs_py_base::{ClusterVersion, DatabaseName, EntryId, Incarnation, NodeId, panics};
@@ -249,10 +248,10 @@ impl RaftNode {
         });
         let stopping = Arc::new(AtomicBool::new(false));
         let stops = || Arc::clone(&stopping);
-        tasks.push(tokio::spawn(metrics::watch_end(raft.clone(), stops(), fatal())));
+        tasks.push(tokio::spawn(status::watch_end(raft.clone(), stops(), fatal())));
         let compact = compact_by_size(Arc::clone(&compactor), stops(), fatal());
         tasks.push(tokio::spawn(panics::watch_task(compact)));
-        let (leadership, membership, watchers) = metrics::start(&raft, machine.applied());
+        let (leadership, membership, watchers) = status::start(&raft, machine.applied());
         tasks.extend(watchers);
         services.pacer.follow(membership.clone());
         let inner = Inner {
@@ -350,7 +349,7 @@ impl RaftNode {
     /// The time since a quorum last answered this leader, or `None` if this node does not lead or no quorum has answered yet.
     /// A leader that lost its quorum still calls itself leader, so health checks need this.
     pub fn quorum_age(&self) -> Option<Duration> {
-        metrics::quorum_age(&self.inner.raft)
+        status::quorum_age(&self.inner.raft)
     }
 
     /// Watches the last entry that was applied to the state. The databases may not show it yet, which only the [`Replica`]
@@ -699,7 +698,7 @@ impl RaftNode {
 
     /// The state of the group as this node sees it at the moment.
     pub fn status(&self) -> RaftStatus {
-        metrics::status(&self.inner.raft, self.inner.log.bytes())
+        status::status(&self.inner.raft, self.inner.log.bytes())
     }
 
     /// Stops the node. Everything that was acknowledged is on the disk then, and nothing more is

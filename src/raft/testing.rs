@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use crate::links::{LinkError, Links, Receiver, Sender, Stream};
-use crate::received_pages::{RECEIVED, ReceivedPages};
+use crate::snapshot::pages::partial::{RECEIVED, ReceivedPages};
 use crate::transfer_progress::DatabaseTransfers;
 use crate::{
     Applied, Content, IncomingDatabase, NoStagedFiles, Offered, Pages, ProposeError, RaftNode,

@@ -11,9 +11,7 @@
 //!   proves itself with the token's secret.
 #![forbid(unsafe_code)]
 
-mod callers;
 mod client;
-mod error;
 mod lender;
 mod messages;
 mod record;
@@ -23,8 +21,8 @@ mod store;
 mod tests;
 mod token;
 
+pub use client::WitnessError;
 pub use client::{Client, Witness};
-pub use error::WitnessError;
 pub use lender::Lender;
 pub use messages::{Answer, Caller, Credibility, Question, Recognition};
 pub use record::{LoanRefusal, Owner, Record};

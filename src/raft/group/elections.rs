@@ -33,7 +33,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::joining::Joining;
-use super::metrics::quorum_age;
+use super::status::quorum_age;
 use super::timers::Timers;
 use super::view::CoreState;
 use crate::RaftError;
@@ -42,11 +42,10 @@ use crate::endpoints::PreVoteCall;
 use crate::links::Links;
 use crate::log::Log;
 use crate::spare_streams::SpareStreams;
-use crate::state::machine::Raft;
+use crate::state_machine::Raft;
 use crate::wire::{WireVote, WireVoteRequest, WireVoteResponse};
 use crate::witness::Proxy;
-use litefs_py_base::NodeId;
-use litefs_py_base::panics;
+use litefs_py_base::{NodeId, panics};
 use litefs_py_mesh::Call;
 
 /// How long a voter may take to answer a pre-vote, and this node's disk to store its own vote.

@@ -3,12 +3,14 @@
 //! There are two lists of members. The *registry* in the replicated state says who should be one, and Raft's own membership
 //! says who is.
 
+use std::collections::BTreeMap;
+
 use futures::future::BoxFuture;
 use openraft::ChangeMembers;
-use openraft::errors::{ClientWriteError, RaftError as OpenraftError};
+use openraft::errors::{ClientWriteError, InitializeError, RaftError as OpenraftError};
 
-use crate::state::machine::Raft;
-use crate::types::{Member, Proposal};
+use crate::state_machine::Raft;
+use crate::types::{Member, Members, Proposal};
 use crate::{ProposeError, RaftError};
 use litefs_py_base::NodeId;
 use litefs_py_logic::cluster::{Change, Refused};
@@ -52,4 +54,14 @@ pub fn change_membership(
             Err(OpenraftError::Fatal(error)) => Err(RaftError::Stopped(error.to_string())),
         }
     })
+}
+
+/// Founds a group with these first members. This does nothing if this node already has a log or has voted.
+pub async fn bootstrap(raft: &Raft, members: Members) -> Result<(), RaftError> {
+    let members: BTreeMap<u64, Member> = members.into_iter().map(|(id, m)| (id.0, m)).collect();
+    match raft.initialize(members).await {
+        Ok(()) | Err(OpenraftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
+        Err(OpenraftError::APIError(error)) => Err(RaftError::Membership(error.to_string())),
+        Err(OpenraftError::Fatal(error)) => Err(RaftError::Stopped(error.to_string())),
+    }
 }

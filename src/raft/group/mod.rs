@@ -5,12 +5,9 @@
 //! confirms the leadership for a linearizable read. [`status`] publishes what openraft's metrics say, and [`view`] asks
 //! openraft's core where those would be too old.
 
-pub mod bootstrap;
 pub mod elections;
-pub mod joiner;
 pub mod joining;
 pub mod members;
-pub mod metrics;
 pub mod read_index;
 pub mod status;
 pub mod timers;

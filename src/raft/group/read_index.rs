@@ -28,7 +28,7 @@ use super::view::CoreState;
 use crate::RaftError;
 use crate::endpoints::AppendCall;
 use crate::links::Links;
-use crate::state::machine::Raft;
+use crate::state_machine::Raft;
 use crate::types::entry_id;
 use crate::wire::{WireAppend, WireAppended, WireVote};
 use crate::witness::Proxy;

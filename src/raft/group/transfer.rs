@@ -6,11 +6,11 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{RaftMetrics, ServerState};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::metrics;
+use super::status;
 use super::timers::Timers;
 use super::view::CoreState;
 use crate::RaftError;
-use crate::state::machine::Raft;
+use crate::state_machine::Raft;
 use crate::types::Types;
 use crate::wire::{WireVote, WireVoteRequest};
 use litefs_py_base::{EntryId, NodeId, panics};
@@ -32,7 +32,7 @@ pub async fn transfer_leadership(
         let matched = metrics.replication.as_ref().and_then(|all| all.get(&to.0));
         matched.and_then(|id| id.as_ref()).map(|id| id.index)
     };
-    let caught_up = metrics::until(raft, |metrics| {
+    let caught_up = status::until(raft, |metrics| {
         metrics.state != ServerState::Leader || matched(metrics) >= metrics.last_log_index
     });
     if let Ok(caught_up) = timeout(TRANSFER_TIMEOUT, caught_up).await {
@@ -47,7 +47,7 @@ pub async fn transfer_leadership(
     let patience = timers.lease(Instant::now()) + timers.draw_election_timeout();
     // A caller that gives up must not leave the transfer half done.
     tokio::spawn(panics::watch_task(resign(raft.clone(), to, patience)));
-    let handed_over = metrics::until(raft, |metrics| {
+    let handed_over = status::until(raft, |metrics| {
         metrics.current_leader.is_some_and(|leader| leader != own_id.0)
     });
     let handed_over = timeout(TRANSFER_TIMEOUT, handed_over).await;

@@ -8,7 +8,7 @@ use openraft::{Instant, ServerState};
 use tokio::sync::oneshot;
 
 use crate::RaftError;
-use crate::state::machine::Raft;
+use crate::state_machine::Raft;
 use crate::types::{Types, witness_of};
 use crate::wire::WireVote;
 use litefs_py_base::{NodeId, QuorumSet};

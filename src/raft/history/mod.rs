@@ -16,7 +16,6 @@
 
 pub mod halt;
 mod landmarks;
-pub mod messages;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -24,9 +23,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 use self::landmarks::Landmarks;
-use self::messages::{Finding, Sample};
 use crate::endpoints::{FindingCall, SampleCall};
 use crate::links::{LinkError, Links};
 use crate::log::{EntryDigest, Log, contradict};
@@ -148,4 +147,23 @@ impl History {
     pub fn note_return(&self, node: NodeId) {
         self.forked.lock().remove(&node);
     }
+}
+
+/// What a follower shows of its history.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Sample {
+    /// The term of the follower's vote. Each leader from that term on must have `committed`.
+    pub term: u64,
+    pub committed: Option<EntryId>,
+    /// The digests of its newest landmarks, and of the entries before `committed` and before the end of its log.
+    pub marks: Vec<EntryDigest>,
+}
+
+/// What a leader tells a follower about their histories.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Finding {
+    /// The histories differ at this index, and perhaps before it.
+    Fork { index: u64 },
+    /// The landmarks of the entries that a snapshot has replaced.
+    Landmarks(Vec<EntryDigest>),
 }

@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use super::super::types::Entry;
 use super::super::wire::WireVote;
-use crate::staged_name::StagedName;
+use super::staged::StagedName;
 use litefs_py_base::EntryId;
 
 /// Where the record of an entry is on disk.

@@ -15,13 +15,10 @@
 //!   that file is there.
 
 pub mod disk;
-mod error;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod marks;
 mod memory;
-mod open;
-mod read;
 mod record;
 mod recover;
 mod segments;
@@ -45,16 +42,19 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::watch;
 
-pub use self::error::LogError;
-pub use self::marks::{EntryDigest, contradict};
+use self::disk::Disk;
 use self::memory::{Memory, RecordLocation, Slot};
-use self::segments::Segment;
-use self::staged::StagedFiles;
-use super::types::Entry;
-use super::wire::{WireEntry, WireVote, encode_body};
-use crate::staged_name::StagedName;
-use litefs_py_base::EntryId;
+use self::recover::recover;
+use self::segments::{JanitorJobs, Segment};
+use self::staged::{StagedFiles, StagedName};
+use self::writer::Writer;
+use crate::types::Entry;
+use crate::wire::{WireEntry, WireVote, encode_body};
+use litefs_py_base::{EntryId, panics};
 use litefs_py_store::SyncTimer;
+
+pub use self::marks::{EntryDigest, contradict};
+pub use self::recover::LogError;
 
 /// The settings of the log. All sizes are in bytes.
 #[derive(Debug, Clone, Copy)]
@@ -485,5 +485,57 @@ impl Shared {
             done(Err(io::Error::other(why.clone())));
         }
         (self.on_fatal)(format!("the Raft log: {why}"));
+    }
+}
+
+impl Log {
+    /// Recovers the log from the disk, or begins an empty one, and starts its threads.
+    ///
+    /// # Errors
+    /// The disk fails, or the log is damaged; then nothing was changed.
+    pub fn open(
+        disk: Arc<dyn Disk>,
+        config: LogConfig,
+        staged: Arc<dyn StagedFiles>,
+        on_fatal: OnFatal,
+    ) -> Result<Self, LogError> {
+        let io = |what| move |source| LogError::Io { what, source };
+        let found = recover(&*disk)?;
+        let state = State {
+            segments: found.segments,
+            queue: VecDeque::new(),
+            mark_changed: false,
+            syncs: Vec::new(),
+            asleep: false,
+            stop: false,
+            failed: None,
+            memory: found.memory,
+        };
+        let flushed = watch::Sender::new(state.memory.flushed);
+        let durable = state.memory.purged.map_or(0, |id| id.index.saturating_add(1));
+        let shared = Arc::new(Shared {
+            state: Mutex::new(state),
+            work: Condvar::new(),
+            flushed,
+            state_next: watch::Sender::new(durable),
+            staged,
+            on_fatal,
+            config,
+            sync_timer: SyncTimer::default(),
+        });
+        let janitor =
+            JanitorJobs::start(Arc::clone(&disk), config.segment, found.spares, config.background)
+                .map_err(io("tidy the files"))?;
+        let writer = Writer::resume(Arc::clone(&shared), disk, janitor, found.active)
+            .map_err(io("begin a segment"))?;
+        let thread = std::thread::Builder::new()
+            .name("raft-log".into())
+            .spawn(panics::watch(move || writer.run()))
+            .map_err(io("start the writer"))?;
+        let owner = Arc::new(WriterHandle {
+            shared: Arc::clone(&shared),
+            thread: Mutex::new(Some(thread)),
+        });
+        Ok(Self { shared, owner })
     }
 }

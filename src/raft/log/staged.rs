@@ -10,6 +10,7 @@
 //!   its pages.
 
 use std::collections::{HashMap, HashSet};
+use std::fmt;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -20,9 +21,33 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 
-use crate::staged_name::StagedName;
 use litefs_py_base::{hex, unhex};
+use litefs_py_logic::cluster::{Command, Payload};
 use litefs_py_store::off_worker;
+
+/// Identifies a staged file by the hash and the length of its content.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StagedName {
+    pub sha256: [u8; 32],
+    /// The length in bytes.
+    pub len: u64,
+}
+
+impl StagedName {
+    /// The file that a command names, or `None` if the command has its whole payload inline.
+    pub fn from_command(command: &Command) -> Option<Self> {
+        match command.commit()?.payload {
+            Payload::Staged { sha256, len } => Some(Self { sha256, len }),
+            Payload::Inline(_) => None,
+        }
+    }
+}
+
+impl fmt::Display for StagedName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&hex(&self.sha256))
+    }
+}
 
 /// The staged files of a node. [`StagedDirectory`] is the real implementation.
 pub trait StagedFiles: Send + Sync + 'static {

@@ -24,15 +24,13 @@ use openraft::raft::{AppendEntriesRequest, AppendResult};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, Sleep, sleep_until, timeout};
 
-use super::convert::rpc_error;
-use super::pace::FollowerPace;
-use super::pacer::Pacer;
+use super::pace::{FollowerPace, Pacer};
 use super::shortcut::ProbeShortcut;
 use crate::history::History;
 use crate::links::{LinkError, Stream};
 use crate::spare_streams::SpareStreams;
 use crate::types::{LogId, Types};
-use crate::wire::{WireAppend, WireAppended, WireVote, decode, encode};
+use crate::wire::{WireAppend, WireAppended, WireVote, decode, encode, rpc_error};
 use litefs_py_base::NodeId;
 
 /// The most requests that are in flight at once.

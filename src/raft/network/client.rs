@@ -25,29 +25,27 @@ use openraft::network::{
     Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential,
 };
 use openraft::raft::{
-    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::SnapshotOf;
 
 use super::append_sender;
-use super::convert::rpc_error;
-use super::pacer::Pacer;
-use super::peer_votes::PeerVotes;
+use super::pace::Pacer;
 use super::shortcut::ProbeShortcut;
+use crate::compaction::Pins;
 use crate::endpoints::{AppendCall, PreVoteCall, TransferCall, VoteCall};
 use crate::group::joining::Joining;
 use crate::history::History;
 use crate::links::{LinkError, Links, Stream};
 use crate::log::Log;
-use crate::snapshot::data::SnapshotData;
-use crate::snapshot::send::send_snapshot;
+use crate::snapshot::{SnapshotData, send_snapshot};
 use crate::spare_streams::SpareStreams;
-use crate::state::pins::Pins;
 use crate::transfer_progress::DatabaseTransfers;
 use crate::types::{Member, Types, Vote, entry_id};
 use crate::wire::{
     WireAppend, WireAppended, WireTransfer, WireTransferred, WireVote, WireVoteRequest,
+    WireVoteResponse, rpc_error,
 };
 use crate::witness::Proxy;
 use litefs_py_base::NodeId;
@@ -330,5 +328,46 @@ impl RaftNetworkV2<Types> for Client {
         }
         let longest = *RETRY_DELAYS.last().unwrap_or(&Duration::from_millis(100));
         Some(Backoff::new(RETRY_DELAYS.into_iter().chain(std::iter::repeat(longest))))
+    }
+}
+
+/// Corrects the votes in a peer's answers that only a restored disk can cause.
+///
+/// The peer may have voted for this node in a term that this node has forgotten. openraft would adopt that vote and go on
+/// campaigning or leading in the earlier term (`update_internal_server_state` in `engine/handler/vote_handler/mod.rs`, 0.10.2).
+pub struct PeerVotes {
+    pub own_id: u64,
+    pub peer: u64,
+    pub log: Log,
+}
+
+impl PeerVotes {
+    /// Returns a vote that makes this node a follower in the term after `term`. It elects nobody, because each candidate has
+    /// to ask for its votes.
+    pub fn after(&self, term: u64) -> WireVote {
+        WireVote { term: term + 1, node: self.peer, committed: false }
+    }
+
+    /// Returns the peer's vote, or one of the next term if the peer's is for a candidacy that this node has forgotten.
+    pub fn correct(&self, theirs: WireVote) -> WireVote {
+        let is_forgotten =
+            theirs.node == self.own_id && self.log.vote().is_some_and(|own| own.term < theirs.term);
+        if is_forgotten { self.after(theirs.term) } else { theirs }
+    }
+
+    pub fn correct_response(&self, mut response: WireVoteResponse) -> VoteResponse<Types> {
+        if !response.granted {
+            response.vote = self.correct(response.vote);
+        }
+        response.response()
+    }
+
+    pub fn correct_append(&self, result: AppendResult<Types>) -> AppendResult<Types> {
+        match result {
+            Err(AppendError::HigherVote(vote)) => {
+                Err(AppendError::HigherVote(self.correct(WireVote::from_openraft(&vote)).vote()))
+            }
+            result => result,
+        }
     }
 }

@@ -10,11 +10,7 @@
 pub mod append_receiver;
 mod append_sender;
 pub mod client;
-mod convert;
-pub mod handlers;
-mod pace;
-pub mod pacer;
-mod peer_votes;
+pub mod pace;
 pub mod replication_health;
 pub mod server;
 mod shortcut;

@@ -12,11 +12,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
 use openraft::type_config::alias::SnapshotOf;
 
-use super::pacer::Pacer;
+use super::append_receiver::serve_appends;
+use super::pace::Pacer;
 use super::replication_health::ReplicationHealth;
 use crate::blocking::blocking;
 use crate::endpoints::{
@@ -27,26 +29,83 @@ use crate::group::elections::Elections;
 use crate::group::joining::{Joining, halted};
 use crate::group::read_index::ReadIndex;
 use crate::group::view::CoreState;
-use crate::history::History;
 use crate::history::halt::Halt;
-use crate::history::messages::Finding;
+use crate::history::{Finding, History};
 use crate::links::{LinkError, Stream};
 use crate::log::Log;
-use crate::snapshot::data::SnapshotData;
+use crate::log::staged::StagedName;
 use crate::snapshot::messages::Request;
-use crate::snapshot::pages::inbox::Inbox;
+use crate::snapshot::pages::Inbox;
 use crate::snapshot::staged::StagedTransfer;
 use crate::snapshot::transfer::receive;
-use crate::snapshot::{database, receive as snapshots};
-use crate::staged_name::StagedName;
-use crate::state::machine::Raft;
+use crate::snapshot::{SnapshotData, database, receive_snapshot};
+use crate::state_machine::Raft;
 use crate::types::{SnapshotMeta, Types, Vote, log_id};
 use crate::wire::{
     WireAppended, WireMeta, WireTransferred, WireVote, WireVoteRequest, WireVoteResponse,
 };
 use crate::witness::{Proxy, WitnessLink};
 use litefs_py_base::{EntryId, NodeId};
-use litefs_py_mesh::{Call, HandlerError, LogThrottle};
+use litefs_py_mesh::{
+    Call, Connection, HandlerError, LogThrottle, Purpose, RpcHandler, StreamHandler,
+};
+
+/// Passes the calls and streams that arrive over the mesh to the code that serves them.
+#[derive(Clone)]
+pub struct RaftHandlers {
+    pub(crate) services: Arc<Services>,
+}
+
+impl RaftHandlers {
+    /// Serves a stream that another node opened, over any network, until it ends.
+    pub fn serve(&self, from: NodeId, purpose: Purpose, stream: Stream) -> BoxFuture<'_, ()> {
+        match purpose {
+            Purpose::Raft => Box::pin(serve_appends(&self.services, from.0, stream)),
+            Purpose::Bulk
+            | Purpose::Rpc
+            | Purpose::Litefs
+            | Purpose::Application
+            | Purpose::Blocks => Box::pin(self.services.serve_transfer(from.0, stream)),
+        }
+    }
+
+    /// The handler for streams of [`Purpose::Raft`], which carry log entries.
+    pub fn raft(&self) -> Arc<dyn StreamHandler> {
+        Arc::new(AppendStreams(Arc::clone(&self.services)))
+    }
+
+    /// The handler for streams of [`Purpose::Bulk`], which carry snapshots, databases and large transactions.
+    pub fn bulk(&self) -> Arc<dyn StreamHandler> {
+        Arc::new(BulkStreams(Arc::clone(&self.services)))
+    }
+}
+
+impl RpcHandler for RaftHandlers {
+    fn call(
+        &self,
+        from: NodeId,
+        method: u8,
+        request: Bytes,
+    ) -> BoxFuture<'_, Result<Bytes, HandlerError>> {
+        Box::pin(async move { self.services.answer(from.0, method, &request).await })
+    }
+}
+
+struct AppendStreams(Arc<Services>);
+
+impl StreamHandler for AppendStreams {
+    fn accept(&self, from: NodeId, connection: Connection) -> BoxFuture<'_, ()> {
+        Box::pin(async move { serve_appends(&self.0, from.0, connection.into()).await })
+    }
+}
+
+struct BulkStreams(Arc<Services>);
+
+impl StreamHandler for BulkStreams {
+    fn accept(&self, from: NodeId, connection: Connection) -> BoxFuture<'_, ()> {
+        Box::pin(async move { self.0.serve_transfer(from.0, connection.into()).await })
+    }
+}
 
 /// The leader must find out within this time whether it still has a quorum.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
@@ -273,8 +332,7 @@ impl Services {
             Request::Snapshot { vote, meta } => {
                 self.check_append(from, vote, meta.applied)?;
                 let install = |data| self.install(vote, meta, data);
-                let received =
-                    snapshots::receive_snapshot(&self.inbox, from, stream, install).await;
+                let received = receive_snapshot(&self.inbox, from, stream, install).await;
                 received.inspect_err(|error| self.health.note_failure(error.to_string()))
             }
             Request::Database(wanted) => database::send(&self.inbox, from, wanted, stream).await,

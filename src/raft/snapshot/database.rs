@@ -2,13 +2,12 @@
 //!
 //! The database comes page by page, and is handed on only when it has arrived completely.
 
-use super::header::DatabaseHeader;
-use super::messages::{Part, Request};
+use super::messages::{DatabaseHeader, Part, Request};
+use super::pages::Inbox;
 use super::pages::{receive_pages, send_pages};
 use super::transfer::receive;
 use crate::links::{LinkError, Links, Stream};
 use crate::replica::IncomingDatabase;
-use crate::snapshot::pages::inbox::Inbox;
 use crate::wire::encode;
 use litefs_py_mesh::Purpose;
 

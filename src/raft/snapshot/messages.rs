@@ -10,9 +10,10 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::header::DatabaseHeader;
-use crate::snapshot::offer::Offer;
+use crate::replica::{Content, IncomingDatabase};
 use crate::wire::{WireMeta, WireVote};
+use litefs_py_base::{Checksum, DatabaseName, Incarnation, Position};
+use litefs_py_logic::ltx::lock_page;
 
 /// The content of a variant that is never sent, and stays only so that the later variants keep their numbers. It cannot be
 /// decoded.
@@ -79,6 +80,74 @@ pub enum Reply {
     Missing(Bytes),
     /// The pages of a round have arrived.
     RoundReceived,
+}
+
+/// Identifies a database that is requested or offered, and says how current it is.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DatabaseHeader {
+    pub name: DatabaseName,
+    /// Tells the database from earlier ones of the same name.
+    pub incarnation: Incarnation,
+    /// The last log entry that the database includes, or in a request has to include.
+    pub index: u64,
+}
+
+impl DatabaseHeader {
+    /// Combines the header with the content that has arrived for it.
+    pub fn with(self, content: Content) -> IncomingDatabase {
+        let Self { name, incarnation, index } = self;
+        IncomingDatabase { name, incarnation, index, content }
+    }
+
+    /// Whether this is the wanted database, at least as current as asked for.
+    pub fn satisfies(&self, wanted: &Self) -> bool {
+        self.name == wanted.name
+            && self.incarnation == wanted.incarnation
+            && self.index >= wanted.index
+    }
+}
+
+/// Announces a database at one position. The checksums of its pages follow in chunks, 8 bytes each, big-endian.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Offer {
+    pub header: DatabaseHeader,
+    /// The page size in bytes.
+    pub page_size: u32,
+    pub pages: u32,
+    pub position: Position,
+}
+
+/// Why an offer contradicts itself.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum OfferError {
+    #[error("the offered database has a page size of {0}, which SQLite does not have")]
+    PageSize(u32),
+    #[error("the offer has {checksums} checksums for {pages} pages")]
+    Count { checksums: usize, pages: u32 },
+    #[error("the checksums of the offered pages do not add up to the checksum of the position")]
+    Sum,
+}
+
+impl Offer {
+    /// The size of the database in bytes.
+    pub fn bytes(&self) -> u64 {
+        u64::from(self.pages) * u64::from(self.page_size)
+    }
+
+    /// Checks that the offer is possible, and that the checksums of its pages add up to the checksum of its position.
+    pub fn check(&self, checksums: &[u64]) -> Result<(), OfferError> {
+        let size = self.page_size;
+        if !size.is_power_of_two() || !(512..=65536).contains(&size) {
+            return Err(OfferError::PageSize(size));
+        }
+        if self.pages == 0 || checksums.len() != self.pages as usize {
+            return Err(OfferError::Count { checksums: checksums.len(), pages: self.pages });
+        }
+        let lock = lock_page(size);
+        let pages = (1..).zip(checksums).filter(|(pgno, _)| *pgno != lock);
+        let total = pages.fold(Checksum(0), |total, (_, sum)| total.toggle(Checksum(*sum)));
+        if total == self.position.checksum { Ok(()) } else { Err(OfferError::Sum) }
+    }
 }
 
 #[cfg(test)]

@@ -10,13 +10,193 @@
 //! page, so that only missing pages are sent ([`pages`]). Two smaller transfers use the same messages: a single
 //! [`database`] for a node whose copy is damaged, and the [`staged`] file of a transaction that is too large for an entry.
 
-pub mod data;
 pub mod database;
-pub mod header;
 pub mod messages;
-pub mod offer;
 pub mod pages;
-pub mod receive;
-pub mod send;
 pub mod staged;
 pub mod transfer;
+
+use std::future::Future;
+use std::io;
+use std::sync::Arc;
+
+use openraft::type_config::alias::SnapshotOf;
+use tokio::sync::mpsc;
+
+use self::messages::{DatabaseHeader, Part, Reply, Request};
+use self::pages::{Inbox, ReceivePermit, receive_pages, send_pages};
+use self::transfer::{
+    DATABASES_MAX, PARTS_AHEAD, keep_alive, read_chunks, read_parts, receive, receive_state,
+    send_parts, wait_installed,
+};
+use crate::links::{LinkError, Links, Receiver, Sender, Stream};
+use crate::replica::{IncomingDatabase, Replica};
+use crate::transfer_progress::DatabaseTransfers;
+use crate::types::{Types, Vote};
+use crate::wire::{WireMeta, WireVote, encode};
+use litefs_py_logic::cluster::State;
+use litefs_py_mesh::{LogThrottle, Purpose};
+
+/// A snapshot as openraft passes it around: the replicated state, and where its databases are.
+///
+/// A node's own snapshot refers to its live databases, and nothing is copied until it is sent. A snapshot from another
+/// node has its databases in files.
+pub struct SnapshotData {
+    pub state: Arc<State>,
+    source: Source,
+}
+
+enum Source {
+    /// The databases of this node.
+    Live(Arc<dyn Replica>),
+    /// Databases from another node.
+    Received(Vec<IncomingDatabase>),
+}
+
+impl SnapshotData {
+    pub fn live(state: Arc<State>, replica: Arc<dyn Replica>) -> Self {
+        Self { state, source: Source::Live(replica) }
+    }
+
+    pub fn received(state: State, mut databases: Vec<IncomingDatabase>) -> Self {
+        // The tree is installed first, so that no reader finds a row before the file that it names.
+        databases.sort_by_key(|database| !database.name.is_tree());
+        Self { state: Arc::new(state), source: Source::Received(databases) }
+    }
+
+    /// This node's databases, if the snapshot is its own.
+    pub fn live_replica(&self) -> Option<&Arc<dyn Replica>> {
+        match &self.source {
+            Source::Live(replica) => Some(replica),
+            Source::Received(_) => None,
+        }
+    }
+
+    /// The databases to install. Only openraft's own tests install a live snapshot, which then has none.
+    pub fn into_databases(self) -> io::Result<Vec<IncomingDatabase>> {
+        match self.source {
+            Source::Received(databases) => Ok(databases),
+            Source::Live(_) if self.state.databases().next().is_none() => Ok(Vec::new()),
+            Source::Live(_) => Err(io::Error::other("a node cannot install its own databases")),
+        }
+    }
+}
+
+type Snapshot = SnapshotOf<Types, SnapshotData>;
+
+/// Sends this node's snapshot to node `to`, and waits until it is installed there. Returns the receiver's vote.
+pub async fn send_snapshot(
+    links: &dyn Links,
+    transfers: &DatabaseTransfers,
+    to: u64,
+    vote: &Vote,
+    snapshot: Snapshot,
+) -> Result<Vote, LinkError> {
+    let data = &snapshot.snapshot;
+    let not_own = || LinkError::new("a received snapshot cannot be forwarded");
+    let replica = data.live_replica().ok_or_else(not_own)?;
+    let mut stream = links.stream(to, Purpose::Bulk).await?;
+    let meta =
+        WireMeta::from_openraft(snapshot.meta.last_log_id.as_ref(), &snapshot.meta.last_membership);
+    let request = Request::Snapshot { vote: WireVote::from_openraft(vote), meta };
+    stream.sender.send(encode(&request)).await?;
+    match receive(&mut *stream.receiver, "an answer to a snapshot").await? {
+        Reply::Ready => {}
+        Reply::Failed(why) => return Err(LinkError::new(why)),
+        _ => return Err(LinkError::new("the other node sent an unexpected answer")),
+    }
+    tracing::info!(to, applied = ?data.state.applied(), "sending a snapshot");
+    replica.sends_snapshot();
+    let state = data.state.encode();
+    let (sender, mut parts) = mpsc::channel(PARTS_AHEAD);
+    read_parts(sender, None, move |emit| {
+        emit(Part::State)?;
+        read_chunks(&mut state.as_slice(), emit)
+    });
+    send_parts(&mut *stream.sender, &mut parts).await?;
+    let index = data.state.applied().index;
+    // Each database is sent as it is when its turn comes. The tree goes last, so that it has every file that a row of the
+    // other databases names.
+    let mut databases: Vec<_> = data.state.databases().collect();
+    databases.sort_by_key(|(name, _)| name.is_tree());
+    for (name, database) in databases {
+        let incarnation = database.incarnation;
+        let header = DatabaseHeader { name: name.clone(), incarnation, index };
+        let progress = transfers.begin(name, to);
+        send_pages(replica, &mut stream, &header, &progress).await?;
+    }
+    stream.sender.send(encode(&Part::Done)).await?;
+    wait_installed(&mut *stream.receiver).await
+}
+
+/// Limits how often the warning is logged, because the leader keeps retrying.
+static FAILED_SNAPSHOTS: LogThrottle = LogThrottle::new();
+
+/// Receives a snapshot from the leader `from`, passes it to `install`, and sends the leader the result. This cancels an
+/// earlier snapshot that is still arriving.
+pub async fn receive_snapshot<F>(
+    inbox: &Inbox,
+    from: u64,
+    mut stream: Stream,
+    install: impl FnOnce(SnapshotData) -> F,
+) -> Result<(), LinkError>
+where
+    F: Future<Output = Result<Vote, LinkError>>,
+{
+    let installed = inbox.permits.supersede(|permit| async {
+        let Stream { sender, receiver } = &mut stream;
+        sender.send(encode(&Reply::Ready)).await?;
+        let data = receive_items(inbox, from, permit, &mut **sender, &mut **receiver).await?;
+        keep_alive(&mut **sender, install(data)).await?
+    });
+    let installed = installed.await;
+    match &installed {
+        Ok(_) => inbox.transfers.note_success(None),
+        Err(error) if error.unreachable => {}
+        Err(error) => {
+            inbox.transfers.note_failure(None, error.to_string());
+            if let Some(others) = FAILED_SNAPSHOTS.may_log() {
+                tracing::warn!(%error, others, "this node cannot catch up");
+            }
+        }
+    }
+    answer(stream.sender, installed).await
+}
+
+/// Sends the leader the outcome of its snapshot, and closes the stream.
+async fn answer(
+    mut sender: Box<dyn Sender>,
+    installed: Result<Vote, LinkError>,
+) -> Result<(), LinkError> {
+    let reply = match installed {
+        Ok(vote) => Reply::Installed(WireVote::from_openraft(&vote)),
+        Err(error) => Reply::Failed(error.to_string()),
+    };
+    sender.send(encode(&reply)).await?;
+    sender.close().await
+}
+
+/// Receives the state and all databases.
+async fn receive_items(
+    inbox: &Inbox,
+    from: u64,
+    permit: ReceivePermit,
+    sender: &mut dyn Sender,
+    receiver: &mut dyn Receiver,
+) -> Result<SnapshotData, LinkError> {
+    let mut state = None;
+    let mut databases = Vec::new();
+    loop {
+        match receive(receiver, "a part of a snapshot").await? {
+            Part::State if state.is_none() => state = Some(receive_state(receiver).await?),
+            Part::Offer(offer) if databases.len() < DATABASES_MAX => {
+                databases.push(receive_pages(inbox, from, &permit, sender, receiver, offer).await?);
+            }
+            Part::Done => break,
+            Part::Failed(why) => return Err(LinkError::new(why)),
+            _ => return Err(LinkError::new("the parts of the snapshot are out of order")),
+        }
+    }
+    let state = state.ok_or_else(|| LinkError::new("the snapshot has no state"))?;
+    Ok(SnapshotData::received(state, databases))
+}

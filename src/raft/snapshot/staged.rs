@@ -11,8 +11,7 @@ use super::messages::{Part, Request};
 use super::transfer::{PARTS_AHEAD, read_chunks, read_parts, receive_chunk, send_parts};
 use crate::blocking::blocking;
 use crate::links::{LinkError, Links, Stream};
-use crate::log::staged::StagedFiles;
-use crate::staged_name::StagedName;
+use crate::log::staged::{StagedFiles, StagedName};
 use crate::wire::{WireEntry, encode};
 use litefs_py_mesh::Purpose;
 

@@ -173,7 +173,7 @@ impl Group {
         until("the purge", || purged().is_some_and(|purged| purged.index > beyond.index)).await;
     }
 
-    fn marks(&self, id: u64) -> Vec<EntryDigest> {
+    fn digests(&self, id: u64) -> Vec<EntryDigest> {
         self.node(id).inner.log.digests(0..1000)
     }
 

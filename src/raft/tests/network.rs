@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::endpoints::{AppendCall, PreVoteCall, SampleCall, VoteCall};
-use crate::history::messages::Sample;
+use crate::history::Sample;
 use crate::links::{LinkError, Links, Receiver, Sender, Stream};
 use crate::network::append_receiver::serve_appends;
 use crate::network::server::Services;

@@ -10,8 +10,8 @@ use super::super::NoStagedFiles;
 use super::super::log::disk::Directory;
 use super::super::log::{Log, LogConfig};
 use super::super::types::Types;
-use crate::state::machine::{AppliedState, Machine, SharedMachine};
 use crate::state_file::StateFile;
+use crate::state_machine::{AppliedState, Machine, SharedMachine};
 use crate::testing::TestReplica;
 
 struct Builder;

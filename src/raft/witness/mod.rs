@@ -11,7 +11,6 @@
 //! This file reports the state of the witness to the other crates.
 
 mod contact;
-mod introduction;
 mod link;
 mod loan;
 mod proxy;

@@ -6,22 +6,93 @@
 //!
 //! All transfers into a node share its [`Inbox`], and only one at a time may write files ([`ReceivePermits`]).
 
+use std::future::Future;
 use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 
-use super::page_set::PageSet;
+use super::PageSet;
 use super::partial::{self, PartialFile};
-use super::permits::ReceivePermit;
 use crate::blocking::blocking;
 use crate::links::{LinkError, Receiver, Sender};
-use crate::replica::{Content, IncomingDatabase};
-use crate::snapshot::messages::{Part, Reply};
-use crate::snapshot::offer::Offer;
-use crate::snapshot::pages::inbox::Inbox;
+use crate::replica::{Content, IncomingDatabase, Replica};
+use crate::snapshot::messages::{Offer, Part, Reply};
 use crate::snapshot::transfer::{keep_alive, receive, receive_chunk};
+use crate::transfer_progress::DatabaseTransfers;
 use crate::wire::encode;
+
+/// What a node needs to receive databases: where their files go, and which transfer may write them.
+pub struct Inbox {
+    pub directory: PathBuf,
+    /// This node's databases. Pages that they already have need not be sent.
+    pub replica: Arc<dyn Replica>,
+    pub transfers: Arc<DatabaseTransfers>,
+    pub permits: ReceivePermits,
+}
+
+impl Inbox {
+    pub fn new(
+        directory: &Path,
+        replica: Arc<dyn Replica>,
+        transfers: Arc<DatabaseTransfers>,
+    ) -> Self {
+        let permits = ReceivePermits::default();
+        Self { directory: directory.to_owned(), replica, transfers, permits }
+    }
+}
+
+/// The right to write into the files in which databases are received. A transfer keeps it for as long as it writes.
+pub type ReceivePermit = Arc<OwnedMutexGuard<()>>;
+
+/// Lets one transfer at a time have the [`ReceivePermit`].
+pub struct ReceivePermits {
+    busy: Arc<Mutex<()>>,
+    /// Counts the snapshots that have begun to arrive.
+    latest: watch::Sender<u64>,
+}
+
+impl Default for ReceivePermits {
+    fn default() -> Self {
+        Self { busy: Arc::default(), latest: watch::Sender::new(0) }
+    }
+}
+
+impl ReceivePermits {
+    /// Waits until the current transfer is over, and takes the permit.
+    pub async fn wait(&self) -> ReceivePermit {
+        Arc::new(Arc::clone(&self.busy).lock_owned().await)
+    }
+
+    /// Receives a snapshot with `work`. A later snapshot replaces an earlier one: the earlier work
+    /// is dropped and answered with an error.
+    pub async fn supersede<T, F>(
+        &self,
+        work: impl FnOnce(ReceivePermit) -> F,
+    ) -> Result<T, LinkError>
+    where
+        F: Future<Output = Result<T, LinkError>>,
+    {
+        let mut mine = 0;
+        self.latest.send_modify(|latest| {
+            *latest += 1;
+            mine = *latest;
+        });
+        let mut later = self.latest.subscribe();
+        let all = async {
+            let permit = self.wait().await;
+            work(permit).await
+        };
+        tokio::select! {
+            done = all => done,
+            _ = later.wait_for(|latest| *latest != mine) => {
+                Err(LinkError::new("another snapshot has begun to arrive"))
+            }
+        }
+    }
+}
 
 /// Bytes of the set of missing pages in one frame.
 const FRAME_BYTES: usize = 256 << 10;

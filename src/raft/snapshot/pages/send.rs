@@ -13,14 +13,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
-use super::page_set::PageSet;
+use super::PageSet;
 use crate::blocking::blocking;
 use crate::links::{LinkError, Stream};
-use crate::page_source::Offered;
-use crate::replica::Replica;
-use crate::snapshot::header::DatabaseHeader;
-use crate::snapshot::messages::{Part, Reply};
-use crate::snapshot::offer::Offer;
+use crate::replica::{Offered, Replica};
+use crate::snapshot::messages::{DatabaseHeader, Offer, Part, Reply};
 use crate::snapshot::transfer::{PARTS_AHEAD, PartSink, read_parts, receive, send_parts};
 use crate::transfer_progress::{Stage, TransferProgress};
 use crate::wire::encode;

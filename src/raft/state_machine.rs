@@ -26,7 +26,7 @@ use crate::blocking::blocking;
 use crate::log::{Log, wait_durable};
 use crate::membership::Membership;
 use crate::replica::{Applied, Replica};
-use crate::snapshot::data::SnapshotData;
+use crate::snapshot::SnapshotData;
 use crate::state_file::StateFile;
 use crate::types::{
     Entry, LogId, Payload, Proposal, ProposalResponse, SnapshotMeta, StoredMembership, Types,

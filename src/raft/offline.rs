@@ -1,30 +1,75 @@
-//! Continues with one node of a group whose other nodes are lost for good (`litefs-py recover`).
+//! Reads and changes the Raft directory of a stopped node, for two commands of the operator.
 //!
-//! Like etcd's `--force-new-cluster` and Consul's `peers.json`, this goes around the rules of Raft,
-//! because an operator says that the other nodes will never come back. Entries that only they had
-//! are lost.
+//! The directory has the Raft log and the *state file*, which is the replicated state (the cluster's metadata and the
+//! position of each database) as of one entry.
 //!
-//! All entries in the log of this node stay, whether it knew them to be committed or not. Some may
-//! have been acknowledged, and no other node can tell any more (no-lost-ack, as far as one node can
-//! keep it).
+//! - `litefs-py convert` creates the directory for a cluster whose databases exist already ([`found_group`]).
+//! - `litefs-py recover` continues with one node, the *survivor*, when the others are lost for good. [`inspect_survivor`]
+//!   shows what the node has, and [`force_new_cluster`] makes it the only member.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
 use crate::RaftError;
 use crate::history::halt;
 use crate::log::disk::{Directory, Disk};
-use crate::log::staged::StagedFiles;
+use crate::log::staged::{NoStagedFiles, StagedFiles};
 use crate::log::{Log, LogConfig, wait_durable};
-use crate::state::machine::AppliedState;
 use crate::state_file::StateFile;
+use crate::state_machine::AppliedState;
 use crate::types::{
-    Entry, Member, Members, Membership, Payload, Proposal, entry_id, log_id, nodes_of,
+    Entry, Member, Members, Membership, Payload, Proposal, StoredMembership, entry_id, log_id,
+    nodes_of,
 };
-use crate::wire::WireVote;
-use litefs_py_base::{DatabaseName, EntryId, NodeId};
-use litefs_py_logic::cluster::{Change, Claims, DatabaseState, Node, Part, Registration};
+use crate::wire::{WireMeta, WireVote};
+use litefs_py_base::{DatabaseName, EntryId, NodeId, durable};
+use litefs_py_logic::cluster::{Change, Claims, DatabaseState, Node, Part, Registration, State};
+
+/// Creates the directory, which must not exist yet, for a group with these members and this state. Members that are not
+/// among the `voters` are learners.
+///
+/// The directory looks like that of a node that has made its state durable and purged its whole log, so the other nodes get
+/// the databases as from any leader. They must begin without a log: then they can vote, but not lead before they have caught
+/// up with this node.
+///
+/// # Errors
+/// The disk failed, or there are no members.
+// RENAME found -> found_group
+pub fn found(
+    directory: &Path,
+    own_id: NodeId,
+    members: &Members,
+    voters: &BTreeSet<NodeId>,
+    state: &State,
+) -> Result<(), RaftError> {
+    let io = |source| RaftError::Directory { path: directory.to_owned(), source };
+    durable::make_directory(directory).map_err(io)?;
+    let nodes: BTreeMap<_, _> = members.iter().map(|(id, member)| (id.0, member.clone())).collect();
+    let voters = voters.iter().map(|id| id.0).collect();
+    let membership = Membership::new(vec![voters], nodes)
+        .map_err(|error| RaftError::Membership(error.to_string()))?;
+    let applied = log_id(state.applied());
+    let membership = StoredMembership::new(Some(applied), membership);
+    let (file, _) = StateFile::open(directory)?;
+    file.write(&WireMeta::from_openraft(Some(&applied), &membership), state).map_err(io)?;
+    // The vote must have at least the term of the last entry (Raft paper §5.4.1).
+    let disk = Directory::new(&directory.join("log")).map_err(io)?;
+    let failed = Arc::new(|why| tracing::error!(why, "the Raft log failed"));
+    let log = Log::open(Arc::new(disk), LogConfig::default(), Arc::new(NoStagedFiles), failed)?;
+    let vote = WireVote { term: state.applied().term, node: own_id.0, committed: false };
+    let saved = wait_durable(|done| log.save_vote(vote, done));
+    log.close();
+    saved.map_err(|error| RaftError::Stopped(error.to_string()))
+}
+
+/// Whether this Raft directory has a log or a state file.
+#[must_use]
+pub fn has_log(directory: &Path) -> bool {
+    let has_files =
+        |path: &Path| std::fs::read_dir(path).is_ok_and(|mut files| files.next().is_some());
+    directory.join("state").exists() || has_files(&directory.join("log"))
+}
 
 /// What a stopped node has, with all entries of its log applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -162,4 +207,36 @@ fn open(directory: &Path, staged: Arc<dyn StagedFiles>) -> Result<(Log, Survivor
     let survivor =
         Survivor { last, committed: log.committed(), members, witness, claims, databases };
     Ok((log, survivor))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Member, look};
+    use litefs_py_base::{Checksum, DatabaseName, EntryId, Incarnation, Position, Txid};
+    use litefs_py_logic::cluster::DatabaseState;
+
+    #[test]
+    fn the_node_holds_the_state_that_was_founded() {
+        let directory = tempfile::tempdir().unwrap();
+        let raft = directory.path().join("raft");
+        let entry = EntryId { term: 77, index: 1_000_002 };
+        let position = Position { txid: Txid(57), checksum: Checksum(Checksum::FLAG | 5) };
+        let incarnation = Incarnation(1_000_001);
+        let database =
+            DatabaseState { incarnation, position, page_size: 4096, pages: 3, index: 1_000_001 };
+        let databases = BTreeMap::from([(DatabaseName::new("a.db").unwrap(), database)]);
+        let later = DatabaseState { index: 1_000_003, ..database };
+        let impossible = BTreeMap::from([(DatabaseName::new("a.db").unwrap(), later)]);
+        assert!(State::founded(entry, impossible).is_none(), "of a later entry");
+        let state = State::founded(entry, databases.clone()).unwrap();
+        let member = |name: &str| Member { name: name.into(), address: format!("{name}:1") };
+        let members = Members::from([(NodeId(1), member("n1")), (NodeId(2), member("n2"))]);
+        let voters = members.keys().copied().collect();
+        found(&raft, NodeId(1), &members, &voters, &state).unwrap();
+        assert!(has_log(&raft) && !has_log(directory.path()));
+        let held = look(&raft, Arc::new(NoStagedFiles)).unwrap();
+        assert_eq!((held.last, held.members), (Some(entry), members));
+        assert_eq!(held.databases, databases);
+    }
 }
