@@ -1,8 +1,8 @@
 //! Checks and changes the addresses at which the members of the cluster reach each other.
 //!
 //! The leader calls [`check`] before it adds a node, and before it changes a member's address. A change comes from
-//! `litefs-py member address`, or from a node whose configuration has a new address. It is written into the *registry*, the
-//! list of intended members in the replicated state, which Raft's membership then follows.
+//! `litefs-py member address`, or from a node whose configuration has a new address. It is written into the *registry*,
+//! the list of intended members in the replicated state, which Raft's membership then follows.
 
 use super::membership::Membership;
 use super::roster::Known;

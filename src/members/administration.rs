@@ -1,9 +1,10 @@
 //! Carries out operators' requests about members, join tokens and the cluster's CA, such as `litefs-py member remove`.
 //!
-//! The API of any node passes a [`MemberRequest`] to [`MembershipManager::ask`], which forwards it to the leader. The leader
-//! refuses a change that would cost the cluster its quorum. Otherwise it writes the change into the *registry*, which is the
-//! list of intended members and of tokens in the replicated state. `settle` then adjusts Raft's membership as far as that is
-//! safe at the moment, and the rest continues in the background. A member's [`Part`] is its role in the registry.
+//! The API of any node passes a [`MemberRequest`] to [`MembershipManager::ask`], which forwards it to the leader. The
+//! leader refuses a change that would cost the cluster its quorum. Otherwise it writes the change into the *registry*,
+//! which is the list of intended members and of tokens in the replicated state. `settle` then adjusts Raft's membership
+//! as far as that is safe at the moment, and the rest continues in the background. A member's [`Part`] is its role in
+//! the registry.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -66,7 +67,8 @@ impl Membership {
         timeout(REMOVAL_TIMEOUT, removed.wait_for(Option::is_some)).await.is_ok()
     }
 
-    /// Makes one attempt with the present leader. `NoLeader` means that the request was not carried out, and may be repeated.
+    /// Makes one attempt with the present leader. `NoLeader` means that the request was not carried out, and may be
+    /// repeated.
     async fn ask_once(
         &self,
         request: &MemberRequest,
@@ -153,7 +155,8 @@ impl Membership {
         tokens.collect()
     }
 
-    /// Creates a token with which one new node can join, as a voter or as a `learner`. The log gets only its secret's hash.
+    /// Creates a token with which one new node can join, as a voter or as a `learner`. The log gets only its secret's
+    /// hash.
     async fn create_token(&self, learner: bool, ttl_seconds: u64) -> Result<Told, MemberRefusal> {
         if ttl_seconds == 0 || ttl_seconds > TOKEN_SECONDS_MAX {
             let hours = TOKEN_SECONDS_MAX / 3600;

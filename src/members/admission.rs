@@ -1,8 +1,9 @@
 //! Admits new nodes to the cluster, and renews the certificates of members.
 //!
-//! `litefs-py join` connects to any member, with a single-use *token* that an operator has created and a certificate signing
-//! request. The member forwards that to the leader. The leader checks the token, signs the certificate with the cluster's CA,
-//! and adds the node to the *registry*, which is the list of intended members and of tokens in the replicated state.
+//! `litefs-py join` connects to any member, with a single-use *token* that an operator has created and a certificate
+//! signing request. The member forwards that to the leader. The leader checks the token, signs the certificate with the
+//! cluster's CA, and adds the node to the *registry*, which is the list of intended members and of tokens in the
+//! replicated state.
 
 use std::time::Duration;
 

@@ -1,11 +1,11 @@
 //! Makes sure that a change of the voters loses no large files.
 //!
-//! The content of a large file is not in the Raft log. It is stored as *blocks*, which the nodes copy to a quorum themselves.
-//! The *tree*, the internal database of all files, names the blocks, and numbers their *publications* in order. A node's
-//! *progress* is the number up to which it has all blocks.
+//! The content of a large file is not in the Raft log. It is stored as *blocks*, which the nodes copy to a quorum
+//! themselves. The *tree*, the internal database of all files, names the blocks, and numbers their *publications* in
+//! order. A node's *progress* is the number up to which it has all blocks.
 //!
-//! So before the leader changes the voters, it waits here until a quorum of the new ones has every block. Otherwise the cluster
-//! could outlive its large files. The leader's part in `litefs-py files upgrade` is here too.
+//! So before the leader changes the voters, it waits here until a quorum of the new ones has every block. Otherwise the
+//! cluster could outlive its large files. The leader's part in `litefs-py files upgrade` is here too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -34,8 +34,8 @@ pub(super) enum Shortage {
 }
 
 impl Membership {
-    /// Returns the index of the first set of voters in which a quorum has all blocks so far. Writers notice nothing of this
-    /// check, so a node that cannot store blocks does not hold them up.
+    /// Returns the index of the first set of voters in which a quorum has all blocks so far. Writers notice nothing of
+    /// this check, so a node that cannot store blocks does not hold them up.
     pub(super) async fn first_with_blocks(&self, choices: &[Voters]) -> Result<usize, Shortage> {
         let Some(files) = self.files.get() else {
             let has_tree =
@@ -46,16 +46,16 @@ impl Membership {
             .await
     }
 
-    /// Announces the new voters in the tree, so that writers send every later block to a quorum of them too. Succeeds if a
-    /// quorum of them has all earlier blocks.
+    /// Announces the new voters in the tree, so that writers send every later block to a quorum of them too. Succeeds
+    /// if a quorum of them has all earlier blocks.
     pub(super) async fn prepare_voters(&self, voters: &Voters) -> Result<(), Shortage> {
         let Some(files) = self.files.get() else { return Ok(()) };
         let needed = files.retention.announce_voters(voters).await.map_err(Shortage::Tree)?;
         self.wait_for_blocks(std::slice::from_ref(voters), needed).await.map(drop)
     }
 
-    /// Waits briefly until a quorum of one of the `choices` has reached the progress `needed`, and returns the index of that
-    /// choice. `needed` is `None` in a cluster without a tree.
+    /// Waits briefly until a quorum of one of the `choices` has reached the progress `needed`, and returns the index of
+    /// that choice. `needed` is `None` in a cluster without a tree.
     async fn wait_for_blocks(
         &self,
         choices: &[Voters],
@@ -107,8 +107,8 @@ impl Membership {
         format!("a quorum of the new voters needs all large files, but {}", faults.join(" and "))
     }
 
-    /// Tells the block store which members are being removed. Such a member need not say which blocks it has, or a dead one
-    /// could never be replaced.
+    /// Tells the block store which members are being removed. Such a member need not say which blocks it has, or a dead
+    /// one could never be replaced.
     pub(super) fn tell_blocks_who_leaves(&self) {
         let state = self.raft.state();
         let leaving = state.registry().nodes().iter().filter(|(_, node)| !node.stays());

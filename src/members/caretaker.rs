@@ -1,11 +1,12 @@
 //! The background tasks that keep a node's membership in the cluster in order. The node starts each public one once.
 //!
-//! Every node follows the Raft log's list of members, renews its certificate, announces its address, and notices when it was
-//! removed. The leader also finishes changes of the members, continues a rotation of the cluster's CA, and compares clocks.
+//! Every node follows the Raft log's list of members, renews its certificate, announces its address, and notices when
+//! it was removed. The leader also finishes changes of the members, continues a rotation of the cluster's CA, and
+//! compares clocks.
 //!
-//! The *roster* is this node's own list of the members, and the *mesh* is its set of TLS connections to them. The *registry* in
-//! the replicated state has the intended members, the removed ones and the CA. The [`Arbiter`] hands out the databases' write
-//! locks on the leader.
+//! The *roster* is this node's own list of the members, and the *mesh* is its set of TLS connections to them. The
+//! *registry* in the replicated state has the intended members, the removed ones and the CA. The [`Arbiter`] hands out
+//! the databases' write locks on the leader.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,7 +30,8 @@ use litefs_py_mesh::{Call, Identity, LogMembers, request_certificate};
 use litefs_py_store::off_worker;
 use litefs_py_supervision::Job;
 
-/// The interval of the maintenance. Anything more urgent has an event of its own (docs/internals/decisions/few-wake-ups.md).
+/// The interval of the maintenance. Anything more urgent has an event of its own
+/// (docs/internals/decisions/few-wake-ups.md).
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a removed node may take to acknowledge that it was removed.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -113,8 +115,8 @@ fn removed(membership: &Membership) -> BTreeMap<NodeId, String> {
     removed.map(|(id, node)| (*id, node.name.clone())).collect()
 }
 
-/// Tells the mesh what it has to exchange with other nodes when they connect: the log index of this node's list of members, the
-/// removed members, and the cluster's version.
+/// Tells the mesh what it has to exchange with other nodes when they connect: the log index of this node's list of
+/// members, the removed members, and the cluster's version.
 pub fn tell_mesh(membership: &Membership) {
     let known = membership.roster.now();
     let applied = membership.raft.applied().borrow().map(|entry| entry.index);
@@ -124,8 +126,8 @@ pub fn tell_mesh(membership: &Membership) {
     membership.mesh.set_log_members(LogMembers { index, removed: known.removed.clone(), version });
 }
 
-/// Waits until another member says that this node was removed, and then tells the node to stop. A node that was away cannot
-/// learn that from its own log.
+/// Waits until another member says that this node was removed, and then tells the node to stop. A node that was away
+/// cannot learn that from its own log.
 pub async fn listen_for_removal(membership: Arc<Membership>) {
     let mut removed_by = membership.mesh.removed_by();
     if let Ok(by) = removed_by.wait_for(Option::is_some).await
@@ -228,7 +230,8 @@ async fn renew(membership: &Membership) -> Result<(), MemberRefusal> {
     membership.certificates.show(&membership.mesh, identity).map_err(unavailable)
 }
 
-/// Logs a warning for each member whose clock is far from this node's. The answer about its certificates includes its time.
+/// Logs a warning for each member whose clock is far from this node's. The answer about its certificates includes its
+/// time.
 async fn compare_clocks(membership: &Membership) {
     for node in membership.roster.others(membership.own_id) {
         if let Ok(report) = membership.ask_certificates(node).await {
@@ -237,11 +240,11 @@ async fn compare_clocks(membership: &Membership) {
     }
 }
 
-/// Tells the cluster this node's address, if its configuration has a new one. Returns `false` while the log does not list this
-/// node, so that the caller tries again.
+/// Tells the cluster this node's address, if its configuration has a new one. Returns `false` while the log does not
+/// list this node, so that the caller tries again.
 ///
-/// The address that was announced last is kept in a file. So an unchanged configuration does not undo a change that an operator
-/// has made in the log since.
+/// The address that was announced last is kept in a file. So an unchanged configuration does not undo a change that an
+/// operator has made in the log since.
 async fn announce_address(membership: &Membership) -> Result<bool, MemberRefusal> {
     let Membership { own_id, config, mesh, roster, .. } = membership;
     let own = config.members.iter().find(|member| member.id == config.node.id);

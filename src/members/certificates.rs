@@ -1,14 +1,15 @@
 //! This node's TLS certificate, and the CAs that it trusts.
 //!
-//! They are read at the start from the files that the configuration names. They change while the node runs, when the leader
-//! renews the certificate or rotates the cluster's CA. The *mesh*, the set of TLS connections between the nodes, then uses the
-//! new ones at once, and their files are rewritten. The CA's key is normally part of the replicated state, so each node has it.
+//! They are read at the start from the files that the configuration names. They change while the node runs, when the
+//! leader renews the certificate or rotates the cluster's CA. The *mesh*, the set of TLS connections between the nodes,
+//! then uses the new ones at once, and their files are rewritten. The CA's key is normally part of the replicated
+//! state, so each node has it.
 //!
 //! # Rules
-//! - **An interim certificate bridges an expiry.** A node whose certificate has expired signs an interim one with the CA's key in
-//!   its state. It keeps that in memory, and stores only what the leader signs for a member. Without it, a node that was off for
-//!   three months cannot ask for a renewal, and a cluster that was off has no leader to ask. If it were stored, a clock that was
-//!   once far ahead would decide how long the node's certificate lasts.
+//! - **An interim certificate bridges an expiry.** A node whose certificate has expired signs an interim one with the
+//!   CA's key in its state. It keeps that in memory, and stores only what the leader signs for a member. Without it, a
+//!   node that was off for three months cannot ask for a renewal, and a cluster that was off has no leader to ask. If
+//!   it were stored, a clock that was once far ahead would decide how long the node's certificate lasts.
 
 use std::ops::Range;
 use std::path::Path;
@@ -127,7 +128,8 @@ impl Certificates {
             || !self.is_known_to_be_signed_by(&now, signing_ca)
     }
 
-    /// Like [`Self::is_signed_by`], but remembers a success. Verifying each time would be a tenth of the work of an idle node.
+    /// Like [`Self::is_signed_by`], but remembers a success. Verifying each time would be a tenth of the work of an
+    /// idle node.
     fn is_known_to_be_signed_by(&self, loaded: &Credentials, ca_pem: &str) -> bool {
         let pair = Some([loaded.identity.chain_pem.clone(), ca_pem.to_owned()]);
         let mut verified = self.verified.lock();
@@ -162,8 +164,8 @@ impl Certificates {
         self.change(mesh, &Credentials { identity, ca_pem, interim: Interim::Unused })
     }
 
-    /// Presents an interim certificate for as long as the stored one is not valid by its dates. `own_cas` returns the CAs whose
-    /// keys this node has. The caller repeats this periodically.
+    /// Presents an interim certificate for as long as the stored one is not valid by its dates. `own_cas` returns the
+    /// CAs whose keys this node has. The caller repeats this periodically.
     pub fn bridge_expiry(&self, mesh: &Mesh, own_cas: impl FnOnce() -> Vec<Root>) {
         let loaded = self.current();
         let now = SystemTime::now();

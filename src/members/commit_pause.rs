@@ -1,8 +1,8 @@
-//! Holds back new transactions on the leader for some milliseconds, so that the backup can read several databases at one entry
-//! of the log. Otherwise a restored row could name a missing file.
+//! Holds back new transactions on the leader for some milliseconds, so that the backup can read several databases at
+//! one entry of the log. Otherwise a restored row could name a missing file.
 //!
-//! One of those databases is the *tree*, which stores the ordinary files. Recent changes of files have to be *folded* into it
-//! before it is read, which is a transaction itself, and has to pass the pause.
+//! One of those databases is the *tree*, which stores the ordinary files. Recent changes of files have to be *folded*
+//! into it before it is read, which is a transaction itself, and has to pass the pause.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -31,8 +31,8 @@ impl CommitPause {
         done
     }
 
-    /// Waits for the end of a pause, unless the transaction is this node's own on the tree, and a fold is running. The lock is
-    /// fair, so transactions keep their order.
+    /// Waits for the end of a pause, unless the transaction is this node's own on the tree, and a fold is running. The
+    /// lock is fair, so transactions keep their order.
     pub async fn pass(&self, is_own_tree: bool) {
         let is_admitted = is_own_tree && self.folds.load(Ordering::SeqCst) > 0;
         if !is_admitted && self.lock.try_read().is_err() {

@@ -1,11 +1,11 @@
 //! Keeps all members on the same replication *engine*, which is either the built-in one or LiteFS.
 //!
-//! Each node has an engine in its configuration, and each engine has its own data. The Raft log decides which is the cluster's
-//! ([`ClusterEngine`]): it is *open* at first, *observed* when the entries show that one engine has written, and *recorded* once
-//! an entry names it. A node with another engine stops, and never becomes a voter.
+//! Each node has an engine in its configuration, and each engine has its own data. The Raft log decides which is the
+//! cluster's ([`ClusterEngine`]): it is *open* at first, *observed* when the entries show that one engine has written,
+//! and *recorded* once an entry names it. A node with another engine stops, and never becomes a voter.
 //!
-//! If both engines have written, the engine is *disputed*, and no node can know whose data count. So nobody writes until the
-//! operator has given all members the same engine.
+//! If both engines have written, the engine is *disputed*, and no node can know whose data count. So nobody writes
+//! until the operator has given all members the same engine.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,12 +33,13 @@ pub struct OtherEngine {
     pub(super) own: EngineKind,
 }
 
-/// How often the log is checked until the engine is recorded. A transaction can change the result, but causes no notification.
+/// How often the log is checked until the engine is recorded. A transaction can change the result, but causes no
+/// notification.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Membership {
-    /// Fails if the log, as far as it is applied, shows another engine than this node's. It also suspends or resumes the writes
-    /// to this node's mount, which is read-only during a dispute.
+    /// Fails if the log, as far as it is applied, shows another engine than this node's. It also suspends or resumes
+    /// the writes to this node's mount, which is read-only during a dispute.
     pub fn check_engine(&self) -> Result<(), OtherEngine> {
         let (engine, own) = (self.raft.state().engine(), self.config.engine);
         if engine.admits(own) {
@@ -71,7 +72,8 @@ impl Membership {
         })
     }
 
-    /// The task that gets the engine recorded. It runs until the log has done so, or shows another engine than this node's.
+    /// The task that gets the engine recorded. It runs until the log has done so, or shows another engine than this
+    /// node's.
     pub async fn follow_engine(self: Arc<Self>) {
         // A part of the log can show one engine although the whole shows both.
         self.raft.catch_up().await;
@@ -101,8 +103,8 @@ impl Membership {
         }
     }
 
-    /// Whether it is up to this node to record its engine as the cluster's. The founder does so in a new cluster, and otherwise
-    /// the leader. A dispute ends only when all members run the leader's engine.
+    /// Whether it is up to this node to record its engine as the cluster's. The founder does so in a new cluster, and
+    /// otherwise the leader. A dispute ends only when all members run the leader's engine.
     async fn may_record(&self, engine: ClusterEngine) -> bool {
         match engine {
             ClusterEngine::Open => self.config.bootstrap,

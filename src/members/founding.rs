@@ -41,8 +41,8 @@ pub fn file_of(certificate: &Path) -> PathBuf {
     certificate.with_extension("cluster")
 }
 
-/// Reads the members from the founding file. Returns `None` if there is no such file for this cluster and node, which means
-/// that the cluster was not founded before, as far as this node knows.
+/// Reads the members from the founding file. Returns `None` if there is no such file for this cluster and node, which
+/// means that the cluster was not founded before, as far as this node knows.
 pub fn remembered(config: &Config) -> Option<Known> {
     let path = file_of(&config.mesh.tls.cert);
     let bytes = std::fs::read(&path).ok()?;

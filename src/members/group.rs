@@ -1,11 +1,12 @@
-//! Presents the cluster to the *write path*, the code that commits SQLite transactions, by implementing its [`Group`] trait.
+//! Presents the cluster to the *write path*, the code that commits SQLite transactions, by implementing its [`Group`]
+//! trait.
 //!
-//! [`NodeGroup`] forwards proposals and calls to Raft and to the *mesh*, which is the set of TLS connections between the nodes.
-//! It also measures three things in the background: who leads, whether this node is in touch with a quorum, and how far it lags
-//! behind its leader. Writers and health checks use those.
+//! [`NodeGroup`] forwards proposals and calls to Raft and to the *mesh*, which is the set of TLS connections between
+//! the nodes. It also measures three things in the background: who leads, whether this node is in touch with a quorum,
+//! and how far it lags behind its leader. Writers and health checks use those.
 //!
-//! A *staged* file has the pages of a transaction that is too large for a log entry. The *tree* is the internal database that
-//! stores the ordinary files.
+//! A *staged* file has the pages of a transaction that is too large for a log entry. The *tree* is the internal
+//! database that stores the ordinary files.
 
 use std::collections::VecDeque;
 use std::io;
@@ -45,8 +46,8 @@ const CLOCK_NOISE: Duration = Duration::from_millis(1);
 /// Without an answer of the other nodes for this long, no application gets the write lock.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The cluster as the write path of this node sees it. It exists before Raft runs, because Raft replays its log into the write
-/// path. Until [`Self::follow`] connects Raft, nobody leads.
+/// The cluster as the write path of this node sees it. It exists before Raft runs, because Raft replays its log into
+/// the write path. Until [`Self::follow`] connects Raft, nobody leads.
 pub struct NodeGroup {
     own_id: NodeId,
     /// This node's list of the members.
@@ -92,8 +93,8 @@ impl NodeGroup {
         })
     }
 
-    /// How far this node's log lags behind, or `None` if it was never up to date. It is 0 on a leader with a quorum, and on a
-    /// node that has applied everything that its leader has committed.
+    /// How far this node's log lags behind, or `None` if it was never up to date. It is 0 on a leader with a quorum,
+    /// and on a node that has applied everything that its leader has committed.
     pub fn lag(&self) -> Option<Duration> {
         let last = self.lag_meter.lock().up_to_date();
         // Even a follower that is up to date needs this long to find that out.
@@ -101,7 +102,8 @@ impl NodeGroup {
         last.map(|at| at.elapsed().checked_sub(delay).unwrap_or_default())
     }
 
-    /// How long ago a majority last answered, or `None` if none has. A follower counts its connection to the leader as that.
+    /// How long ago a majority last answered, or `None` if none has. A follower counts its connection to the leader as
+    /// that.
     pub fn quorum_age(&self) -> Option<Duration> {
         let raft = self.raft.get()?;
         if raft.leadership().borrow().me_leading {
@@ -221,8 +223,8 @@ impl Group for NodeGroup {
         self.in_touch.lock().is_some_and(|at| at.elapsed() < CONTACT_TIMEOUT)
     }
 
-    /// The time by which the next sign of a quorum is overdue, or the maximum if this node is out of touch. Unlike `in_touch`,
-    /// this goes by the leader's heartbeats, and not by an open connection.
+    /// The time by which the next sign of a quorum is overdue, or the maximum if this node is out of touch. Unlike
+    /// `in_touch`, this goes by the leader's heartbeats, and not by an open connection.
     fn silence(&self) -> Duration {
         let heartbeat = self.raft.get().and_then(|raft| raft.leader_committed()).map(|(at, _)| at);
         let last_majority = self.last_majority.lock().max(heartbeat);
@@ -317,8 +319,8 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 impl NodeGroup {
     /// On the leader: proposes a change of the page size, if a transaction's page size differs from its database's.
     ///
-    /// The state machine accepts only transactions with the page size that it knows, so [`Change::Resize`] has to come first.
-    /// If the transaction then never arrives, the next one changes the size back in the same way.
+    /// The state machine accepts only transactions with the page size that it knows, so [`Change::Resize`] has to come
+    /// first. If the transaction then never arrives, the next one changes the size back in the same way.
     pub(super) async fn resize_for(
         &self,
         raft: &RaftNode,
@@ -353,10 +355,12 @@ impl NodeGroup {
 /// When this many reports of the leader are stored, every second one is dropped.
 const REPORTS_MAX: usize = 4096;
 
-/// Measures how far a node lags, as the last moment at which the leader had committed no more than the node has applied by now.
+/// Measures how far a node lags, as the last moment at which the leader had committed no more than the node has applied
+/// by now.
 #[derive(Debug, Default)]
 pub struct LagMeter {
-    /// The leader's commit indexes that this node has not applied yet, each with the time when the leader last reported it.
+    /// The leader's commit indexes that this node has not applied yet, each with the time when the leader last reported
+    /// it.
     reports: VecDeque<(Instant, u64)>,
     up_to_date: Option<Instant>,
 }

@@ -1,9 +1,9 @@
 //! Keeps the history of the cluster for operators: who led when and why, and other *incidents*, such as a lost quorum.
 //!
-//! The history is not in the Raft log. Each node records what it sees, and merges what the other nodes report. It is stored in
-//! a small file of the data directory, with a line of JSON for each change of the leader and for each other incident. The file
-//! is always replaced as a whole. A line that cannot be read is skipped, because the history is only for people, and the other
-//! nodes have it too.
+//! The history is not in the Raft log. Each node records what it sees, and merges what the other nodes report. It is
+//! stored in a small file of the data directory, with a line of JSON for each change of the leader and for each other
+//! incident. The file is always replaced as a whole. A line that cannot be read is skipped, because the history is only
+//! for people, and the other nodes have it too.
 
 use std::fs;
 use std::io;
@@ -59,9 +59,9 @@ impl History {
         history
     }
 
-    /// The changes of the leader, oldest first. A leader that has lost its quorum goes on calling itself the leader, which makes
-    /// the recorded time without a leader too short. So for the election that ends such an outage, this counts that time from
-    /// the beginning of the outage's incident.
+    /// The changes of the leader, oldest first. A leader that has lost its quorum goes on calling itself the leader,
+    /// which makes the recorded time without a leader too short. So for the election that ends such an outage, this
+    /// counts that time from the beginning of the outage's incident.
     pub fn changes(&self) -> Vec<LeaderChange> {
         let mut changes = self.changes.lock().clone();
         let list = self.incidents.lock();
@@ -154,8 +154,8 @@ impl History {
     }
 }
 
-/// Compares two reports of the same term. The leader's own is preferred. Of two others, every node picks the same one, by the
-/// name of the node that has reported it.
+/// Compares two reports of the same term. The leader's own is preferred. Of two others, every node picks the same one,
+/// by the name of the node that has reported it.
 fn is_better(change: &LeaderChange, than: &LeaderChange) -> bool {
     let rank = |change: &LeaderChange| (!change.is_first_hand(), change.told_by.clone());
     rank(change) < rank(than)

@@ -1,5 +1,5 @@
-//! Follows who leads the Raft group, and finds out why the leader changed: for the node's log, for the [`History`] that operators
-//! see, and for other nodes that ask. It also starts planned handovers, so that it can announce their cause.
+//! Follows who leads the Raft group, and finds out why the leader changed: for the node's log, for the [`History`] that
+//! operators see, and for other nodes that ask. It also starts planned handovers, so that it can announce their cause.
 //!
 //! The new leader knows the cause best, because it saw the old leader disappear or was told of the handover. The other
 //! nodes ask it, and use their own observations until it answers.
@@ -120,8 +120,9 @@ impl Leaders {
         self.roster.now().name_of(id)
     }
 
-    /// On the leader: hands the leadership over to the given node, or to the voter whose log is furthest, and returns the new
-    /// leader. The others are told the cause and who has `asked` beforehand, and it does not matter if that does not arrive.
+    /// On the leader: hands the leadership over to the given node, or to the voter whose log is furthest, and returns
+    /// the new leader. The others are told the cause and who has `asked` beforehand, and it does not matter if that
+    /// does not arrive.
     ///
     /// # Errors
     /// The handover failed, and this node still leads.
@@ -345,8 +346,8 @@ impl Leaders {
         self.fetch_history(node).await;
     }
 
-    /// Fetches the changes that another node knows of, merges them into the history, and returns them. There are none if the
-    /// node does not answer.
+    /// Fetches the changes that another node knows of, merges them into the history, and returns them. There are none
+    /// if the node does not answer.
     async fn fetch_history(&self, node: NodeId) -> Vec<LeaderChange> {
         let report = HistoryCall::call(&self.mesh, node, &(), CALL_TIMEOUT).await;
         let LeaderReport { leading, changes } = report.unwrap_or_default();

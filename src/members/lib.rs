@@ -4,10 +4,11 @@
 //! - [`Peers`] is how the rest of the node reaches the members, and proposes changes of the replicated state.
 //! - [`NodeGroup`] presents the members, the leader and Raft to the code that commits transactions.
 //! - [`LeaderTracker`] notes in the [`History`] who leads, and why the leader has changed.
-//! - [`MembershipManager`] changes the members. It carries out operators' requests, admits new nodes and renews certificates.
+//! - [`MembershipManager`] changes the members. It carries out operators' requests, admits new nodes and renews
+//!   certificates.
 //!
-//! A cluster is founded only once, and a node that is a stale copy stops, so there is only one history of the data. The leader
-//! refuses a change that would cost the cluster its quorum. A change that has to wait holds up no other.
+//! A cluster is founded only once, and a node that is a stale copy stops, so there is only one history of the data. The
+//! leader refuses a change that would cost the cluster its quorum. A change that has to wait holds up no other.
 #![forbid(unsafe_code)]
 
 mod address;

@@ -1,13 +1,14 @@
-//! Defines the [`MembershipManager`], which changes the members of the cluster, and the steps that all changes have in common.
-//! The other files of this crate add its methods for each kind of change.
+//! Defines the [`MembershipManager`], which changes the members of the cluster, and the steps that all changes have in
+//! common. The other files of this crate add its methods for each kind of change.
 //!
 //! There are three lists of members:
 //! - The *registry* in the replicated state says who should be one. It also has the join tokens and the cluster's CA.
 //! - Raft's membership says who is one.
 //! - The *roster* is this node's own copy of that, by which the *mesh* keeps TLS connections to the other nodes.
 //!
-//! The leader makes every change. It first writes the intended members into the registry, with a log entry. Then it adjusts
-//! Raft's membership step by step ([`MembershipManager::reconcile`]). After a failover, the next leader continues the change.
+//! The leader makes every change. It first writes the intended members into the registry, with a log entry. Then it
+//! adjusts Raft's membership step by step ([`MembershipManager::reconcile`]). After a failover, the next leader
+//! continues the change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -39,14 +40,14 @@ pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The service for the ordinary files of the mount. It is set some time after the start, once the node serves them.
 pub type LateFiles = Arc<OnceLock<Arc<Files>>>;
 
-/// Changes who belongs to the cluster. It carries out operators' requests, admits new nodes, renews certificates and hands the
-/// leadership over. Each node has one, which passes on to the leader what it cannot decide.
+/// Changes who belongs to the cluster. It carries out operators' requests, admits new nodes, renews certificates and
+/// hands the leadership over. Each node has one, which passes on to the leader what it cannot decide.
 ///
 /// # Life cycle
-/// 1. The node creates it when Raft has replayed its log. [`Self::bridge_expiry`] and [`crate::tell_mesh`] prepare the mesh,
-///    and then [`Self::answer`] and [`Self::join`] serve other nodes.
-/// 2. [`crate::follow_members`] keeps the roster up to date with the log. [`crate::maintain_membership`] continues unfinished
-///    changes whenever this node leads.
+/// 1. The node creates it when Raft has replayed its log. [`Self::bridge_expiry`] and [`crate::tell_mesh`] prepare the
+///    mesh, and then [`Self::answer`] and [`Self::join`] serve other nodes.
+/// 2. [`crate::follow_members`] keeps the roster up to date with the log. [`crate::maintain_membership`] continues
+///    unfinished changes whenever this node leads.
 /// 3. A mount with files sets [`Self::files`] once it serves them.
 /// 4. It needs no stop, because its tasks end with the node's `Tasks`. [`Self::removal`] tells the node to stop when
 ///    it is no longer a member.
@@ -55,8 +56,8 @@ pub type LateFiles = Arc<OnceLock<Arc<Files>>>;
 /// - Only the leader changes the members, and it makes one change at a time, with `busy` held.
 /// - The registry in the log says who should be a member, and Raft's membership follows it. So a change that a failover
 ///   interrupts is continued by the next leader.
-/// - A change of the voters begins only if a quorum of the new voters is reachable. That quorum first needs every *block* of the
-///   large files, which are replicated outside the log, or the cluster could outlive those files.
+/// - A change of the voters begins only if a quorum of the new voters is reachable. That quorum first needs every
+///   *block* of the large files, which are replicated outside the log, or the cluster could outlive those files.
 /// - A leader hands over before it loses its own vote.
 /// - A member's number is never used again.
 // RENAME Membership -> MembershipManager
@@ -168,8 +169,8 @@ impl Membership {
         let _ = timeout(ANSWER_TIMEOUT, settled).await;
     }
 
-    /// Returns the roster once it has caught up with Raft's membership, which it follows a moment later. An operator who makes
-    /// two changes in a row must not meet the old list.
+    /// Returns the roster once it has caught up with Raft's membership, which it follows a moment later. An operator
+    /// who makes two changes in a row must not meet the old list.
     pub(super) async fn current_members(&self) -> Arc<Known> {
         let mut list = self.roster.changes();
         let index = self.raft.membership().borrow().index;
@@ -237,7 +238,8 @@ impl Membership {
         Ok(authority)
     }
 
-    /// Hands the leadership over to the one of these voters whose log is furthest, because this node is being removed or demoted.
+    /// Hands the leadership over to the one of these voters whose log is furthest, because this node is being removed
+    /// or demoted.
     pub(super) async fn hand_over(&self, voters: &BTreeSet<NodeId>) -> Result<NodeId, RaftError> {
         let peers = self.raft.status().peers.into_iter();
         let peers = peers

@@ -6,7 +6,8 @@ use litefs_py_base::NodeId;
 use litefs_py_config::Config;
 use litefs_py_mesh::{Mesh, MeshConfig, MeshError, Peer};
 
-/// Creates this node's mesh for the members on its roster. The addresses in the configuration are tried as first contacts.
+/// Creates this node's mesh for the members on its roster. The addresses in the configuration are tried as first
+/// contacts.
 pub fn make_mesh(
     config: &Config,
     roster: &Roster,

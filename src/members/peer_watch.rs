@@ -1,4 +1,5 @@
-//! Watches whether the other nodes' processes are alive, and tells Raft and the [`Arbiter`], which hands out the write locks.
+//! Watches whether the other nodes' processes are alive, and tells Raft and the [`Arbiter`], which hands out the write
+//! locks.
 //!
 //! A refused connection shows that a process is dead. Its write locks are freed unless its next daemon starts at once.
 //! If it was the leader, nobody has to wait for its lease. A node that is only silent loses its locks after a timeout.

@@ -1,8 +1,9 @@
 //! The cluster as the other parts of the node use it, through one handle, [`Peers`].
 //!
 //! It says who the members are and which of them are connected, and makes calls to them over the *mesh*, the set of TLS
-//! connections between the nodes. From any node, it puts a [`Change`] of the cluster's metadata into the Raft log. It also
-//! checks the *cluster version*, which is raised once all members run a new release, and which new features have to wait for.
+//! connections between the nodes. From any node, it puts a [`Change`] of the cluster's metadata into the Raft log. It
+//! also checks the *cluster version*, which is raised once all members run a new release, and which new features have
+//! to wait for.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -67,7 +68,8 @@ impl Peers {
         self.roster.other_voters(node)
     }
 
-    /// Whether the cluster has a voting witness, the third voter of two nodes, which [`MemberList::voters`] does not list.
+    /// Whether the cluster has a voting witness, the third voter of two nodes, which [`MemberList::voters`] does not
+    /// list.
     pub fn witness_votes(&self) -> bool {
         self.raft.membership().borrow().witness.is_some()
     }
@@ -153,8 +155,8 @@ pub(super) async fn propose_here(raft: &RaftNode, change: Change) -> Result<u64,
 }
 
 impl Peers {
-    /// Asks the leader to put a change into the log, at most once. Returns when this node has applied it, with an index at which
-    /// it is applied. `feature` names the change in the message about an unfinished upgrade.
+    /// Asks the leader to put a change into the log, at most once. Returns when this node has applied it, with an index
+    /// at which it is applied. `feature` names the change in the message about an unfinished upgrade.
     pub async fn propose(
         &self,
         change: Change,
@@ -200,8 +202,8 @@ impl Peers {
         self.raft.cluster_version()
     }
 
-    /// Checks that the cluster has the version that a feature needs, such as "litefs-py app rollback". Unless some member is
-    /// known to run an older release, this waits a few seconds for the version to be raised.
+    /// Checks that the cluster has the version that a feature needs, such as "litefs-py app rollback". Unless some
+    /// member is known to run an older release, this waits a few seconds for the version to be raised.
     pub async fn require(
         &self,
         needed: ClusterVersion,
@@ -224,8 +226,8 @@ impl Peers {
         self.cluster_version().require(needed, feature)
     }
 
-    /// Returns a sentence for each member that keeps the version from being raised, or whose release is refused. A member that
-    /// does not answer is in the way too, because it may have gone back to the release before.
+    /// Returns a sentence for each member that keeps the version from being raised, or whose release is refused. A
+    /// member that does not answer is in the way too, because it may have gone back to the release before.
     pub fn upgrade_obstacles(&self) -> Vec<String> {
         let is_raised = self.cluster_version() >= ClusterVersion::NEWEST;
         let obstacle = |(node, name): (NodeId, String)| match self.mesh.release_of(node) {

@@ -9,8 +9,9 @@ use litefs_py_base::{DatabaseName, Incarnation, NodeId};
 use litefs_py_commit::peers::{GroupError, Leadership};
 use litefs_py_raft::{self as raft, IncomingDatabase, RaftNode, StagedFiles, StagedName};
 
-/// A handle of Raft that can be created before Raft runs. The write path starts first, because Raft replays its log into it.
-/// Until Raft is connected, calls fail with [`GroupError::Starting`]. [`litefs_py_commit::peers::Group`] describes the calls.
+/// A handle of Raft that can be created before Raft runs. The write path starts first, because Raft replays its log
+/// into it. Until Raft is connected, calls fail with [`GroupError::Starting`]. [`litefs_py_commit::peers::Group`]
+/// describes the calls.
 pub struct RaftPort {
     raft: OnceLock<Arc<RaftNode>>,
     staged: Arc<dyn StagedFiles>,

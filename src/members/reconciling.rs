@@ -1,9 +1,11 @@
-//! On the leader: brings Raft's membership into line with the *registry*, the list of intended members in the replicated state.
+//! On the leader: brings Raft's membership into line with the *registry*, the list of intended members in the
+//! replicated state.
 //!
-//! [`MembershipManager::reconcile`] runs after each operator's request, and once a second. [`steps`] computes what could be done
-//! next, and this file checks what is safe and does it. A change of the voters waits until the new voters have caught up, a
-//! quorum of them is reachable, and that quorum has all *blocks* of the large files, which are replicated outside the log. The
-//! leader notes for each member why its change waits, and the other nodes fetch those reasons for `litefs-py status`.
+//! [`MembershipManager::reconcile`] runs after each operator's request, and once a second. [`steps`] computes what
+//! could be done next, and this file checks what is safe and does it. A change of the voters waits until the new voters
+//! have caught up, a quorum of them is reachable, and that quorum has all *blocks* of the large files, which are
+//! replicated outside the log. The leader notes for each member why its change waits, and the other nodes fetch those
+//! reasons for `litefs-py status`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -48,8 +50,8 @@ impl Membership {
         Ok(())
     }
 
-    /// Brings Raft's membership to what the registry says, as far as that is possible at the moment. The caller holds `busy`,
-    /// the lock that allows one change at a time.
+    /// Brings Raft's membership to what the registry says, as far as that is possible at the moment. The caller holds
+    /// `busy`, the lock that allows one change at a time.
     pub(super) async fn reconcile(&self) -> Result<(), MemberRefusal> {
         while self.leads() {
             let present = self.raft.membership().borrow().clone();
@@ -95,8 +97,8 @@ impl Membership {
         }
     }
 
-    /// Makes the first change of the voters that is safe at the moment, and returns whether there was one. If that change takes
-    /// this node's vote away, it hands the leadership over instead, and the next leader makes the change.
+    /// Makes the first change of the voters that is safe at the moment, and returns whether there was one. If that
+    /// change takes this node's vote away, it hands the leadership over instead, and the next leader makes the change.
     async fn change_voters(
         &self,
         present: &raft::Membership,
@@ -135,8 +137,9 @@ impl Membership {
         Ok(false)
     }
 
-    /// Returns the sets of voters that could come next, the best first. In each, a majority is reachable, and the new voters
-    /// have caught up and run the cluster's replication engine. The members whose change is in none of them get a reason.
+    /// Returns the sets of voters that could come next, the best first. In each, a majority is reachable, and the new
+    /// voters have caught up and run the cluster's replication engine. The members whose change is in none of them get
+    /// a reason.
     async fn choices_with_quorum(
         &self,
         present: &raft::Membership,
@@ -164,8 +167,8 @@ impl Membership {
         choices
     }
 
-    /// Marks a leaving node as removed in the registry. The members refuse it from then on, and it sets its data aside when it
-    /// hears of that.
+    /// Marks a leaving node as removed in the registry. The members refuse it from then on, and it sets its data aside
+    /// when it hears of that.
     async fn make_removal_final(&self, node: NodeId) -> Result<(), MemberRefusal> {
         let record = self.raft.state().registry().nodes().get(&node).cloned();
         let Some(record) = record.filter(|record| record.part == Part::Leaving) else {

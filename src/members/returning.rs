@@ -1,11 +1,12 @@
 //! Lets a node return after a long absence, in which its certificate may have expired and the members may have changed.
 //!
-//! A node accepts connections only from the members on its own list, the *roster*. Any other node of the cluster is a *stranger*.
+//! A node accepts connections only from the members on its own list, the *roster*. Any other node of the cluster is a
+//! *stranger*.
 //!
 //! # Rules
-//! - **Known members vouch for a stranger.** A node that meets an unknown one asks the members that it knows for their committed
-//!   list, and adopts a newer one. It never takes the stranger's word. Without it, a node refuses the leader that has joined
-//!   during its absence, and so never gets the entry that names that leader.
+//! - **Known members vouch for a stranger.** A node that meets an unknown one asks the members that it knows for their
+//!   committed list, and adopts a newer one. It never takes the stranger's word. Without it, a node refuses the leader
+//!   that has joined during its absence, and so never gets the entry that names that leader.
 
 use std::time::{Duration, Instant};
 
@@ -28,8 +29,8 @@ pub(super) struct StrangerRefusal {
 }
 
 impl Membership {
-    /// While this node's certificate is expired, presents an interim one that it signs itself, until the leader has renewed it.
-    /// Without one, it could not even ask for the renewal.
+    /// While this node's certificate is expired, presents an interim one that it signs itself, until the leader has
+    /// renewed it. Without one, it could not even ask for the renewal.
     pub fn bridge_expiry(&self) {
         self.certificates.bridge_expiry(&self.mesh, || self.own_cas());
     }
@@ -56,8 +57,8 @@ impl Membership {
         known.index.is_some_and(is_applied).then(|| (*known).clone())
     }
 
-    /// If a stranger says that it is a member by a later entry of the log, asks the known members for their lists, and adopts
-    /// the newest. Returns whether the roster has changed.
+    /// If a stranger says that it is a member by a later entry of the log, asks the known members for their lists, and
+    /// adopts the newest. Returns whether the roster has changed.
     pub(super) async fn learn_of_new_members(&self, refusal: &mut StrangerRefusal) -> bool {
         let known = self.roster.now();
         let stranger = self.mesh.strangers().borrow().clone();

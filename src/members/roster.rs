@@ -1,5 +1,5 @@
-//! The *roster*, which is this node's list of the cluster's members: first from the configuration, then from the Raft log. The
-//! node connects to the members on it, and refuses all other nodes.
+//! The *roster*, which is this node's list of the cluster's members: first from the configuration, then from the Raft
+//! log. The node connects to the members on it, and refuses all other nodes.
 //!
 //! The log's list is kept in the data directory, so that a node that was away finds the others at its next start,
 //! whatever its configuration still says. Names and addresses in the log count; the configuration's addresses are
@@ -89,8 +89,8 @@ pub struct Roster {
 }
 
 impl Roster {
-    /// Reads the list from `path`. If there is none, it uses `remembered`, which is the copy that is kept beside the certificate
-    /// for a node that has lost its data directory, and otherwise the configuration.
+    /// Reads the list from `path`. If there is none, it uses `remembered`, which is the copy that is kept beside the
+    /// certificate for a node that has lost its data directory, and otherwise the configuration.
     pub fn open(config: &Config, path: PathBuf, remembered: Option<Known>) -> Self {
         let configured: BTreeMap<NodeId, Named> = config
             .members
@@ -179,8 +179,8 @@ impl Roster {
         true
     }
 
-    /// Adopts the committed list of another member if it is newer, and returns whether it was. This node would otherwise refuse
-    /// the members that have joined during its absence.
+    /// Adopts the committed list of another member if it is newer, and returns whether it was. This node would
+    /// otherwise refuse the members that have joined during its absence.
     pub fn adopt(&self, mut known: Known) -> bool {
         let before = self.now();
         if known.index <= before.index {

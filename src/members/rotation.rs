@@ -1,12 +1,13 @@
 //! On the leader: replaces the CA that signs the nodes' certificates, while the cluster runs (`litefs-py ca rotate`).
 //!
-//! The CA and the step of its rotation are in the replicated state ([`Authority`]), so a new leader continues the rotation.
+//! The CA and the step of its rotation are in the replicated state ([`Authority`]), so a new leader continues the
+//! rotation.
 //! 1. *Spreading*: all members get the new CA, and trust it beside the old one.
 //! 2. *Renewing*: the new CA signs, and all members renew their certificates.
 //! 3. The old CA is removed.
 //!
-//! Each member does its part by itself when it sees the state. The leader asks them once a second, and begins the next step only
-//! when every member is ready for it.
+//! Each member does its part by itself when it sees the state. The leader asks them once a second, and begins the next
+//! step only when every member is ready for it.
 
 use std::time::{Duration, Instant};
 
@@ -89,7 +90,8 @@ impl Membership {
         Ok(Told::Ca { sha256: hex(&sha256), step, waits_for })
     }
 
-    /// Asks all members about their certificates, and returns those that are not ready for the next step, with the reasons.
+    /// Asks all members about their certificates, and returns those that are not ready for the next step, with the
+    /// reasons.
     async fn not_ready(&self, authority: &Authority) -> Vec<WaitsFor> {
         let Some(rotation) = &authority.rotation else { return Vec::new() };
         let next = match rotation {

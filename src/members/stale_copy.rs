@@ -2,10 +2,10 @@
 //!
 //! According to its files, such a node is a member. Two things give it away:
 //! - If the original is running, it answers at this node's own address ([`MembershipManager::check_for_duplicate`]).
-//! - If the copy is from a time when the node was the only voter, it would form a quorum alone. But the members that have joined
-//!   since still connect to it. To the copy they are *strangers*, nodes of its cluster that are not on its list, and each names the
-//!   log entry by which it is a member. So a node that would decide alone first waits for such connections, and a leader stops
-//!   when it hears of a newer log of its cluster ([`has_stale_log`]).
+//! - If the copy is from a time when the node was the only voter, it would form a quorum alone. But the members that
+//!   have joined since still connect to it. To the copy they are *strangers*, nodes of its cluster that are not on its
+//!   list, and each names the log entry by which it is a member. So a node that would decide alone first waits for such
+//!   connections, and a leader stops when it hears of a newer log of its cluster ([`has_stale_log`]).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -63,7 +63,8 @@ impl Membership {
         if asked == Ok(true) { Err(DuplicateNode { name, address }) } else { Ok(()) }
     }
 
-    /// Repeats [`Self::check_for_duplicate`], because the copy may be started later. `failure` gets the reason to stop the node.
+    /// Repeats [`Self::check_for_duplicate`], because the copy may be started later. `failure` gets the reason to stop
+    /// the node.
     pub async fn watch_for_duplicates(self: Arc<Self>, failure: Sender<Option<String>>) {
         loop {
             tokio::time::sleep(DUPLICATE_POLL_INTERVAL).await;
@@ -75,9 +76,9 @@ impl Membership {
         }
     }
 
-    /// Lets Raft found a cluster, vote for itself and lead, once it is clear that this node is no stale copy. `failure` gets an
-    /// error of Raft. If `is_resuming`, applications have had databases open since the previous daemon, so the data directory
-    /// cannot be an old copy.
+    /// Lets Raft found a cluster, vote for itself and lead, once it is clear that this node is no stale copy. `failure`
+    /// gets an error of Raft. If `is_resuming`, applications have had databases open since the previous daemon, so the
+    /// data directory cannot be an old copy.
     pub async fn begin_or_fail(
         self: Arc<Self>,
         is_resuming: bool,

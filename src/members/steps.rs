@@ -1,7 +1,7 @@
 //! Computes the steps from Raft's present membership to the wanted one, without any I/O. The leader carries them out.
 //!
-//! The wanted members come from the *registry* in the replicated state, in which each [`Node`] has a role, its [`Part`]. A member
-//! that the registry does not list stays as it is. A new member always begins as a learner.
+//! The wanted members come from the *registry* in the replicated state, in which each [`Node`] has a role, its
+//! [`Part`]. A member that the registry does not list stays as it is. A new member always begins as a learner.
 //!
 //! Only a change of the voters can have to wait, so all other steps come first. Raft changes the voters by way of a joint
 //! configuration (Raft paper, section 6), so several of them may change at once.
@@ -20,7 +20,8 @@ pub type Voters = BTreeSet<NodeId>;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
     AddLearner(NodeId, Member),
-    /// Only these members vote. If `keep` is set, a member that loses its vote stays as a learner, and otherwise it is removed.
+    /// Only these members vote. If `keep` is set, a member that loses its vote stays as a learner, and otherwise it is
+    /// removed.
     Voters {
         voters: Voters,
         keep: bool,
@@ -33,8 +34,8 @@ pub enum Step {
 /// Returns the next of the steps that never have to wait, or `None` if only changes of the voters are left.
 pub fn next(wanted: &BTreeMap<NodeId, Node>, present: &Membership) -> Option<Step> {
     if present.joint {
-        // A former leader did not finish its change, so exactly that change is finished. Only its voters are known to have
-        // the large files, which are replicated outside the log. Any others could lose them.
+        // A former leader did not finish its change, so exactly that change is finished. Only its voters are known to
+        // have the large files, which are replicated outside the log. Any others could lose them.
         return Some(Step::Voters { voters: present.next_voters.clone(), keep: true });
     }
     let mut learners = present.members.keys().filter(|id| !present.voters.contains(id));
@@ -76,12 +77,12 @@ pub fn changing(wanted: &BTreeMap<NodeId, Node>, present: &Membership) -> Vec<No
     changes.into_iter().map(|(_, id)| id).collect()
 }
 
-/// Returns the sets of voters that may come next, the best first: with one of the `changing` members added or removed, with
-/// two, and with all.
+/// Returns the sets of voters that may come next, the best first: with one of the `changing` members added or removed,
+/// with two, and with all.
 ///
-/// Two changes can be safe together when neither is alone, because a quorum of the new voters needs all large files. If one voter
-/// of three is dead and another lacks files, neither the two that are left nor four with a new one have such a quorum, but three
-/// with the new one do.
+/// Two changes can be safe together when neither is alone, because a quorum of the new voters needs all large files. If
+/// one voter of three is dead and another lacks files, neither the two that are left nor four with a new one have such
+/// a quorum, but three with the new one do.
 pub fn choices(voters: &Voters, changing: &[NodeId]) -> Vec<Voters> {
     let mut changes: Vec<Voters> = changing.iter().map(|id| [*id].into()).collect();
     for (index, one) in changing.iter().enumerate() {

@@ -43,8 +43,8 @@ impl Membership {
         self.switch_over(to, asked).await.map_err(to_message).map_err(HandlerError::failed)
     }
 
-    /// On the leader: hands over to the given voter, or to the one whose log is furthest, and returns the new leader. `asked`
-    /// says who has asked for it, for the cluster's history.
+    /// On the leader: hands over to the given voter, or to the one whose log is furthest, and returns the new leader.
+    /// `asked` says who has asked for it, for the cluster's history.
     pub async fn switch_over(
         &self,
         to: Option<NodeId>,

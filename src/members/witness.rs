@@ -1,8 +1,9 @@
 //! On the leader: adds, replaces and removes the *witness* at an operator's request.
 //!
-//! The witness is a third machine without data. It keeps a *record* of which of two nodes has borrowed its Raft vote, so that
-//! this node can commit while the other is down. This file only checks the witness and writes its [`Registration`], which has
-//! its address and access token, into the replicated state. The `raft` crate then gives it a vote while exactly two nodes vote.
+//! The witness is a third machine without data. It keeps a *record* of which of two nodes has borrowed its Raft vote,
+//! so that this node can commit while the other is down. This file only checks the witness and writes its
+//! [`Registration`], which has its address and access token, into the replicated state. The `raft` crate then gives it
+//! a vote while exactly two nodes vote.
 
 use std::time::Duration;
 
@@ -35,9 +36,9 @@ pub async fn probe(witness: &Registration) -> Result<(), WitnessError> {
 }
 
 impl Membership {
-    /// Registers a witness, once all members have reached it. With the token of the present witness, this changes its address.
-    /// With another one, it replaces a witness that has failed and cannot be removed. The caller holds `busy`, the lock that
-    /// allows one change of the members at a time.
+    /// Registers a witness, once all members have reached it. With the token of the present witness, this changes its
+    /// address. With another one, it replaces a witness that has failed and cannot be removed. The caller holds `busy`,
+    /// the lock that allows one change of the members at a time.
     pub(super) async fn add_witness(
         &self,
         address: String,
@@ -93,7 +94,8 @@ impl Membership {
         self.raft.membership().borrow().witness.is_some() && !self.raft.has_partner()
     }
 
-    /// Allows replacing the witness only if it has failed while the quorum depends on it. Otherwise it can be removed first.
+    /// Allows replacing the witness only if it has failed while the quorum depends on it. Otherwise it can be removed
+    /// first.
     async fn check_replaceable(&self, present: &Registration) -> Result<(), MemberRefusal> {
         let advice = if !self.depends_on_witness() {
             "to replace it, run litefs-py member remove-witness first"
@@ -151,8 +153,8 @@ impl Membership {
         Ok(Told::Witness { address, note })
     }
 
-    /// Takes the next step in giving the witness its vote or taking it away, and returns whether there was one. A step that is
-    /// not possible at the moment holds up no other change.
+    /// Takes the next step in giving the witness its vote or taking it away, and returns whether there was one. A step
+    /// that is not possible at the moment holds up no other change.
     pub(super) async fn adjust_witness(&self) -> bool {
         let adjusted = timeout(STEP_TIMEOUT, self.raft.adjust_witness(&self.config.cluster)).await;
         if let Ok(Err(error)) = &adjusted {

@@ -1,12 +1,12 @@
 //! Keeps the Raft log small: makes the applied state durable, and then purges the entries before it.
 //!
-//! Each node runs [`compact_by_size`] in the background. The first step is what openraft calls building a snapshot: the state
-//! machine syncs the databases and writes the replicated state to a file. This module then decides how much of the log is
-//! purged. Entries stay for nodes that lag behind and for nodes that are receiving a snapshot ([`Pins`]), but only up to a
-//! limit in bytes. What has to stay is purged later, when those nodes have caught up.
+//! Each node runs [`compact_by_size`] in the background. The first step is what openraft calls building a snapshot: the
+//! state machine syncs the databases and writes the replicated state to a file. This module then decides how much of
+//! the log is purged. Entries stay for nodes that lag behind and for nodes that are receiving a snapshot ([`Pins`]),
+//! but only up to a limit in bytes. What has to stay is purged later, when those nodes have caught up.
 //!
-//! A transaction that is too large for an entry has its pages in a *staged file*. Such a file is removed only after its entry
-//! is purged, or a node that catches up would find an entry without its pages.
+//! A transaction that is too large for an entry has its pages in a *staged file*. Such a file is removed only after its
+//! entry is purged, or a node that catches up would find an entry without its pages.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -61,7 +61,8 @@ impl Compactor {
         *self.bounds.lock() = bounds;
     }
 
-    /// Makes all applied entries durable in the databases and the state, and purges as much of the log as the limits allow.
+    /// Makes all applied entries durable in the databases and the state, and purges as much of the log as the limits
+    /// allow.
     pub async fn compact(&self) -> Result<(), RaftError> {
         let Some(applied) = self.machine.now().applied.map(|id| id.index) else { return Ok(()) };
         let triggered = self.raft.trigger().snapshot().await;
@@ -120,8 +121,8 @@ impl Compactor {
             .map_err(|error| failed(&error))
     }
 
-    /// Whether entries or staged files that the last compaction had to keep can be removed. They must not wait for the next
-    /// compaction, which in a quiet cluster may be months away.
+    /// Whether entries or staged files that the last compaction had to keep can be removed. They must not wait for the
+    /// next compaction, which in a quiet cluster may be months away.
     fn is_purge_due(&self) -> bool {
         self.purge_goal().is_some_and(|goal| goal <= self.last_unneeded())
             || self.staged.is_removal_due()
@@ -139,7 +140,8 @@ impl Compactor {
             || self.log.bytes_in(start..end) >= self.bounds().after
     }
 
-    /// The last index that no other node needs from this one. The witness of a two-node cluster stores no log, and needs none.
+    /// The last index that no other node needs from this one. The witness of a two-node cluster stores no log, and
+    /// needs none.
     fn last_unneeded(&self) -> u64 {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -151,8 +153,8 @@ impl Compactor {
     }
 }
 
-/// Compacts whenever the log has grown by [`Compaction::after`] bytes, or by [`ENTRIES_MAX`] entries. An error ends the task,
-/// and goes to `on_fatal` unless the node is `stopping`.
+/// Compacts whenever the log has grown by [`Compaction::after`] bytes, or by [`ENTRIES_MAX`] entries. An error ends the
+/// task, and goes to `on_fatal` unless the node is `stopping`.
 pub async fn compact_by_size(
     compactor: Arc<Compactor>,
     stopping: Arc<AtomicBool>,
@@ -183,8 +185,8 @@ pub async fn compact_by_size(
 /// The entries after a snapshot stay this long after it has arrived.
 const RELEASE_DELAY: Duration = Duration::from_secs(10);
 
-/// The parts of the log that snapshot transfers hold on to. A node that is receiving a snapshot needs the entries after it next,
-/// so compaction spares them.
+/// The parts of the log that snapshot transfers hold on to. A node that is receiving a snapshot needs the entries after
+/// it next, so compaction spares them.
 #[derive(Default)]
 pub struct Pins(Mutex<Pinned>);
 

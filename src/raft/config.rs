@@ -1,7 +1,7 @@
 //! The settings of a Raft node, and the settings of openraft that follow from them.
 //!
-//! The daemon fills in a [`RaftConfig`], and starts a `RaftNode` with it. Some fields concern the *witness*, a third machine
-//! without data whose vote one node of a two-node cluster can borrow, so that it can commit alone.
+//! The daemon fills in a [`RaftConfig`], and starts a `RaftNode` with it. Some fields concern the *witness*, a third
+//! machine without data whose vote one node of a two-node cluster can borrow, so that it can commit alone.
 
 use std::io;
 use std::path::PathBuf;
@@ -15,8 +15,9 @@ use litefs_py_base::NodeId;
 use litefs_py_logic::cluster::Registration;
 use litefs_py_witness::{Client, Witness};
 
-/// openraft's election timers are longer than the configured ones by this time, because [`super::group::elections`] starts the
-/// elections. openraft's timers limit how late an answer may be, and start an election if that module fails to.
+/// openraft's election timers are longer than the configured ones by this time, because [`super::group::elections`]
+/// starts the elections. openraft's timers limit how late an answer may be, and start an election if that module fails
+/// to.
 const ELECTION_PATIENCE: Duration = Duration::from_secs(2);
 
 /// Makes the client of a witness. Tests replace the real one.
@@ -34,8 +35,8 @@ pub struct RaftConfig {
     /// The first members. If the directory is empty, the node founds the group with them. All of them
     /// may be started like that, with the same members.
     pub bootstrap: Option<Members>,
-    /// The other members. A node without a log may have lost one, so it asks them before it takes part. If there are none, it
-    /// takes part at once.
+    /// The other members. A node without a log may have lost one, so it asks them before it takes part. If there are
+    /// none, it takes part at once.
     pub peers: Vec<NodeId>,
     /// Whether the id of this node was never used before. Then it cannot have lost a log, and takes part at once.
     pub newcomer: bool,
@@ -52,8 +53,8 @@ pub struct RaftConfig {
     pub dial: Dial,
     /// The check that a node makes before it borrows the witness's vote.
     pub check_room: CheckRoom,
-    /// The callback for when the disk has failed or Raft has stopped by itself. The process must end, and recover when it is
-    /// started again. Otherwise it would go on without what the cluster has committed.
+    /// The callback for when the disk has failed or Raft has stopped by itself. The process must end, and recover when
+    /// it is started again. Otherwise it would go on without what the cluster has committed.
     pub on_fatal: Arc<dyn Fn(String) + Send + Sync>,
 }
 
@@ -111,9 +112,9 @@ impl RaftConfig {
             // term, it would use their indexes again, and nobody could tell the entries apart. It has to be elected like
             // any other node.
             enable_leader_restore: Some(false),
-            // A follower that was wiped, or restored from a copy, lacks entries that it has acknowledged. The leader then
-            // has to search its log again. One permission for each wipe is not enough, because outdated conflicts can arrive
-            // after the repair (`remote_matched` in `replication/mod.rs`, 0.10.2).
+            // A follower that was wiped, or restored from a copy, lacks entries that it has acknowledged. The leader
+            // then has to search its log again. One permission for each wipe is not enough, because outdated conflicts
+            // can arrive after the repair (`remote_matched` in `replication/mod.rs`, 0.10.2).
             allow_log_reversion: Some(true),
             // The `compaction` module decides when the log is purged.
             snapshot_policy: openraft::SnapshotPolicy::Never,

@@ -1,5 +1,5 @@
-//! The fuzz targets for everything that Raft decodes: messages of other nodes, the log, and the *state file*, which has the
-//! replicated state as of one entry.
+//! The fuzz targets for everything that Raft decodes: messages of other nodes, the log, and the *state file*, which has
+//! the replicated state as of one entry.
 //!
 //! Each target takes any bytes, and panics if it finds a fault. The function with its name in the plural returns its seed
 //! inputs, as [`wires`] does for [`wire`].
@@ -26,8 +26,8 @@ use litefs_py_logic::cluster::{Change, Command, State};
 
 pub use super::log::fuzzing::{log, logs, record, records};
 
-/// Decodes a value, and checks that it survives encoding and decoding. Returns `None` if the bytes are no such value. This
-/// compares the encodings, because not all types can be compared.
+/// Decodes a value, and checks that it survives encoding and decoding. Returns `None` if the bytes are no such value.
+/// This compares the encodings, because not all types can be compared.
 fn round_trip<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     let value: T = decode("fuzzed bytes", bytes).ok()?;
     let written = encode(&value);

@@ -1,7 +1,7 @@
 //! Raft for the nodes of a cluster: every node applies the same log entries in the same order.
 //!
-//! [`RaftNode`] is the running node. The crate `commit` proposes entries to it, and implements the [`Replica`], which is told
-//! of each entry that is applied. The protocol itself is openraft's, and this crate adds the rest:
+//! [`RaftNode`] is the running node. The crate `commit` proposes entries to it, and implements the [`Replica`], which
+//! is told of each entry that is applied. The protocol itself is openraft's, and this crate adds the rest:
 //! - `log` is the log on disk. `state_machine` applies it, and `compaction` purges it once `state_file` has the state.
 //! - `network` carries the messages over the [`links`] between the nodes, in the formats of `wire`.
 //! - `snapshot` copies the databases to a node that is too far behind.

@@ -1,7 +1,9 @@
-//! The network between the nodes, as Raft sees it: calls with one answer, and streams of *frames*, which are whole messages.
+//! The network between the nodes, as Raft sees it: calls with one answer, and streams of *frames*, which are whole
+//! messages.
 //!
-//! In a running node, [`Links`] is implemented by the [`Mesh`], the set of mutual TLS connections between the nodes, and this
-//! file has the adapters for it. Tests and the simulation use a network that loses and delays messages instead.
+//! In a running node, [`Links`] is implemented by the [`Mesh`], the set of mutual TLS connections between the nodes,
+//! and this file has the adapters for it. Tests and the simulation use a network that loses and delays messages
+//! instead.
 
 use std::time::Duration;
 
@@ -84,8 +86,8 @@ pub trait Sender: Send + Sync {
 
 /// The receiving half of a [`Stream`].
 pub trait Receiver: Send + Sync {
-    /// Receives the next frame, or `None` if the other side has closed the stream cleanly. No frame is lost if the future is
-    /// dropped.
+    /// Receives the next frame, or `None` if the other side has closed the stream cleanly. No frame is lost if the
+    /// future is dropped.
     fn receive(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, LinkError>>;
 
     /// Like [`Self::receive`], but it fails if nothing arrives for `silence`. A frame may take longer while its bytes

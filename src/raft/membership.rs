@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::types::{Member, StoredMembership, nodes_of, witness_of};
 use litefs_py_base::NodeId;
 
-/// The members of the group, and which of them vote. The witness, which is the third voter of a two-node cluster and has no
-/// data, is in neither `members` nor `voters`.
+/// The members of the group, and which of them vote. The witness, which is the third voter of a two-node cluster and
+/// has no data, is in neither `members` nor `voters`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Membership {
     pub members: BTreeMap<NodeId, Member>,
@@ -14,7 +14,8 @@ pub struct Membership {
     pub voters: BTreeSet<NodeId>,
     /// Whether the voters are being changed, so that two sets vote (Raft paper §6).
     pub joint: bool,
-    /// The voters of the new set while they change, and otherwise the present ones. Unlike `voters`, it includes the witness.
+    /// The voters of the new set while they change, and otherwise the present ones. Unlike `voters`, it includes the
+    /// witness.
     pub next_voters: BTreeSet<NodeId>,
     /// The index of the log entry with this membership, or `None` if there is none yet.
     pub index: Option<u64>,

@@ -1,15 +1,18 @@
-//! The running Raft node: [`RaftNode`] assembles the parts of this crate around openraft, and is the API for the other crates.
+//! The running Raft node: [`RaftNode`] assembles the parts of this crate around openraft, and is the API for the other
+//! crates.
 //!
-//! The log has two kinds of proposals. A [`Command`] is an operation on the data, such as a SQLite transaction. A [`Change`]
-//! alters the cluster's metadata, such as the *registry* of its nodes and tokens. Both are applied to the replicated
-//! [`State`], which has that metadata and the position of each database. The databases themselves are behind the [`Replica`].
+//! The log has two kinds of proposals. A [`Command`] is an operation on the data, such as a SQLite transaction. A
+//! [`Change`] alters the cluster's metadata, such as the *registry* of its nodes and tokens. Both are applied to the
+//! replicated [`State`], which has that metadata and the position of each database. The databases themselves are behind
+//! the [`Replica`].
 //!
 //! Other terms used here:
 //! - The *mesh* is the set of TLS connections between the nodes.
-//! - The *state file* has the `State` as of one entry, and the *committed mark* is the commit index as the log stores it. A
-//!   start replays the log from the first to the second.
+//! - The *state file* has the `State` as of one entry, and the *committed mark* is the commit index as the log stores
+//!   it. A start replays the log from the first to the second.
 //! - A *staged file* has the pages of a transaction that is too large for an entry. The entry names it by its hash.
-//! - A *fork* is a leader's log that contradicts committed entries, which happens if machines are restored from old copies.
+//! - A *fork* is a leader's log that contradicts committed entries, which happens if machines are restored from old
+//!   copies.
 //! - The *witness* is a third machine without data, whose vote one node of a two-node cluster can borrow.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -77,19 +80,19 @@ const CATCH_UP_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// This node of the Raft group. It keeps the log in agreement with the other nodes, applies the committed entries to the
 /// replicated [`State`], and tells the [`Replica`] of each. Clones are the same node.
 ///
-/// Its futures are boxed. The body of an `async fn` is compiled in each crate that awaits it, and with it all the generic code
-/// of openraft that it reaches.
+/// Its futures are boxed. The body of an `async fn` is compiled in each crate that awaits it, and with it all the
+/// generic code of openraft that it reaches.
 ///
 /// # Life cycle
-/// 1. [`Self::start`] opens the state file and the log, and replays the entries that are known to be committed. Other nodes
-///    are answered once the mesh has the [`Self::handlers`].
+/// 1. [`Self::start`] opens the state file and the log, and replays the entries that are known to be committed. Other
+///    nodes are answered once the mesh has the [`Self::handlers`].
 /// 2. A node that may have lost its log first asks the others, and catches up before it votes ([`Self::may_vote`]). With
 ///    [`RaftConfig::waits`], a member neither founds a group nor campaigns before [`Self::begin`].
 /// 3. It follows or leads, as [`Self::leadership`] reports. Tasks of its own hold elections and compact the log.
 /// 4. [`Self::stop`] ends Raft and closes the log. Dropping the last clone aborts the tasks.
 ///
-/// It can end earlier in two ways. At a fork it halts, also over restarts ([`Self::halted`]). When the disk fails, it calls
-/// [`RaftConfig::on_fatal`], and the process has to end.
+/// It can end earlier in two ways. At a fork it halts, also over restarts ([`Self::halted`]). When the disk fails, it
+/// calls [`RaftConfig::on_fatal`], and the process has to end.
 ///
 /// # Invariants
 /// - Entries are applied in the order of the log, and only when this node has synced them. So no database gets ahead of
@@ -116,7 +119,8 @@ pub(crate) struct Inner {
     pub services: Arc<Services>,
     staged: Arc<dyn StagedFiles>,
     compactor: Arc<Compactor>,
-    /// The members with which [`RaftNode::begin`] is to found the group. It is `None` if there is no founding to wait for.
+    /// The members with which [`RaftNode::begin`] is to found the group. It is `None` if there is no founding to wait
+    /// for.
     first_members: Mutex<Option<Members>>,
     /// Whether this process has started without a log and without a state file.
     began_empty: bool,
@@ -314,7 +318,8 @@ impl RaftNode {
         })
     }
 
-    /// Whether this node takes part in elections. It does not while it recovers from the loss of its log, or after a halt.
+    /// Whether this node takes part in elections. It does not while it recovers from the loss of its log, or after a
+    /// halt.
     pub fn may_vote(&self) -> bool {
         self.inner.services.joining.is_member()
     }
@@ -324,8 +329,8 @@ impl RaftNode {
         self.inner.services.joining.lacks_committed(self.inner.log.last())
     }
 
-    /// Watches for a halt at a fork. The value is the message for the operator, once this node has halted rather than follow
-    /// another history. It then takes no part in the group, and the caller has to stop serving.
+    /// Watches for a halt at a fork. The value is the message for the operator, once this node has halted rather than
+    /// follow another history. It then takes no part in the group, and the caller has to stop serving.
     pub fn halted(&self) -> Receiver<Option<String>> {
         self.inner.services.halt.message()
     }
@@ -346,14 +351,14 @@ impl RaftNode {
         self.inner.leadership.clone()
     }
 
-    /// The time since a quorum last answered this leader, or `None` if this node does not lead or no quorum has answered yet.
-    /// A leader that lost its quorum still calls itself leader, so health checks need this.
+    /// The time since a quorum last answered this leader, or `None` if this node does not lead or no quorum has
+    /// answered yet. A leader that lost its quorum still calls itself leader, so health checks need this.
     pub fn quorum_age(&self) -> Option<Duration> {
         status::quorum_age(&self.inner.raft)
     }
 
-    /// Watches the last entry that was applied to the state. The databases may not show it yet, which only the [`Replica`]
-    /// knows. So a read that waited only for this could be stale.
+    /// Watches the last entry that was applied to the state. The databases may not show it yet, which only the
+    /// [`Replica`] knows. So a read that waited only for this could be stale.
     pub fn applied(&self) -> Receiver<Option<EntryId>> {
         self.inner.machine.applied()
     }
@@ -373,13 +378,15 @@ impl RaftNode {
         self.inner.machine.version()
     }
 
-    /// Refuses a change that needs a later cluster version, so that no entry gets into the log that a member could not read.
+    /// Refuses a change that needs a later cluster version, so that no entry gets into the log that a member could not
+    /// read.
     fn check_version(&self, change: &Change) -> Result<(), ProposeError> {
         Ok(self.cluster_version().require(change.needed_version(), "this change")?)
     }
 
-    /// Whether this process is the cluster's first leader, given that it leads this term. A log begins with the members, and
-    /// the next entry is that leader's first one. A leader may keep its term across a restart, so the term alone is not enough.
+    /// Whether this process is the cluster's first leader, given that it leads this term. A log begins with the
+    /// members, and the next entry is that leader's first one. A leader may keep its term across a restart, so the term
+    /// alone is not enough.
     pub fn is_first_leader(&self, term: u64) -> bool {
         self.inner.began_empty && self.inner.log.id_at(1).is_some_and(|entry| entry.term == term)
     }
@@ -413,8 +420,8 @@ impl RaftNode {
         })
     }
 
-    /// Notes that a program on `node` is waiting for the log. If this node leads, it sends at once what it has held back from
-    /// that node for a batch.
+    /// Notes that a program on `node` is waiting for the log. If this node leads, it sends at once what it has held
+    /// back from that node for a batch.
     // RENAME hurry -> expedite
     pub fn hurry(&self, node: NodeId) {
         self.inner.services.pacer.expedite(node.0, Instant::now());
@@ -458,8 +465,8 @@ impl RaftNode {
         Ok(())
     }
 
-    /// Returns an entry that is at least as late as all that were committed when this was called. This node asks the leader,
-    /// and the leader asks a quorum. A read that sees that entry is linearizable.
+    /// Returns an entry that is at least as late as all that were committed when this was called. This node asks the
+    /// leader, and the leader asks a quorum. A read that sees that entry is linearizable.
     ///
     /// # Errors
     /// There is no leader or no quorum, or the answer took too long.
@@ -542,8 +549,8 @@ impl RaftNode {
         self.inner.membership.clone()
     }
 
-    /// On the leader: proposes a change of the cluster's metadata. Returns when this node has applied it. The inner result
-    /// says whether the state machine has accepted or refused it.
+    /// On the leader: proposes a change of the cluster's metadata. Returns when this node has applied it. The inner
+    /// result says whether the state machine has accepted or refused it.
     ///
     /// # Errors
     /// See [`ProposeError`] for those after which the change may still happen.
@@ -570,8 +577,8 @@ impl RaftNode {
         members::change_membership(&self.inner.raft, change, FormerVoters::Learners)
     }
 
-    /// On the leader: makes exactly these members the voters. `former` says what becomes of the other voters. A witness that
-    /// is not among the new ones loses its vote, until [`Self::adjust_witness`] gives it another.
+    /// On the leader: makes exactly these members the voters. `former` says what becomes of the other voters. A witness
+    /// that is not among the new ones loses its vote, until [`Self::adjust_witness`] gives it another.
     ///
     /// # Errors
     /// This node does not lead, one of them is not a member, or another change is not finished.
@@ -606,9 +613,9 @@ impl RaftNode {
         members::change_membership(&self.inner.raft, change, FormerVoters::Learners)
     }
 
-    /// Blocks until the committed mark of the log is durable, at least up to the entries that were applied when this was
-    /// called. It must be called before any of them is written into a database file, or that file could be ahead of what a
-    /// restart replays.
+    /// Blocks until the committed mark of the log is durable, at least up to the entries that were applied when this
+    /// was called. It must be called before any of them is written into a database file, or that file could be ahead of
+    /// what a restart replays.
     ///
     /// # Errors
     /// The disk failed; the node stops.
@@ -616,8 +623,8 @@ impl RaftNode {
         self.inner.machine.sync_committed()
     }
 
-    /// Makes the state durable and then purges the log before it, so that the log drops nothing that a file lacks. The node
-    /// also does this by itself when the log has grown.
+    /// Makes the state durable and then purges the log before it, so that the log drops nothing that a file lacks. The
+    /// node also does this by itself when the log has grown.
     ///
     /// # Errors
     /// The disk failed; the node stops.
@@ -630,8 +637,8 @@ impl RaftNode {
         self.inner.compactor.set_bounds(bounds);
     }
 
-    /// Fetches a staged file from another node, unless this node has it. That must happen before a proposal names the file,
-    /// or the entry would lack its pages.
+    /// Fetches a staged file from another node, unless this node has it. That must happen before a proposal names the
+    /// file, or the entry would lack its pages.
     ///
     /// # Errors
     /// The other node cannot be reached or does not have the file, or the disk is full.
@@ -680,8 +687,8 @@ impl RaftNode {
         failures.map(|(node, why)| (node.map_or(self.inner.id, NodeId), why)).collect()
     }
 
-    /// When the leader last reported its commit index to this node, and that index. This node may not have all entries up to
-    /// there.
+    /// When the leader last reported its commit index to this node, and that index. This node may not have all entries
+    /// up to there.
     pub fn leader_committed(&self) -> Option<(std::time::Instant, u64)> {
         self.inner.services.health.committed()
     }

@@ -29,9 +29,9 @@ use litefs_py_logic::cluster::{Change, Claims, DatabaseState, Node, Part, Regist
 /// Creates the directory, which must not exist yet, for a group with these members and this state. Members that are not
 /// among the `voters` are learners.
 ///
-/// The directory looks like that of a node that has made its state durable and purged its whole log, so the other nodes get
-/// the databases as from any leader. They must begin without a log: then they can vote, but not lead before they have caught
-/// up with this node.
+/// The directory looks like that of a node that has made its state durable and purged its whole log, so the other nodes
+/// get the databases as from any leader. They must begin without a log: then they can vote, but not lead before they
+/// have caught up with this node.
 ///
 /// # Errors
 /// The disk failed, or there are no members.
@@ -98,12 +98,13 @@ pub fn look(directory: &Path, staged: Arc<dyn StagedFiles>) -> Result<Survivor, 
     Ok(survivor)
 }
 
-/// Makes the node the only member of its group, and returns what it had before. The other members are removed for good: if
-/// one of them comes back, it can neither vote nor replicate into this node.
+/// Makes the node the only member of its group, and returns what it had before. The other members are removed for good:
+/// if one of them comes back, it can neither vote nor replicate into this node.
 ///
-/// Like etcd's `--force-new-cluster` and Consul's `peers.json`, this bypasses Raft, because an operator says that the other
-/// nodes will never come back. Entries that only they had are lost. All entries in the log of this node stay, whether it knew
-/// them to be committed or not. Some may have been acknowledged to an application, and no other node can tell any more.
+/// Like etcd's `--force-new-cluster` and Consul's `peers.json`, this bypasses Raft, because an operator says that the
+/// other nodes will never come back. Entries that only they had are lost. All entries in the log of this node stay,
+/// whether it knew them to be committed or not. Some may have been acknowledged to an application, and no other node
+/// can tell any more.
 ///
 /// # Errors
 /// Like [`inspect_survivor`], or the disk failed.

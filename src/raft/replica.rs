@@ -1,9 +1,9 @@
 //! The interface between Raft and the SQLite databases of the node. The crate `commit` implements it.
 //!
-//! Raft itself keeps only the replicated [`State`]: the cluster's metadata, and the *position* of each database, which is the
-//! number and checksum of its last transaction. The [`Replica`] has the pages. Raft tells it of each applied entry, asks it
-//! to sync before the log is purged, and reads and replaces whole databases through it for snapshots. An *incarnation* is one
-//! life of a database name, from its creation to its deletion.
+//! Raft itself keeps only the replicated [`State`]: the cluster's metadata, and the *position* of each database, which
+//! is the number and checksum of its last transaction. The [`Replica`] has the pages. Raft tells it of each applied
+//! entry, asks it to sync before the log is purged, and reads and replaces whole databases through it for snapshots. An
+//! *incarnation* is one life of a database name, from its creation to its deletion.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -19,8 +19,8 @@ use litefs_py_logic::cluster::{Command, Effect, State};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Applied {
     pub entry: EntryId,
-    /// The entry's operation on the data, such as a transaction. It is `None` for all other entries: blank ones, and changes
-    /// of the members or of the cluster's metadata.
+    /// The entry's operation on the data, such as a transaction. It is `None` for all other entries: blank ones, and
+    /// changes of the members or of the cluster's metadata.
     pub command: Option<Command>,
     /// What the command did to the state; `None` without a command.
     pub effect: Option<Effect>,
@@ -68,9 +68,9 @@ impl Content {
 /// After a start, Raft replays the log from its last durable state on. So the replica is told again of entries that its
 /// databases may already hold. Each database knows its last entry, and skips those.
 pub trait Replica: Send + Sync + 'static {
-    /// Receives the state on which the log is about to be replayed, once and before any entry. A database that is missing
-    /// or damaged at this point will not be repaired by the log and must be fetched, or the node would serve and spread the
-    /// damage.
+    /// Receives the state on which the log is about to be replayed, once and before any entry. A database that is
+    /// missing or damaged at this point will not be repaired by the log and must be fetched, or the node would serve
+    /// and spread the damage.
     ///
     /// # Errors
     /// The disk failed; the node does not start.
@@ -78,21 +78,22 @@ pub trait Replica: Send + Sync + 'static {
     fn begins(&self, state: &State) -> io::Result<()>;
 
     /// Receives each entry that was applied to the state, in the order of the log. This must not block, because
-    /// applications wait here to learn whether their transactions were accepted. Any other source of that could turn out false.
+    /// applications wait here to learn whether their transactions were accepted. Any other source of that could turn
+    /// out false.
     ///
     /// The entry is durable in the log of this node, so a crash cannot leave a database ahead of the log.
     fn applied(&self, applied: Applied);
 
-    /// Blocks until all databases durably hold every entry up to `up_to`, so that the log may drop those. The log's commit
-    /// index is durable up to there already, so no file gets ahead of what a restart replays.
+    /// Blocks until all databases durably hold every entry up to `up_to`, so that the log may drop those. The log's
+    /// commit index is durable up to there already, so no file gets ahead of what a restart replays.
     ///
     /// # Errors
     /// `TimedOut`, `ResourceBusy` and `StorageFull`: an application keeps a database busy, or a write
     /// has found no room, and this is called again. Any other error: the disk failed, and the node stops.
     fn make_durable(&self, up_to: EntryId) -> io::Result<()>;
 
-    /// Opens this incarnation of a database for sending, as of the entry `at_least` or a later one. It is for a snapshot, or
-    /// for a node whose own copy is lost or damaged. This may block.
+    /// Opens this incarnation of a database for sending, as of the entry `at_least` or a later one. It is for a
+    /// snapshot, or for a node whose own copy is lost or damaged. This may block.
     ///
     /// # Errors
     /// The database is not here, or not current enough. The other node tries again, or asks another

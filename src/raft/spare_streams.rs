@@ -1,7 +1,7 @@
 //! Opens the streams on which a leader sends entries, ahead of an election.
 //!
-//! Opening a stream takes three round trips. So a follower opens them when its leader falls silent, and they are ready if it
-//! wins the election. That shortens the time for which applications cannot commit.
+//! Opening a stream takes three round trips. So a follower opens them when its leader falls silent, and they are ready
+//! if it wins the election. That shortens the time for which applications cannot commit.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,9 +1,9 @@
 //! The state file, which is the durable part of a node's own Raft snapshot.
 //!
-//! It has the replicated [`State`] as of one log entry: the cluster's metadata and the position of each database, but not
-//! the databases' pages. The state machine writes it before the log is purged up to that entry, and after it has installed a
-//! snapshot. A start reads it, and replays the log from there. The caller must have synced all databases up to the file's
-//! entry before it writes the file, or the purge would drop entries that a database still lacks.
+//! It has the replicated [`State`] as of one log entry: the cluster's metadata and the position of each database, but
+//! not the databases' pages. The state machine writes it before the log is purged up to that entry, and after it has
+//! installed a snapshot. A start reads it, and replays the log from there. The caller must have synced all databases up
+//! to the file's entry before it writes the file, or the purge would drop entries that a database still lacks.
 //!
 //! Format: eight bytes of magic; the version, a CRC-32C of all that follows it, and the length of the metadata (4 bytes
 //! each, big-endian); the metadata ([`WireMeta`], postcard); the state as [`State::encode`] writes it.
@@ -39,7 +39,8 @@ pub enum StateFileError {
 /// The state file of one Raft directory.
 pub struct StateFile {
     path: PathBuf,
-    /// The index of the last entry that the file includes, or `None` if it has none. It is locked while the file is written.
+    /// The index of the last entry that the file includes, or `None` if it has none. It is locked while the file is
+    /// written.
     index: Mutex<Option<u64>>,
 }
 

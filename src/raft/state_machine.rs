@@ -1,15 +1,17 @@
 //! The Raft state machine, which openraft drives.
 //!
-//! It has two parts. The replicated [`State`] is in memory: the cluster's metadata, and the position of each database. The
-//! databases themselves are behind the [`Replica`], which is told of each applied entry. Building a snapshot copies nothing:
-//! it syncs the databases and writes the `State` to the *state file*, after which the log may be purged. The *committed
-//! mark* is the commit index as the log stores it, and a restart replays the log from the state file up to that mark.
+//! It has two parts. The replicated [`State`] is in memory: the cluster's metadata, and the position of each database.
+//! The databases themselves are behind the [`Replica`], which is told of each applied entry. Building a snapshot copies
+//! nothing: it syncs the databases and writes the `State` to the *state file*, after which the log may be purged. The
+//! *committed mark* is the commit index as the log stores it, and a restart replays the log from the state file up to
+//! that mark.
 //!
 //! # Rules
-//! - **No database gets ahead of the log.** A node applies only what its log has synced, and the committed mark is durable
-//!   before pages reach a database file. Without it, the file is ahead of what the log replays.
-//! - **The log is purged last.** The node first writes the pages into the database, then syncs the database, its directory
-//!   and its metadata, and only then purges the log. Without it, the log has dropped entries that the file still lacks.
+//! - **No database gets ahead of the log.** A node applies only what its log has synced, and the committed mark is
+//!   durable before pages reach a database file. Without it, the file is ahead of what the log replays.
+//! - **The log is purged last.** The node first writes the pages into the database, then syncs the database, its
+//!   directory and its metadata, and only then purges the log. Without it, the log has dropped entries that the file
+//!   still lacks.
 
 use std::io;
 use std::sync::Arc;
@@ -114,8 +116,8 @@ impl SharedMachine {
         self.applied.subscribe()
     }
 
-    /// Makes the state durable in this order: committed mark, databases, state file. Only then may the log be purged up to
-    /// there, or it would drop entries that a file lacks.
+    /// Makes the state durable in this order: committed mark, databases, state file. Only then may the log be purged up
+    /// to there, or it would drop entries that a file lacks.
     async fn make_durable(self: &Arc<Self>, now: AppliedState) -> io::Result<()> {
         let Some(applied) = now.applied.as_ref().map(entry_id) else { return Ok(()) };
         let shared = Arc::clone(self);
@@ -132,7 +134,8 @@ impl SharedMachine {
     }
 
     /// Durably marks the applied entries as committed, which must happen before any of them is written into a database
-    /// file. Otherwise that file could be ahead of what a restart replays. Blocks until the log's writer has synced the mark.
+    /// file. Otherwise that file could be ahead of what a restart replays. Blocks until the log's writer has synced the
+    /// mark.
     pub fn sync_committed(&self) -> io::Result<()> {
         wait_durable(|done| self.log.sync_committed(done))
     }

@@ -1,7 +1,7 @@
 //! Fakes for the tests of this crate and of the crates that use it, so that Raft runs without SQLite and without sockets.
 //!
-//! [`TestReplica`] stands for the databases of a node, and records what Raft applies to them. [`TestLinks`] stands for the
-//! network, and [`streams`] makes a connection in memory.
+//! [`TestReplica`] stands for the databases of a node, and records what Raft applies to them. [`TestLinks`] stands for
+//! the network, and [`streams`] makes a connection in memory.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::missing_panics_doc)]
 
 use std::collections::BTreeMap;
@@ -287,8 +287,8 @@ pub fn streams(frames_max: usize) -> (Stream, Stream) {
 
 type Answer = BoxFuture<'static, Result<Bytes, LinkError>>;
 
-/// A network in which closures stand for the other nodes. Each closure gets the id of the node that is addressed. By default
-/// no node answers.
+/// A network in which closures stand for the other nodes. Each closure gets the id of the node that is addressed. By
+/// default no node answers.
 pub struct TestLinks {
     pub call: Box<dyn Fn(u64) -> Answer + Send + Sync>,
     pub stream: Box<dyn Fn(u64) -> Option<Stream> + Send + Sync>,

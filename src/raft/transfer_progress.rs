@@ -1,8 +1,9 @@
 //! Tracks the copying of whole databases between nodes, for status reports and for the delay between retries.
 //!
-//! A database is copied as a part of a Raft snapshot, or to replace a damaged one. The sender and the receiver each register
-//! the copy in their [`DatabaseTransfers`], and update the [`TransferProgress`] that they get. A status report reads that as
-//! a [`DatabaseTransfer`]. Only the pages that the receiver lacks are sent, so a transfer can begin partly done.
+//! A database is copied as a part of a Raft snapshot, or to replace a damaged one. The sender and the receiver each
+//! register the copy in their [`DatabaseTransfers`], and update the [`TransferProgress`] that they get. A status report
+//! reads that as a [`DatabaseTransfer`]. Only the pages that the receiver lacks are sent, so a transfer can begin
+//! partly done.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
@@ -95,7 +96,8 @@ impl DatabaseTransfers {
         transfer
     }
 
-    /// Notes a failed snapshot for `node`, or for this node if that is `None`. Returns how long to wait before the next try.
+    /// Notes a failed snapshot for `node`, or for this node if that is `None`. Returns how long to wait before the next
+    /// try.
     pub fn note_failure(&self, node: Option<u64>, why: String) -> Duration {
         let mut failures = self.failures.lock();
         let last = failures.get(&node).filter(|last| last.at.elapsed() < FAILURE_AGE_MAX);

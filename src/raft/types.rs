@@ -53,7 +53,8 @@ pub struct Member {
 }
 
 impl Member {
-    /// The name of the witness, the voter without data in a two-node cluster. No node can have this name (`check_member`).
+    /// The name of the witness, the voter without data in a two-node cluster. No node can have this name
+    /// (`check_member`).
     const WITNESS: &str = "(witness)";
 
     /// The member that stands for the witness's vote. No message is sent to it, so it has no address.

@@ -324,7 +324,8 @@ impl WireVoteRequest {
         }
     }
 
-    /// Converts the request for openraft. A transfer ends the lease of `own`, which is the vote of the node that is asked.
+    /// Converts the request for openraft. A transfer ends the lease of `own`, which is the vote of the node that is
+    /// asked.
     pub fn request(self, own: WireVote) -> VoteRequest<Types> {
         VoteRequest {
             vote: self.vote.vote(),

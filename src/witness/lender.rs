@@ -7,15 +7,17 @@
 //! Two kinds of copies of a node must not borrow the vote:
 //! - A restored image lacks commits. Nodes report their last committed entry, which the record keeps as its *floor*, and
 //!   a borrower's log has to reach the floor.
-//! - A *clone* is a second process that runs as the same node. It has the files of its original, and so has a node after a
-//!   restart. The difference is that an original goes on asking, so [`Callers`] tracks the recent processes of each node.
+//! - A *clone* is a second process that runs as the same node. It has the files of its original, and so has a node
+//!   after a restart. The difference is that an original goes on asking, so [`Callers`] tracks the recent processes of
+//!   each node.
 //!
 //! # Rules
 //! - **A restored witness learns from the nodes.** Each request repeats the last record that the node has seen, and the
 //!   witness adopts a later one. After its start, it lends nothing until each running node has had time to ask. Without
 //!   it, the witness goes back to an image from before node A's loan, and node B borrows too.
 //! - **The disk is tested before it is needed.** The witness writes its record every 8 s while nodes ask, and for each
-//!   `litefs-py can-stop`. Without it, the cluster is called safe beside a worn SD card, and the next stop ends all writes.
+//!   `litefs-py can-stop`. Without it, the cluster is called safe beside a worn SD card, and the next stop ends all
+//!   writes.
 
 use std::cmp::Reverse;
 use std::io;

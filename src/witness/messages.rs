@@ -4,8 +4,8 @@
 //! message is one frame of JSON, and each [`Request`] gets one [`Reply`].
 //!
 //! A running node also describes itself in each request ([`Caller`]). From that the witness recognises two kinds of
-//! copies, which must not borrow the vote: a *clone*, which is a second process that runs as the same node, and a restored
-//! image, whose log lacks the *floor*, the last committed entry that the witness knows of.
+//! copies, which must not borrow the vote: a *clone*, which is a second process that runs as the same node, and a
+//! restored image, whose log lacks the *floor*, the last committed entry that the witness knows of.
 
 use std::time::Duration;
 

@@ -82,7 +82,8 @@ impl Server {
         Some((connection, request))
     }
 
-    /// Reads the next request. Returns `None` if the connection has ended, or the request is malformed or lacks the secret.
+    /// Reads the next request. Returns `None` if the connection has ended, or the request is malformed or lacks the
+    /// secret.
     async fn receive(&self, connection: &mut Connection) -> Option<Request> {
         let frame = connection.receiver.recv().await.ok()??;
         let request: Request = serde_json::from_slice(&frame).ok()?;

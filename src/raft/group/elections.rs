@@ -1,22 +1,23 @@
 //! Starts a Raft election when the leader's heartbeats stop, and answers the pre-votes of other candidates.
 //!
-//! After each heartbeat, a follower grants its leader a *lease*, during which it votes for nobody else. When the lease and a
-//! random election timeout have passed, it holds a pre-vote, and then the election.
+//! After each heartbeat, a follower grants its leader a *lease*, during which it votes for nobody else. When the lease
+//! and a random election timeout have passed, it holds a pre-vote, and then the election.
 //!
-//! openraft's election timeout is also the lease without which a leader refuses writes (`ensure_writable_leader_handler` in
-//! `core/raft_core.rs`, 0.10.2), and it is fixed at the start. A time that suits a LAN would therefore stop a leader whose
-//! quorum is far away. So openraft gets long election timers, and this module acts on the short ones ([`Timers`]).
+//! openraft's election timeout is also the lease without which a leader refuses writes
+//! (`ensure_writable_leader_handler` in `core/raft_core.rs`, 0.10.2), and it is fixed at the start. A time that suits a
+//! LAN would therefore stop a leader whose quorum is far away. So openraft gets long election timers, and this module
+//! acts on the short ones ([`Timers`]).
 //!
 //! When the leader's process is known to be dead, nobody waits for its lease. The requests for votes are then marked as a
 //! transfer of leadership (Raft dissertation §4.2.3). If the leader was not dead after all, that costs an election.
 //!
-//! None of this bears on safety. An election is an ordinary one, which only a node with an up-to-date log wins, and reads rely
-//! on no lease, so a replaced leader confirms none.
+//! None of this bears on safety. An election is an ordinary one, which only a node with an up-to-date log wins, and
+//! reads rely on no lease, so a replaced leader confirms none.
 //!
 //! # Rules
-//! - **Late answers count.** A late answer to a heartbeat or a vote still counts, and the answer to a heartbeat does not wait
-//!   for the disk. Without it, a node that is 60 ms away looks healthy but completes no quorum, and a large copy through a slow
-//!   router ends an application's right to run.
+//! - **Late answers count.** A late answer to a heartbeat or a vote still counts, and the answer to a heartbeat does
+//!   not wait for the disk. Without it, a node that is 60 ms away looks healthy but completes no quorum, and a large
+//!   copy through a slow router ends an application's right to run.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -125,8 +126,8 @@ impl Elections {
         self.dead_leader.send_replace(Some((leader, Instant::now())));
     }
 
-    /// How long this node has known that its leader is dead, or `None` if it is not. A leader that is restarted can go on in
-    /// the same term, so it counts as alive again if a message comes from it more than a lease after the news.
+    /// How long this node has known that its leader is dead, or `None` if it is not. A leader that is restarted can go
+    /// on in the same term, so it counts as alive again if a message comes from it more than a lease after the news.
     fn since_leader_died(&self, view: &CoreState) -> Option<Duration> {
         let (leader, at) = (*self.dead_leader.borrow())?;
         let is_back = at.elapsed().saturating_sub(view.silence()) >= self.lease(view);
@@ -195,8 +196,8 @@ impl Elections {
         }
     }
 
-    /// Holds a pre-vote and, if that allows it, an election. Returns when the attempt is decided, or when the voters have had
-    /// time to answer.
+    /// Holds a pre-vote and, if that allows it, an election. Returns when the attempt is decided, or when the voters
+    /// have had time to answer.
     async fn campaign(&self, raft: &Raft, view: &CoreState) -> Result<(), RaftError> {
         let began = Instant::now();
         let concessions = self.concessions.load(Ordering::Relaxed);
@@ -230,7 +231,8 @@ impl Elections {
         Ok(())
     }
 
-    /// Whether this node is a voter that could campaign. A single voter need not, because openraft elects it without a timer.
+    /// Whether this node is a voter that could campaign. A single voter need not, because openraft elects it without a
+    /// timer.
     fn may_campaign(&self, view: &CoreState) -> bool {
         let voters = view.quorum(None).voters();
         !view.is_leader
@@ -286,7 +288,8 @@ impl Elections {
         Ok(())
     }
 
-    /// Answers another node's pre-vote. It is granted if this node has no leader, is not campaigning, and has no longer log.
+    /// Answers another node's pre-vote. It is granted if this node has no leader, is not campaigning, and its log is
+    /// not ahead of the candidate's.
     pub async fn answer_pre_vote(
         &self,
         raft: &Raft,
@@ -304,7 +307,8 @@ impl Elections {
         Ok(WireVoteResponse { vote: view.vote, last, granted })
     }
 
-    /// Whether this node is free to vote for another leader: its lease has ended, or it leads and has long lost its quorum.
+    /// Whether this node is free to vote for another leader: its lease has ended, or it leads and has long lost its
+    /// quorum.
     pub fn has_no_leader(&self, raft: &Raft, view: &CoreState) -> bool {
         if view.is_leader {
             return quorum_age(raft).is_some_and(|age| age >= self.timers.lease_max());
@@ -312,8 +316,8 @@ impl Elections {
         view.silence() >= self.lease(view)
     }
 
-    /// The lease of the node for which this one has voted, which is zero for itself. A candidate has a lease like a leader,
-    /// because its first heartbeat takes a round trip.
+    /// The lease of the node for which this one has voted, which is zero for itself. A candidate has a lease like a
+    /// leader, because its first heartbeat takes a round trip.
     fn lease(&self, view: &CoreState) -> Duration {
         if view.vote.node == self.id { Duration::ZERO } else { self.timers.lease(Instant::now()) }
     }

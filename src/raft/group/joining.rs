@@ -1,26 +1,27 @@
 //! Decides when a node may vote and accept entries, and brings in a node that begins without a log.
 //!
-//! A voter that has lost its directory does not know which entries it acknowledged and for whom it voted. If it took part at
-//! once, its vote could elect a node that lacks committed entries. So the [`Joiner`] task recovers first, as in Viewstamped
-//! Replication Revisited §4.3:
+//! A voter that has lost its directory does not know which entries it acknowledged and for whom it voted. If it took
+//! part at once, its vote could elect a node that lacks committed entries. So the [`Joiner`] task recovers first, as in
+//! Viewstamped Replication Revisited §4.3:
 //!
-//! 1. It asks the other nodes for their [`JoinStatus`]. As many full members as make a majority must answer, so that one of them
-//!    knows the highest term in which this node can have voted. Until then this node takes no entries, and afterwards none of a
-//!    lower term.
+//! 1. It asks the other nodes for their [`JoinStatus`]. As many full members as make a majority must answer, so that
+//!    one of them knows the highest term in which this node can have voted. Until then this node takes no entries, and
+//!    afterwards none of a lower term.
 //! 2. It takes entries, or a snapshot, until it has applied everything that was committed when it asked.
 //! 3. Only then does it vote, campaign and take over leadership.
 //!
-//! If all nodes answer, and none has more than the first entry of a group, the group is new, and this node is a full member at
-//! once. A majority is not enough, because this node and a silent one may have committed entries together. Nor does it hold if
-//! this node knows that its cluster was created before: then all nodes have lost their log, and only an operator can decide.
+//! If all nodes answer, and none has more than the first entry of a group, the group is new, and this node is a full
+//! member at once. A majority is not enough, because this node and a silent one may have committed entries together.
+//! Nor does it hold if this node knows that its cluster was created before: then all nodes have lost their log, and
+//! only an operator can decide.
 //!
 //! [`Joining`] has the present phase, which the network code checks for each request. A file named `joining` in the Raft
 //! directory, written before anything else, says that the node has not caught up yet.
 //!
 //! # Rules
-//! - **A known commit is never voted away.** A process that has heard of a commit helps to elect no candidate that lacks it,
-//!   not even itself. Without it, a lagging node and a restored one elect a leader while the intact node restarts, although
-//!   waiting would have lost nothing.
+//! - **A known commit is never voted away.** A process that has heard of a commit helps to elect no candidate that
+//!   lacks it, not even itself. Without it, a lagging node and a restored one elect a leader while the intact node
+//!   restarts, although waiting would have lost nothing.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -91,8 +92,8 @@ pub struct Joining {
 }
 
 impl Joining {
-    /// Reads the phase from the directory, and must be called before the log is opened. A node with an `empty` directory has to
-    /// join, unless it has `nothing_to_forget`: it is alone, or its id was never used before.
+    /// Reads the phase from the directory, and must be called before the log is opened. A node with an `empty`
+    /// directory has to join, unless it has `nothing_to_forget`: it is alone, or its id was never used before.
     pub fn open(directory: &Path, empty: bool, nothing_to_forget: bool) -> io::Result<Self> {
         let mark = directory.join(MARK_FILE);
         if empty && !nothing_to_forget {

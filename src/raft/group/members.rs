@@ -1,7 +1,7 @@
 //! Founds a Raft group and changes its members, with openraft's errors converted into ours.
 //!
-//! There are two lists of members. The *registry* in the replicated state says who should be one, and Raft's own membership
-//! says who is.
+//! There are two lists of members. The *registry* in the replicated state says who should be one, and Raft's own
+//! membership says who is.
 
 use std::collections::BTreeMap;
 
@@ -22,8 +22,8 @@ pub enum FormerVoters {
     Removed,
 }
 
-/// Proposes a change of the registry or of other metadata. Returns when this node has applied it, and the inner result says
-/// whether it was refused.
+/// Proposes a change of the registry or of other metadata. Returns when this node has applied it, and the inner result
+/// says whether it was refused.
 pub async fn change_registry(
     raft: &Raft,
     change: Change,

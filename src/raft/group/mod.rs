@@ -1,9 +1,9 @@
 //! The Raft group: who belongs to it, and who leads it.
 //!
-//! [`members`] founds a group and changes its members, and [`joining`] brings in a node without a log. [`elections`] replaces
-//! a silent or dead leader according to the [`timers`], and [`transfer`] hands the leadership over gracefully. [`read_index`]
-//! confirms the leadership for a linearizable read. [`status`] publishes what openraft's metrics say, and [`view`] asks
-//! openraft's core where those would be too old.
+//! [`members`] founds a group and changes its members, and [`joining`] brings in a node without a log. [`elections`]
+//! replaces a silent or dead leader according to the [`timers`], and [`transfer`] hands the leadership over gracefully.
+//! [`read_index`] confirms the leadership for a linearizable read. [`status`] publishes what openraft's metrics say,
+//! and [`view`] asks openraft's core where those would be too old.
 
 pub mod elections;
 pub mod joining;

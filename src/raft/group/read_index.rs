@@ -1,17 +1,18 @@
-//! Computes the read index (Raft dissertation §6.4): a read at this index sees everything that was committed before it began.
+//! Computes the read index (Raft dissertation §6.4): a read at this index sees everything that was committed before it
+//! began.
 //!
-//! The leader takes its commit index, and then asks a quorum with heartbeats whether it still leads. That needs no clock. It
-//! does so for each *barrier*, which waits until a node is up to date, and for each renewal of a *grant*, which is a node's
-//! right to run an application.
+//! The leader takes its commit index, and then asks a quorum with heartbeats whether it still leads. That needs no
+//! clock. It does so for each *barrier*, which waits until a node is up to date, and for each renewal of a *grant*,
+//! which is a node's right to run an application.
 //!
-//! openraft's `ReadPolicy::ReadIndex` is not enough. It takes each answer to an append request for the answer to a heartbeat
-//! (`handle_response_stream` in `replication/mod.rs`, 0.10.2), and the leader answers some of those requests itself, from
-//! what the follower has said earlier (`network/shortcut.rs`).
+//! openraft's `ReadPolicy::ReadIndex` is not enough. It takes each answer to an append request for the answer to a
+//! heartbeat (`handle_response_stream` in `replication/mod.rs`, 0.10.2), and the leader answers some of those requests
+//! itself, from what the follower has said earlier (`network/shortcut.rs`).
 //!
 //! # Rules
-//! - **Only fresh heartbeats confirm a leader.** A barrier and the renewal of a grant count only answers to heartbeats that
-//!   the leader has sent after they began. Without it, delayed answers reach a leader that has been replaced. It passes a
-//!   barrier without the newest commits, or renews a grant that its successor gives to another node.
+//! - **Only fresh heartbeats confirm a leader.** A barrier and the renewal of a grant count only answers to heartbeats
+//!   that the leader has sent after they began. Without it, delayed answers reach a leader that has been replaced. It
+//!   passes a barrier without the newest commits, or renews a grant that its successor gives to another node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,9 +1,9 @@
 //! The state of the Raft group as this node sees it, for the other crates, operators and health checks.
 //!
 //! It all comes from openraft's metrics, and is converted into types of our own. [`status`] takes a snapshot of them.
-//! [`start`] runs two tasks that publish each change of the [`Leadership`] and of the members, and [`watch_end`] notices if
-//! openraft stops by itself. The *witness*, which is the third voter of a two-node cluster and has no data, is left out of a
-//! status.
+//! [`start`] runs two tasks that publish each change of the [`Leadership`] and of the members, and [`watch_end`]
+//! notices if openraft stops by itself. The *witness*, which is the third voter of a two-node cluster and has no data,
+//! is left out of a status.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,8 +43,8 @@ pub struct Leadership {
     /// Whether this node is the leader.
     // RENAME me_leading -> is_leader
     pub me_leading: bool,
-    /// Whether this node leads and has applied an entry of its own term. Only then does it know everything that was committed
-    /// before. A write lock that it granted earlier could have two holders.
+    /// Whether this node leads and has applied an entry of its own term. Only then does it know everything that was
+    /// committed before. A write lock that it granted earlier could have two holders.
     pub first_entry_applied: bool,
 }
 
@@ -71,7 +71,8 @@ pub struct RaftStatus {
     pub purged: Option<EntryId>,
     /// The size of the log's entries, in bytes.
     pub log_bytes: u64,
-    /// The time since a quorum last answered this leader, or `None` if this node does not lead or no quorum has answered yet.
+    /// The time since a quorum last answered this leader, or `None` if this node does not lead or no quorum has
+    /// answered yet.
     pub quorum_age: Option<Duration>,
     /// The progress of the other nodes, which only the leader knows.
     pub peers: BTreeMap<NodeId, PeerProgress>,
@@ -182,7 +183,8 @@ pub async fn watch_end(
     stopping: Arc<AtomicBool>,
     on_fatal: Arc<dyn Fn(String) + Send + Sync>,
 ) {
-    // The channel closes when openraft ends. These metrics change less often than the others, so they wake this task less.
+    // The channel closes when openraft ends. These metrics change less often than the others, so they wake this task
+    // less.
     let mut server = raft.server_metrics();
     while server.changed().await.is_ok() {}
     let why = match &raft.metrics().borrow_watched().running_state {

@@ -18,7 +18,8 @@ use litefs_py_base::{EntryId, NodeId, panics};
 /// How long the other voter may take to catch up, and then again to become leader.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Hands the leadership over to the voter `to`. Waits until that has all entries, and then until another node than this leads.
+/// Hands the leadership over to the voter `to`. Waits until that has all entries, and then until another node than this
+/// leads.
 pub async fn transfer_leadership(
     raft: &Raft,
     timers: &Timers,
@@ -57,8 +58,9 @@ pub async fn transfer_leadership(
 /// Asks `to` to campaign, and stops leading after `patience` at the latest, so that this node can be elected again.
 ///
 /// openraft gives up a transfer only after its long election timeout (`transfer_leader` in
-/// `engine/handler/leader_handler/mod.rs`, 0.10.2). Until then its leader takes no writes and renews no application's right to
-/// run, which can stop the applications. If `to` dies, a two-node cluster has no other node that could begin a new term sooner.
+/// `engine/handler/leader_handler/mod.rs`, 0.10.2). Until then its leader takes no writes and renews no application's
+/// right to run, which can stop the applications. If `to` dies, a two-node cluster has no other node that could begin a
+/// new term sooner.
 async fn resign(raft: Raft, to: NodeId, patience: Duration) {
     // If Raft has stopped, this fails, and so does the view.
     let _ = raft.trigger().transfer_leader(to.0).await;

@@ -26,7 +26,8 @@ pub struct CoreState {
 }
 
 impl CoreState {
-    /// Asks openraft's core. This does not use `Raft::with_raft_state`, which logs an error for each caller that is cancelled.
+    /// Asks openraft's core. This does not use `Raft::with_raft_state`, which logs an error for each caller that is
+    /// cancelled.
     pub async fn read(raft: &Raft) -> Result<Self, RaftError> {
         let (sender, view) = oneshot::channel();
         let asked = raft.external_request(|state| {
@@ -43,9 +44,9 @@ impl CoreState {
         view.await.map_err(|error| RaftError::Stopped(error.to_string()))
     }
 
-    /// The nodes whose agreement this node needs for a decision, which never include the witness. `borrowed` is the witness's
-    /// id if this node has borrowed its vote. The two are then a majority of any set of voters that has the witness, so
-    /// such a set is left out.
+    /// The nodes whose agreement this node needs for a decision, which never include the witness. `borrowed` is the
+    /// witness's id if this node has borrowed its vote. The two are then a majority of any set of voters that has the
+    /// witness, so such a set is left out.
     pub fn quorum(&self, borrowed: Option<NodeId>) -> QuorumSet {
         let sets = self.voters.iter().filter(|set| borrowed.is_none_or(|id| !set.contains(&id.0)));
         let is_node = |id: &NodeId| Some(*id) != self.witness;

@@ -1,12 +1,13 @@
 //! Keeps a node halted, also over restarts, once its history has forked from its leader's.
 //!
-//! The file `halted` in the Raft directory has the message for the operator. It goes when the operator chooses this node's
-//! history (`litefs-py recover`), or with the whole directory when the node joins again.
+//! The file `halted` in the Raft directory has the message for the operator. It goes when the operator chooses this
+//! node's history (`litefs-py recover`), or with the whole directory when the node joins again.
 //!
 //! # Rules
-//! - **A node halts at a fork.** It halts when a leader whose term is not over would replace or skip an entry that it knows to
-//!   be committed. It leaves its log as it is, stops serving, and does not start again until the operator has chosen a
-//!   history. Without it, n2 is restored and leads, n1 follows with a database that has other rows, and both are ready.
+//! - **A node halts at a fork.** It halts when a leader whose term is not over would replace or skip an entry that it
+//!   knows to be committed. It leaves its log as it is, stops serving, and does not start again until the operator has
+//!   chosen a history. Without it, n2 is restored and leads, n1 follows with a database that has other rows, and both
+//!   are ready.
 
 use std::io;
 use std::path::{Path, PathBuf};

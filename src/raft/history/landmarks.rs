@@ -1,15 +1,15 @@
-//! Keeps *landmarks*: the ids and checksums of the committed entries around the beginning of each term. They let two nodes
-//! notice a *fork*, a difference in their committed entries, in a part of the log that is purged.
+//! Keeps *landmarks*: the ids and checksums of the committed entries around the beginning of each term. They let two
+//! nodes notice a *fork*, a difference in their committed entries, in a part of the log that is purged.
 //!
-//! A restored node has to be elected, so its history forks where a term begins. Any subset of the landmarks is correct, and
-//! only shows fewer forks. So a file that is missing, damaged or cannot be written is no error.
+//! A restored node has to be elected, so its history forks where a term begins. Any subset of the landmarks is correct,
+//! and only shows fewer forks. So a file that is missing, damaged or cannot be written is no error.
 //!
 //! The file has a CRC-32C of the rest (4 bytes, big-endian), a version byte, and the landmarks (postcard).
 //!
 //! # Rules
-//! - **Landmarks outlive the log.** The terms, indexes and checksums of the entries around the beginning of each term outlive
-//!   the purge of the log, and follow each snapshot. Without it, a restored leader purges the place of the fork, and its
-//!   snapshot overwrites the intact node.
+//! - **Landmarks outlive the log.** The terms, indexes and checksums of the entries around the beginning of each term
+//!   outlive the purge of the log, and follow each snapshot. Without it, a restored leader purges the place of the
+//!   fork, and its snapshot overwrites the intact node.
 
 use std::collections::BTreeMap;
 use std::io;

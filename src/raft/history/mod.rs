@@ -1,18 +1,19 @@
 //! Notices that a leader's Raft log has another history than a follower's, before either changes the other.
 //!
-//! Raft assumes that no disk goes back in time. If a quorum is restored from older copies, it elects a leader that lacks
-//! committed entries, and may use the same terms and indexes for other ones. That is a *fork*. openraft does not notice it: it
-//! takes every entry up to its commit index for its own (`has_log_id` in `raft_state/log_state_reader.rs`, 0.10.2).
+//! Raft assumes that no disk goes back in time. If a quorum is restored from older copies, it elects a leader that
+//! lacks committed entries, and may use the same terms and indexes for other ones. That is a *fork*. openraft does not
+//! notice it: it takes every entry up to its commit index for its own (`has_log_id` in
+//! `raft_state/log_state_reader.rs`, 0.10.2).
 //!
 //! So a leader compares its log with a [`Sample`] of a follower's before it sends entries or a snapshot. The sample has
-//! *digests*, each of which is the id and checksum of an entry. [`Landmarks`] are digests that are kept for the part of a log
-//! that is purged. A follower also checks each request by itself, because a sample does not cover the whole log. The follower
-//! of a fork halts, and only an operator can end that ([`halt`]).
+//! *digests*, each of which is the id and checksum of an entry. [`Landmarks`] are digests that are kept for the part of
+//! a log that is purged. A follower also checks each request by itself, because a sample does not cover the whole log.
+//! The follower of a fork halts, and only an operator can end that ([`halt`]).
 //!
 //! # Rules
-//! - **Compare before replicating.** Before a leader sends entries or a snapshot over a new stream, it compares its log with a
-//!   sample of the follower's, including the checksums of the entries. Without it, a restored leader is elected in the same
-//!   term a second time, and its entries pass for those that the follower has.
+//! - **Compare before replicating.** Before a leader sends entries or a snapshot over a new stream, it compares its log
+//!   with a sample of the follower's, including the checksums of the entries. Without it, a restored leader is elected
+//!   in the same term a second time, and its entries pass for those that the follower has.
 
 pub mod halt;
 mod landmarks;
@@ -38,7 +39,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// A sample has this many landmarks, this many entries up to the last committed one, and this many at the end of the log.
 const SAMPLE_ENTRIES: u64 = 48;
 
-/// Both sides of the comparison: it samples this node's log for a leader, and on the leader it checks the followers' samples.
+/// Both sides of the comparison: it samples this node's log for a leader, and on the leader it checks the followers'
+/// samples.
 pub struct History {
     log: Log,
     links: Arc<dyn Links>,
@@ -71,13 +73,13 @@ impl History {
         Sample { term, committed, marks }
     }
 
-    /// On the leader with this vote: compares the follower's history with its own. At a fork, it tells the follower to halt,
-    /// and fails. Nothing may be sent to the follower unless this succeeds.
+    /// On the leader with this vote: compares the follower's history with its own. At a fork, it tells the follower to
+    /// halt, and fails. Nothing may be sent to the follower unless this succeeds.
     pub async fn compare(&self, follower: NodeId, vote: WireVote) -> Result<(), LinkError> {
         let sample = SampleCall::call(&*self.links, follower, &(), CALL_TIMEOUT).await?;
         let Some(index) = self.find_fork(&sample) else { return Ok(()) };
-        // A difference proves nothing if this leader has been replaced. It then lacks later entries, and its successor may
-        // have shortened its log.
+        // A difference proves nothing if this leader has been replaced. It then lacks later entries, and its successor
+        // may have shortened its log.
         let is_current =
             sample.term <= vote.term && self.log.vote().is_some_and(|now| now.term == vote.term);
         if !is_current {
@@ -119,8 +121,8 @@ impl History {
         contradict(id, purged) || landmarks.iter().any(|own| contradict(id, own.id))
     }
 
-    /// Whether this node has an entry with the same id and another checksum. The entry of term 0 does not count, because each
-    /// founder writes it by itself, from its own configuration.
+    /// Whether this node has an entry with the same id and another checksum. The entry of term 0 does not count,
+    /// because each founder writes it by itself, from its own configuration.
     fn has_other_content(&self, theirs: &EntryDigest, landmarks: &[EntryDigest]) -> bool {
         let index = theirs.id.index;
         let in_log = self.log.digests(index..index.saturating_add(1));
@@ -128,8 +130,8 @@ impl History {
         theirs.id.term > 0 && own.any(|own| own.id == theirs.id && own.crc != theirs.crc)
     }
 
-    /// On the leader: sends its landmarks to a follower that has installed a snapshot. A follower that misses the call notices
-    /// fewer forks.
+    /// On the leader: sends its landmarks to a follower that has installed a snapshot. A follower that misses the call
+    /// notices fewer forks.
     pub async fn share_landmarks(&self, follower: NodeId) {
         let finding = Finding::Landmarks(self.landmarks.all());
         if let Err(error) = FindingCall::call(&*self.links, follower, &finding, CALL_TIMEOUT).await

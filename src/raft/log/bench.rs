@@ -1,5 +1,5 @@
-//! A benchmark that compares the time of a durable append to the log with that of a bare fdatasync. It is an ignored test, which
-//! runs only on request.
+//! A benchmark that compares the time of a durable append to the log with that of a bare fdatasync. It is an ignored
+//! test, which runs only on request.
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,5 @@
-//! The file operations that the Raft log needs, and their implementation on a real directory. Tests replace that with a disk
-//! that loses data.
+//! The file operations that the Raft log needs, and their implementation on a real directory. Tests replace that with a
+//! disk that loses data.
 //!
 //! The log is built for these faults: after a crash, bytes that were written but not synced may be
 //! on the disk completely, partly or not at all, in any order. A file that was renamed may have its
@@ -43,7 +43,8 @@ pub trait DiskFile: Send + Sync + 'static {
 pub struct Directory(PathBuf);
 
 impl Directory {
-    /// Opens the directory, and creates it durably if it is missing. Otherwise a crash could lose it with all files synced in it.
+    /// Opens the directory, and creates it durably if it is missing. Otherwise a crash could lose it with all files
+    /// synced in it.
     pub fn new(path: &Path) -> io::Result<Self> {
         std::fs::create_dir_all(path)?;
         // Asks btrfs, which would otherwise copy on write, to overwrite the files here in place.

@@ -1,4 +1,5 @@
-//! The fuzz targets for the Raft log's files, its *segments*. Each target takes any bytes, and panics if it finds a fault.
+//! The fuzz targets for the Raft log's files, its *segments*. Each target takes any bytes, and panics if it finds a
+//! fault.
 //!
 //! [`record`] checks the encoding of one header and one record, and [`log`] checks the recovery of a whole directory.
 //! [`records`] and [`logs`] return their seed inputs.
@@ -134,10 +135,11 @@ impl DiskFile for File {
     }
 }
 
-/// Builds segments with valid records of any content, damages some, and recovers them. If that succeeds, a second recovery
-/// must find the same.
+/// Builds segments with valid records of any content, damages some, and recovers them. If that succeeds, a second
+/// recovery must find the same.
 ///
-/// The input is a series of operations. Each has a byte that selects it, a byte that is a length or an argument, and a body.
+/// The input is a series of operations. Each has a byte that selects it, a byte that is a length or an argument, and a
+/// body.
 pub fn log(bytes: &[u8]) {
     let files = Files::default();
     let mut number = 1;

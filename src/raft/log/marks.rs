@@ -1,5 +1,5 @@
-//! What the Raft log knows about its own history, for the comparison with another node's ([`crate::history`]). The two can
-//! differ in committed entries, which is a *fork*, if machines were restored from older copies.
+//! What the Raft log knows about its own history, for the comparison with another node's ([`crate::history`]). The two
+//! can differ in committed entries, which is a *fork*, if machines were restored from older copies.
 
 use std::ops::Range;
 
@@ -22,7 +22,8 @@ pub fn contradict(a: EntryId, b: EntryId) -> bool {
     (a.index <= b.index && a.term > b.term) || (b.index <= a.index && b.term > a.term)
 }
 
-/// The later of the stored commit index and the last purged entry. The commit index can be older than an installed snapshot.
+/// The later of the stored commit index and the last purged entry. The commit index can be older than an installed
+/// snapshot.
 fn known_committed(memory: &Memory) -> Option<EntryId> {
     memory.committed.into_iter().chain(memory.purged).max_by_key(|id| id.index)
 }
@@ -45,8 +46,9 @@ impl Log {
         self.shared.state().memory.term_starts()
     }
 
-    /// Returns the first of these entries of a leader that contradicts a committed one, and so must not replace it. A leader
-    /// whose `term` is over is not checked: it is refused anyway, and may have entries that were never committed.
+    /// Returns the first of these entries of a leader that contradicts a committed one, and so must not replace it. A
+    /// leader whose `term` is over is not checked: it is refused anyway, and may have entries that were never
+    /// committed.
     pub fn find_fork(&self, term: u64, ids: impl IntoIterator<Item = EntryId>) -> Option<EntryId> {
         let memory = &self.shared.state().memory;
         let is_over = memory.vote.is_some_and(|vote| term < vote.term);

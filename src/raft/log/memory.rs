@@ -1,9 +1,10 @@
-//! The part of the Raft log that is in memory: an index of all entries, a cache of the newest ones, the vote, and how far the
-//! log is committed, flushed and purged.
+//! The part of the Raft log that is in memory: an index of all entries, a cache of the newest ones, the vote, and how
+//! far the log is committed, flushed and purged.
 //!
-//! The `Log` keeps it under its lock, and changes it at once when a caller appends, truncates or purges. The disk follows
-//! later, and the writer thread then reports where each entry is ([`Memory::written`]). A *segment* is one file of the log.
-//! A *staged file* has the pages of a transaction that is too large for its entry, and counts toward the size of the log.
+//! The `Log` keeps it under its lock, and changes it at once when a caller appends, truncates or purges. The disk
+//! follows later, and the writer thread then reports where each entry is ([`Memory::written`]). A *segment* is one file
+//! of the log. A *staged file* has the pages of a transaction that is too large for its entry, and counts toward the
+//! size of the log.
 
 use std::collections::{HashSet, VecDeque};
 use std::ops::Range;
@@ -212,7 +213,8 @@ impl Memory {
         found
     }
 
-    /// The index of the newest entry that does not fit into `keep` bytes together with all later ones, or `None` if all fit.
+    /// The index of the newest entry that does not fit into `keep` bytes together with all later ones, or `None` if all
+    /// fit.
     pub fn purgeable(&self, keep: u64) -> Option<u64> {
         let mut kept = 0;
         for slot in self.slots.iter().rev() {

@@ -1,16 +1,16 @@
 //! The Raft log on disk: the entries, this node's vote, and the *committed mark*, which is the stored commit index.
 //!
-//! Callers of [`Log`] put their writes into a queue, and one thread ([`writer`]) writes all that is queued with a single write
-//! and a single sync (group commit). The files are append-only *segments* of a fixed size, filled with zeros beforehand
-//! ([`segments`]), and every record has a CRC-32C ([`record`]). An index of all entries and the newest entries themselves stay
-//! in [`memory`]. After a start, [`recover`] cuts off a torn tail, and any other damage is an error.
-//! docs/internals/decisions/own-raft-log.md gives the reasons for a log of our own.
+//! Callers of [`Log`] put their writes into a queue, and one thread ([`writer`]) writes all that is queued with a
+//! single write and a single sync (group commit). The files are append-only *segments* of a fixed size, filled with
+//! zeros beforehand ([`segments`]), and every record has a CRC-32C ([`record`]). An index of all entries and the newest
+//! entries themselves stay in [`memory`]. After a start, [`recover`] cuts off a torn tail, and any other damage is an
+//! error. docs/internals/decisions/own-raft-log.md gives the reasons for a log of our own.
 //!
-//! - An entry or a vote is acknowledged once it is durable, and after the first failed write or sync nothing is acknowledged
-//!   any more. So no acknowledged commit is lost (no-lost-ack).
-//! - A restart loads the *state file*, which has the replicated state as of one entry, and replays the log from there to the
-//!   committed mark. [`Log::wait_flushed`] and [`Log::sync_committed`] keep the databases from getting ahead of that, and
-//!   [`Log::purge`] keeps the log from beginning after the state file.
+//! - An entry or a vote is acknowledged once it is durable, and after the first failed write or sync nothing is
+//!   acknowledged any more. So no acknowledged commit is lost (no-lost-ack).
+//! - A restart loads the *state file*, which has the replicated state as of one entry, and replays the log from there
+//!   to the committed mark. [`Log::wait_flushed`] and [`Log::sync_committed`] keep the databases from getting ahead of
+//!   that, and [`Log::purge`] keeps the log from beginning after the state file.
 //! - A transaction that is too large for an entry has its pages in a [`staged`] file. Its entry counts as flushed only if
 //!   that file is there.
 
@@ -255,9 +255,9 @@ impl Log {
         self.shared.state().memory.committed
     }
 
-    /// Calls `done` when the committed mark, as it is at this moment, is durable. A database that was written before that
-    /// could be ahead of what a restart replays. This also succeeds on a closed log, whose mark is durable already, because
-    /// applied entries may still be on their way into the databases during a stop.
+    /// Calls `done` when the committed mark, as it is at this moment, is durable. A database that was written before
+    /// that could be ahead of what a restart replays. This also succeeds on a closed log, whose mark is durable
+    /// already, because applied entries may still be on their way into the databases during a stop.
     pub fn sync_committed(&self, done: Done) -> io::Result<()> {
         let mut state = self.shared.unfailed()?;
         if *self.shared.flushed.borrow() == CLOSED {
@@ -302,8 +302,8 @@ impl Log {
         Ok(())
     }
 
-    /// Notes that the state file and all databases durably hold the effects of the entries up to `index`, so that a purge of
-    /// these loses nothing.
+    /// Notes that the state file and all databases durably hold the effects of the entries up to `index`, so that a
+    /// purge of these loses nothing.
     pub fn state_is_durable(&self, index: u64) {
         let next = index.saturating_add(1);
         self.shared.state_next.send_if_modified(|now| {
@@ -354,7 +354,8 @@ impl Log {
         self.shared.state().memory.bytes_in(range)
     }
 
-    /// The index up to which the log has to be purged so that at most `keep` bytes are left, or `None` if it is small enough.
+    /// The index up to which the log has to be purged so that at most `keep` bytes are left, or `None` if it is small
+    /// enough.
     pub fn purgeable(&self, keep: u64) -> Option<u64> {
         self.shared.state().memory.purgeable(keep)
     }

@@ -1,5 +1,5 @@
-//! The on-disk format of the Raft log. The log is a series of preallocated files, the *segments*, each of which has a header
-//! and then records. The log's writer encodes them with this module, and recovery and readers decode them.
+//! The on-disk format of the Raft log. The log is a series of preallocated files, the *segments*, each of which has a
+//! header and then records. The log's writer encodes them with this module, and recovery and readers decode them.
 //!
 //! All numbers are little-endian. The header has 64 bytes: magic (8), version (4), zero (4), number
 //! of the segment (8), nonce (8), end of the previous segment (8), CRC-32C of those 40 bytes (4),

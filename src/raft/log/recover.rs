@@ -4,8 +4,8 @@
 //! commit indexes, truncations and purges. [`recover`] replays all records to rebuild the log's index in memory.
 //!
 //! A torn tail is cut off: incomplete records at the end of the last segment, which were never acknowledged. Any other
-//! unreadable record is damage and an error, because it may have been acknowledged. To tell the two apart, each record says
-//! how far its segment had been synced when it was written, and each header says where the previous segment ends.
+//! unreadable record is damage and an error, because it may have been acknowledged. To tell the two apart, each record
+//! says how far its segment had been synced when it was written, and each header says where the previous segment ends.
 //!
 //! The data may be only in the kernel's cache. The last process may have ended before its sync, or
 //! because a sync failed; after a failed sync the kernel treats the pages as clean, and no later
@@ -128,7 +128,8 @@ fn read(file: &dyn DiskFile) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Reads the header of a segment. A segment gets its name only after its header is durable, so an unreadable one is damage.
+/// Reads the header of a segment. A segment gets its name only after its header is durable, so an unreadable one is
+/// damage.
 fn header(number: u64, file: &dyn DiskFile) -> Result<SegmentHeader, LogError> {
     let name = file_name(number);
     let mut bytes = [0; SEGMENT_HEADER];
@@ -142,8 +143,8 @@ fn header(number: u64, file: &dyn DiskFile) -> Result<SegmentHeader, LogError> {
     }
 }
 
-/// Checks that the unreadable record at `end` is a torn tail. It is damage instead if a later record says that the segment
-/// had been synced beyond `end`.
+/// Checks that the unreadable record at `end` is a torn tail. It is damage instead if a later record says that the
+/// segment had been synced beyond `end`.
 fn check_tail(name: &str, bytes: &[u8], nonce: u64, end: usize) -> Result<(), LogError> {
     let mut offset = end;
     while offset < bytes.len() {
@@ -169,9 +170,9 @@ fn check_tail(name: &str, bytes: &[u8], nonce: u64, end: usize) -> Result<(), Lo
     Ok(())
 }
 
-/// Writes the records from `proven`, the offset up to which the segment is known to be durable, to `end` again, and zeros after
-/// them. The disk may hold other bytes there than were read, and they must not look like records once new ones are written
-/// before them.
+/// Writes the records from `proven`, the offset up to which the segment is known to be durable, to `end` again, and
+/// zeros after them. The disk may hold other bytes there than were read, and they must not look like records once new
+/// ones are written before them.
 fn rewrite(
     file: &dyn DiskFile,
     mut bytes: Vec<u8>,

@@ -1,9 +1,9 @@
 //! Manages the files of the Raft log, so that no commit waits for a file to be created or removed.
 //!
-//! The log is a series of numbered files, the *segments*. A segment is filled with zeros before it is used, which takes long.
-//! So a background thread, the [`Janitor`], keeps a *spare* file ready. When all entries of a segment are purged, the log's
-//! writer *retires* it, and the janitor deletes it or renames it into another spare. The writer uses the janitor through
-//! [`JanitorJobs`].
+//! The log is a series of numbered files, the *segments*. A segment is filled with zeros before it is used, which takes
+//! long. So a background thread, the [`Janitor`], keeps a *spare* file ready. When all entries of a segment are purged,
+//! the log's writer *retires* it, and the janitor deletes it or renames it into another spare. The writer uses the
+//! janitor through [`JanitorJobs`].
 
 use std::collections::VecDeque;
 use std::io;
@@ -119,7 +119,8 @@ impl JanitorJobs {
         Ok(this)
     }
 
-    /// Returns a file of at least `len` bytes in which to begin a segment. If no spare is ready or large enough, this makes one.
+    /// Returns a file of at least `len` bytes in which to begin a segment. If no spare is ready or large enough, this
+    /// makes one.
     pub fn take(&self, len: u64) -> io::Result<(Spare, Arc<dyn DiskFile>)> {
         if len <= self.janitor.segment_bytes {
             let spare = self.janitor.spares.lock().pop();

@@ -1,8 +1,8 @@
 //! A simulated disk for the crash tests of the Raft log.
 //!
-//! A test makes the disk fail from some operation on ([`SimDisk::crash_at`]), and then derives the disks that a power loss
-//! could leave ([`SimDisk::after_crash`]). It chooses whether unsynced data is lost, torn or kept, and which of the unsynced
-//! changes of the directory have survived.
+//! A test makes the disk fail from some operation on ([`SimDisk::crash_at`]), and then derives the disks that a power
+//! loss could leave ([`SimDisk::after_crash`]). It chooses whether unsynced data is lost, torn or kept, and which of
+//! the unsynced changes of the directory have survived.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,13 +1,13 @@
 //! Stores the payloads of transactions that are too large for an entry of the Raft log.
 //!
-//! Each such payload is a *staged file*, named by its SHA-256, and the entry holds only that [`StagedName`]. The node that
-//! makes the transaction writes the file before it proposes the entry, and every other node fetches the file before it
-//! accepts the entry. After a purge of the log, compaction removes the files that no entry names. A file that was used lately
-//! is spared, because its entry may still be on its way.
+//! Each such payload is a *staged file*, named by its SHA-256, and the entry holds only that [`StagedName`]. The node
+//! that makes the transaction writes the file before it proposes the entry, and every other node fetches the file
+//! before it accepts the entry. After a purge of the log, compaction removes the files that no entry names. A file that
+//! was used lately is spared, because its entry may still be on its way.
 //!
 //! # Rules
-//! - **A staged file is kept as long as a log entry refers to it.** Without it, a node that catches up finds an entry without
-//!   its pages.
+//! - **A staged file is kept as long as a log entry refers to it.** Without it, a node that catches up finds an entry
+//!   without its pages.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
@@ -87,7 +87,8 @@ pub trait StagedWriter: Write + Send {
     fn finish(self: Box<Self>) -> io::Result<()>;
 }
 
-/// An unreferenced file stays this long after it was last asked for. A commit that is waiting for its outcome keeps asking.
+/// An unreferenced file stays this long after it was last asked for. A commit that is waiting for its outcome keeps
+/// asking.
 const RETENTION: Duration = Duration::from_mins(10);
 
 /// A file whose entry was purged stays for the retention divided by this. It is not removed at once, because a retried

@@ -1,7 +1,7 @@
 //! Reads the entries of the Raft log, and implements openraft's storage traits for the [`Log`].
 //!
-//! The trait methods only convert between openraft's types and ours. [`Log::read`] takes the newest entries from the cache in
-//! memory. It reads older ones from the log's files, the *segments*, and verifies their checksums.
+//! The trait methods only convert between openraft's types and ours. [`Log::read`] takes the newest entries from the
+//! cache in memory. It reads older ones from the log's files, the *segments*, and verifies their checksums.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry as MapEntry;

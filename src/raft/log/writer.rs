@@ -3,9 +3,9 @@
 //! It takes everything that the callers have queued, writes it with one write and one fdatasync, and then answers all of
 //! them (group commit). The next batch gathers while it syncs.
 //!
-//! The log is a series of preallocated files, the *segments*. Every change is a record that is appended to the last one: an
-//! entry, a vote, a truncation, a purge, or the *committed mark*, which is the commit index. A second thread, the *janitor*,
-//! prepares new segments and removes purged ones.
+//! The log is a series of preallocated files, the *segments*. Every change is a record that is appended to the last
+//! one: an entry, a vote, a truncation, a purge, or the *committed mark*, which is the commit index. A second thread,
+//! the *janitor*, prepares new segments and removes purged ones.
 
 use std::io;
 use std::sync::Arc;
@@ -103,8 +103,8 @@ impl Writer {
         Ok(Writer { shared, disk, janitor, current, carried })
     }
 
-    /// Writes until the log is closed, or until the first error. After an error the content of the disk is unknown. So nothing
-    /// more is written or acknowledged, and the process is told to stop.
+    /// Writes until the log is closed, or until the first error. After an error the content of the disk is unknown. So
+    /// nothing more is written or acknowledged, and the process is told to stop.
     pub fn run(mut self) {
         while let Some(mut batch) = self.shared.next_batch() {
             let result = self.write(&batch);
@@ -256,8 +256,8 @@ impl Writer {
     }
 }
 
-/// Begins the segment with this number, with room for `needed` bytes of records. First its header becomes durable, then its
-/// name, and only then are records written.
+/// Begins the segment with this number, with room for `needed` bytes of records. First its header becomes durable, then
+/// its name, and only then are records written.
 fn begin(
     shared: &Shared,
     disk: &dyn Disk,

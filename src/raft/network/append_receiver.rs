@@ -94,12 +94,13 @@ impl AppendReceiver<'_> {
         }
     }
 
-    /// Whether this node has another entry than the one that the request continues. The caller then answers with a conflict
-    /// itself, and openraft gets only the leader's vote.
+    /// Whether this node has another entry than the one that the request continues. The caller then answers with a
+    /// conflict itself, and openraft gets only the leader's vote.
     ///
     /// openraft would drop the log from there on at once (`ensure_log_consecutive` in
-    /// `engine/handler/following_handler/mod.rs`, 0.10.2), before the leader's search has reached a fork. The last entries
-    /// of a log may have been acknowledged to an application, although this node's stored commit index does not say so yet.
+    /// `engine/handler/following_handler/mod.rs`, 0.10.2), before the leader's search has reached a fork. The last
+    /// entries of a log may have been acknowledged to an application, although this node's stored commit index does not
+    /// say so yet.
     fn conflicts(&self, append: &WireAppend) -> bool {
         let Some(previous) = append.previous else { return false };
         match self.0.log.id_at(previous.index) {

@@ -1,15 +1,15 @@
 //! The leader's side of replication: sends openraft's append requests over one stream to a follower.
 //!
-//! Each call of openraft's `stream_append` is a [`Session`], and the stream is kept from one session to the next. Several
-//! requests are in flight at once, and the answers come in the same order. A follower that first has to fetch the separate
-//! file of a large transaction sends keep-alives meanwhile. If it is silent, the stream is given up.
+//! Each call of openraft's `stream_append` is a [`Session`], and the stream is kept from one session to the next.
+//! Several requests are in flight at once, and the answers come in the same order. A follower that first has to fetch
+//! the separate file of a large transaction sends keep-alives meanwhile. If it is silent, the stream is given up.
 //!
-//! After each commit, the leader sends a *commit notice*: a request without entries that has the new commit index. Its answer
-//! would tell nothing new about the follower's log, so such a request is *quiet*: it is not answered, and openraft gets its
-//! result together with that of the next request.
+//! After each commit, the leader sends a *commit notice*: a request without entries that has the new commit index. Its
+//! answer would tell nothing new about the follower's log, so such a request is *quiet*: it is not answered, and
+//! openraft gets its result together with that of the next request.
 //!
-//! Two helpers sit between openraft and the stream. The [`ProbeShortcut`] answers those of openraft's probes whose entries
-//! the follower is known to have, and the [`FollowerPace`] batches requests during a burst.
+//! Two helpers sit between openraft and the stream. The [`ProbeShortcut`] answers those of openraft's probes whose
+//! entries the follower is known to have, and the [`FollowerPace`] batches requests during a burst.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -82,9 +82,11 @@ struct Session<'s, S> {
     timer: Pin<Box<Sleep>>,
 }
 
-/// Starts a session that sends the requests of `input` to node `to`. The returned stream has the answers, in the same order.
+/// Starts a session that sends the requests of `input` to node `to`. The returned stream has the answers, in the same
+/// order.
 ///
-/// If there is no `idle_stream`, this opens a stream, and first checks that the follower's log has not forked from this one's.
+/// If there is no `idle_stream`, this opens a stream, and first checks that the follower's log has not forked from this
+/// one's.
 pub async fn session<'s, S>(
     streams: &SpareStreams,
     history: &History,
@@ -103,7 +105,8 @@ where
     } else {
         let Some(first) = input.next().await else { return Ok(futures::stream::empty().boxed()) };
         let mut stream = streams.open(to).await.map_err(|error| rpc_error(&error))?;
-        // The shortcut changes nothing on the follower, so it need not wait for the comparison, and both share one round trip.
+        // The shortcut changes nothing on the follower, so it need not wait for the comparison, and both share one
+        // round trip.
         let comparison = history.compare(NodeId(to), WireVote::from_openraft(&first.vote));
         let prepared =
             futures::future::try_join(comparison, try_shortcut(&mut stream, shortcut, &first));
@@ -129,8 +132,8 @@ where
     .boxed())
 }
 
-/// Asks the follower whether it has some of the last entries of this log, which would spare it the request `first`, or most
-/// of its entries. Each question is an append request without entries, and the shortcut notes the newest success.
+/// Asks the follower whether it has some of the last entries of this log, which would spare it the request `first`, or
+/// most of its entries. Each question is an append request without entries, and the shortcut notes the newest success.
 async fn try_shortcut(
     stream: &mut Stream,
     shortcut: &mut ProbeShortcut,

@@ -1,16 +1,16 @@
 //! Implements openraft's network traits, and so sends Raft's messages to the other nodes.
 //!
-//! Entries go over one stream per node, with several requests in flight ([`super::append_sender`]). Heartbeats, votes and the
-//! rest are separate calls, so that they never wait behind entries. A snapshot has a stream of its own. The *witness*, the
-//! third voter of a two-node cluster, gets no messages: the local [`Proxy`] answers for it.
+//! Entries go over one stream per node, with several requests in flight ([`super::append_sender`]). Heartbeats, votes
+//! and the rest are separate calls, so that they never wait behind entries. A snapshot has a stream of its own. The
+//! *witness*, the third voter of a two-node cluster, gets no messages: the local [`Proxy`] answers for it.
 //!
-//! openraft assumes that no disk goes back in time, but machines do get restored from older copies. So the leader compares
-//! the [`History`] of its log with a follower's before it replicates, and corrects the votes in the answers.
+//! openraft assumes that no disk goes back in time, but machines do get restored from older copies. So the leader
+//! compares the [`History`] of its log with a follower's before it replicates, and corrects the votes in the answers.
 //!
 //! # Rules
-//! - **A disputed term ends.** A leader steps down when a follower knows another leader of its term, and a node skips a term
-//!   in which it has forgotten its own candidacy. Without it, a restored node votes a second time in one term, and the node
-//!   that has followed the first leader refuses the second one forever.
+//! - **A disputed term ends.** A leader steps down when a follower knows another leader of its term, and a node skips a
+//!   term in which it has forgotten its own candidacy. Without it, a restored node votes a second time in one term, and
+//!   the node that has followed the first leader refuses the second one forever.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -60,7 +60,8 @@ const RETRY_DELAYS: [Duration; 4] = [
     Duration::from_millis(100),
 ];
 
-/// The answer to a heartbeat may come this long after the next one was due. Otherwise a distant node would complete no quorum.
+/// The answer to a heartbeat may come this long after the next one was due. Otherwise a distant node would complete no
+/// quorum.
 const HEARTBEAT_PATIENCE: Duration = Duration::from_secs(1);
 
 /// Limits how often the warning is logged: a node whose disk is full refuses every snapshot.
@@ -96,7 +97,7 @@ enum ClientPurpose {
 /// Sends to one other member, for one [`ClientPurpose`].
 pub struct Client {
     to: u64,
-    usage: ClientPurpose,
+    purpose: ClientPurpose,
     votes: PeerVotes,
     network: Network,
     /// The stream for entries, while it is idle between two calls of `stream_append`.
@@ -108,10 +109,10 @@ pub struct Client {
 }
 
 impl Network {
-    fn client(&self, to: u64, member: &Member, usage: ClientPurpose) -> Client {
+    fn client(&self, to: u64, member: &Member, purpose: ClientPurpose) -> Client {
         Client {
             to,
-            usage,
+            purpose,
             votes: PeerVotes { own_id: self.id.0, peer: to, log: self.log.clone() },
             network: self.clone(),
             stream: None,
@@ -136,7 +137,8 @@ impl Client {
         Ok(WireAppended::HigherVote(self.votes.after(own.term)))
     }
 
-    /// Fails if this node must not campaign: it is recovering a lost log, has halted, or lacks a commit that it has heard of.
+    /// Fails if this node must not campaign: it is recovering a lost log, has halted, or lacks a commit that it has
+    /// heard of.
     fn check_candidacy(&self, request: &VoteRequest<Types>) -> Result<(), RPCError<Types>> {
         let last = request.last_log_id.as_ref().map(entry_id);
         self.network.joining.may_elect(last).map_err(|error| rpc_error(&error))
@@ -197,7 +199,7 @@ impl RaftNetworkV2<Types> for Client {
     where
         S: futures::Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
-        if self.usage == ClientPurpose::Heartbeats {
+        if self.purpose == ClientPurpose::Heartbeats {
             return stream_append_sequential(self, input, option);
         }
         if let Some(proxy) = self.proxy.clone() {
@@ -333,8 +335,9 @@ impl RaftNetworkV2<Types> for Client {
 
 /// Corrects the votes in a peer's answers that only a restored disk can cause.
 ///
-/// The peer may have voted for this node in a term that this node has forgotten. openraft would adopt that vote and go on
-/// campaigning or leading in the earlier term (`update_internal_server_state` in `engine/handler/vote_handler/mod.rs`, 0.10.2).
+/// The peer may have voted for this node in a term that this node has forgotten. openraft would adopt that vote and go
+/// on campaigning or leading in the earlier term (`update_internal_server_state` in
+/// `engine/handler/vote_handler/mod.rs`, 0.10.2).
 pub struct PeerVotes {
     pub own_id: u64,
     pub peer: u64,
@@ -342,8 +345,8 @@ pub struct PeerVotes {
 }
 
 impl PeerVotes {
-    /// Returns a vote that makes this node a follower in the term after `term`. It elects nobody, because each candidate has
-    /// to ask for its votes.
+    /// Returns a vote that makes this node a follower in the term after `term`. It elects nobody, because each
+    /// candidate has to ask for its votes.
     pub fn after(&self, term: u64) -> WireVote {
         WireVote { term: term + 1, node: self.peer, committed: false }
     }

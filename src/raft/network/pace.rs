@@ -1,19 +1,19 @@
 //! On the leader: batches the append requests to followers while entries come in quick succession, which is a *burst*.
 //!
-//! A follower spends most of its time on the message, the sync and the wake-ups of a request, however many entries it has.
-//! So during a burst the leader holds back two things, each for at most [`BATCH_INTERVAL`]:
+//! A follower spends most of its time on the message, the sync and the wake-ups of a request, however many entries it
+//! has. So during a burst the leader holds back two things, each for at most [`BATCH_INTERVAL`]:
 //! - The commit index, so that the follower applies many entries together. Every request carries it, and after a commit
 //!   openraft also makes a request without entries, called a *commit notice* here. Sending a lower commit index is always
 //!   safe, because a follower only ever raises its own (Raft paper, figure 2).
 //! - The entries for a *spare*, which is a follower that the quorum does not need.
 //!
 //! A follower becomes a spare when enough others have acknowledged an entry before it. Those others must not be spares
-//! themselves, so a quorum always gets each entry at once. If one of them fails or slows down, the spare's next batch is
-//! acknowledged first, and it stops being a spare. A follower always gets the entries that it has proposed, and the commit
-//! index that covers them, at once, because a COMMIT waits for them there.
+//! themselves, so a quorum always gets each entry at once. If one of them fails or slows down, the spare's next batch
+//! is acknowledged first, and it stops being a spare. A follower always gets the entries that it has proposed, and the
+//! commit index that covers them, at once, because a COMMIT waits for them there.
 //!
-//! The [`Pacer`] watches all followers. The stream to each one passes openraft's requests through its own [`FollowerPace`].
-//! This only delays messages, which a network may do too, so Raft's safety does not depend on it.
+//! The [`Pacer`] watches all followers. The stream to each one passes openraft's requests through its own
+//! [`FollowerPace`]. This only delays messages, which a network may do too, so Raft's safety does not depend on it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, OnceLock};
@@ -28,8 +28,8 @@ use crate::membership::Membership;
 use crate::types::{Entry, LogId, Payload, Proposal, Types};
 use litefs_py_base::{NodeId, QuorumSet};
 
-/// During a burst, entries and the commit index are held back for at most this long. A longer gap between two entries ends
-/// the burst.
+/// During a burst, entries and the commit index are held back for at most this long. A longer gap between two entries
+/// ends the burst.
 pub const BATCH_INTERVAL: Duration = Duration::from_millis(4);
 
 /// A burst begins after this many requests with new entries, so the few transactions of one web request are not delayed.
@@ -40,7 +40,8 @@ const BURST_REQUESTS_MIN: u32 = 8;
 pub enum DeliveryMode {
     /// The follower gets everything at once.
     Immediate,
-    /// The follower gets each entry at once, and the commit index once in each interval. So it applies entries in batches.
+    /// The follower gets each entry at once, and the commit index once in each interval. So it applies entries in
+    /// batches.
     BatchedCommits,
     /// The quorum does not need the follower, which gets one request in each interval.
     Spare,
@@ -104,8 +105,8 @@ impl Pacer {
         }
     }
 
-    /// Serves a follower without delay for the next interval, because a program there waits for the log: for a fresh read, a
-    /// write lock or a COMMIT.
+    /// Serves a follower without delay for the next interval, because a program there waits for the log: for a fresh
+    /// read, a write lock or a COMMIT.
     pub fn expedite(&self, node: u64, now: Instant) {
         if let Some(follower) = self.state.lock().followers.get_mut(&node) {
             follower.waiting_since = Some(now);
@@ -113,7 +114,8 @@ impl Pacer {
         }
     }
 
-    /// Notes that the entries up to `index` are being sent to a follower. Returns the highest index that any follower was sent.
+    /// Notes that the entries up to `index` are being sent to a follower. Returns the highest index that any follower
+    /// was sent.
     pub fn note_sent(&self, index: u64, now: Instant) -> u64 {
         let mut state = self.state.lock();
         if index > state.newest {
@@ -171,8 +173,8 @@ pub struct FollowerPace {
     /// The follower's id.
     to: u64,
     wake: Arc<Notify>,
-    /// When the last request with entries was sent, if it had the leader's newest entry. It is `None` for a follower that is
-    /// behind, which gets its requests without a pause.
+    /// When the last request with entries was sent, if it had the leader's newest entry. It is `None` for a follower
+    /// that is behind, which gets its requests without a pause.
     caught_up_at: Option<Instant>,
     /// The highest commit index that the follower was sent.
     sent_commit: Option<SentCommit>,
@@ -214,8 +216,8 @@ impl FollowerPace {
         self.pacer.note_acknowledged(self.to, index);
     }
 
-    /// The time until which the stream should take no further request from openraft, so that the entries accumulate into a
-    /// batch. It is `None` unless the follower is a spare that is in such a pause.
+    /// The time until which the stream should take no further request from openraft, so that the entries accumulate
+    /// into a batch. It is `None` unless the follower is a spare that is in such a pause.
     pub fn pause_ends(&self, now: Instant) -> Option<Instant> {
         let ends = self.caught_up_at? + BATCH_INTERVAL;
         let pauses = now < ends && self.proposals.is_empty();
@@ -226,8 +228,9 @@ impl FollowerPace {
         }
     }
 
-    /// Takes the next request of openraft, and returns what to send at once. While the commit index is held back, a request
-    /// with entries repeats the one that was sent before, and a commit notice is kept for later, which returns `None`.
+    /// Takes the next request of openraft, and returns what to send at once. While the commit index is held back, a
+    /// request with entries repeats the one that was sent before, and a commit notice is kept for later, which returns
+    /// `None`.
     pub fn pass(&mut self, mut request: Request, now: Instant) -> Option<Request> {
         let last = request.entries.last().map(|entry| entry.log_id);
         if let Some(last) = last {

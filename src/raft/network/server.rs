@@ -3,8 +3,8 @@
 //! The *mesh*, which is the set of TLS connections between the nodes, passes them to the [`RaftHandlers`]. [`Services`]
 //! checks each request, and then hands it to openraft. The checks cover what openraft assumes never happens:
 //! - A node has lost its log. It is then *joining*, and neither votes nor accepts entries before it has asked the others.
-//! - Machines were restored from older copies. A leader's log may then contradict committed entries, which is a *fork*, and
-//!   this node halts. Or one term has had two leaders, which are *rivals*.
+//! - Machines were restored from older copies. A leader's log may then contradict committed entries, which is a *fork*,
+//!   and this node halts. Or one term has had two leaders, which are *rivals*.
 //!
 //! The *witness* is a third machine without data, whose vote one node of a two-node cluster can borrow to commit alone.
 
@@ -140,8 +140,8 @@ impl Services {
         self.raft.get().ok_or_else(|| LinkError::new("this node is still starting"))
     }
 
-    /// Fails unless this node may take what a leader sends. If one of the `entries` that the leader would add to its history
-    /// contradicts a committed one, this node halts, so that it never serves a mixture of two histories.
+    /// Fails unless this node may take what a leader sends. If one of the `entries` that the leader would add to its
+    /// history contradicts a committed one, this node halts, so that it never serves a mixture of two histories.
     pub(super) fn check_append(
         &self,
         from: u64,
@@ -158,9 +158,9 @@ impl Services {
         Err(halted())
     }
 
-    /// The stored vote, if it is for another leader of the same term. The sender has to hear of it and step down, or this
-    /// node would refuse it forever. openraft refuses such a leader too, but not if the other one was this node before its
-    /// restart (`enable_leader_restore` in `config/config.rs`, 0.10.2).
+    /// The stored vote, if it is for another leader of the same term. The sender has to hear of it and step down, or
+    /// this node would refuse it forever. openraft refuses such a leader too, but not if the other one was this node
+    /// before its restart (`enable_leader_restore` in `config/config.rs`, 0.10.2).
     fn rival_of(&self, vote: WireVote) -> Option<WireVote> {
         self.log.vote().filter(|own| own.is_rival_of(vote))
     }
@@ -185,8 +185,8 @@ impl Services {
         self.halt.record(&name_of(*raft.node_id()), &name_of(leader), index);
     }
 
-    /// Acts on what the leader reports about the two histories: halts at a fork, or stores the checksums of purged entries
-    /// by which later forks are recognised.
+    /// Acts on what the leader reports about the two histories: halts at a fork, or stores the checksums of purged
+    /// entries by which later forks are recognised.
     async fn take_finding(
         &self,
         raft: &Raft,
@@ -220,8 +220,8 @@ impl Services {
         Err(LinkError::new("no vote: this node cannot reach the candidate at its address"))
     }
 
-    /// Fails if a node that has lost its log may have committed alone with the witness's vote. This node must not help it to
-    /// join then, because that would refill it with an older history.
+    /// Fails if a node that has lost its log may have committed alone with the witness's vote. This node must not help
+    /// it to join then, because that would refill it with an older history.
     async fn check_joiner(&self, raft: &Raft, joiner: u64) -> Result<(), HandlerError> {
         let witness = CoreState::read(raft).await.map_err(HandlerError::failed)?.witness;
         if witness.is_none() || witness == self.proxy.voter() {

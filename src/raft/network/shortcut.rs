@@ -42,14 +42,15 @@ impl ProbeShortcut {
         Self { candidates: (0..CANDIDATES_MAX).map_while(candidate).collect(), acknowledged: None }
     }
 
-    /// Notes that the follower has this entry of the leader's log on its disk, and so has all earlier ones (Raft paper, §5.3).
-    /// Only the first call counts, because the candidates are asked newest first.
+    /// Notes that the follower has this entry of the leader's log on its disk, and so has all earlier ones (Raft paper,
+    /// §5.3). Only the first call counts, because the candidates are asked newest first.
     pub fn note_acknowledged(&mut self, entry: EntryId, now: Instant) {
         self.acknowledged.get_or_insert(Acknowledged { index: entry.index, at: now });
     }
 
-    /// Answers a probe of openraft in the follower's place, by returning its last entry, if the follower is known to have that.
-    /// Otherwise the probe has to be sent: this removes the entries that the follower has from it, and ends the shortcut.
+    /// Answers a probe of openraft in the follower's place, by returning its last entry, if the follower is known to
+    /// have that. Otherwise the probe has to be sent: this removes the entries that the follower has from it, and ends
+    /// the shortcut.
     pub fn answer(
         &mut self,
         request: &mut AppendEntriesRequest<Types>,

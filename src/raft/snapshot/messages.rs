@@ -1,8 +1,9 @@
 //! The messages of a stream that carries a Raft snapshot, one database, or the *staged file* of a transaction that is too
 //! large for a log entry.
 //!
-//! The node that opens the stream sends one [`Request`]. Then the side that has the data sends [`Part`]s, and the receiver of
-//! a database or a snapshot sends [`Reply`]s. A long byte string is an *item*: `Part::Chunk`s, and then `Part::End`.
+//! The node that opens the stream sends one [`Request`]. Then the side that has the data sends [`Part`]s, and the
+//! receiver of a database or a snapshot sends [`Reply`]s. A long byte string is an *item*: `Part::Chunk`s, and then
+//! `Part::End`.
 //!
 //! A database goes in rounds. Each begins with an [`Offer`] of the database at one *position*, the state after one
 //! transaction. The receiver replies with the pages that it lacks, and only those are sent.
@@ -15,8 +16,8 @@ use crate::wire::{WireMeta, WireVote};
 use litefs_py_base::{Checksum, DatabaseName, Incarnation, Position};
 use litefs_py_logic::ltx::lock_page;
 
-/// The content of a variant that is never sent, and stays only so that the later variants keep their numbers. It cannot be
-/// decoded.
+/// The content of a variant that is never sent, and stays only so that the later variants keep their numbers. It cannot
+/// be decoded.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Retired {}
 

@@ -1,5 +1,6 @@
-//! Copies staged files between nodes. A *staged file* has the pages of a transaction that is too large for a log entry, and
-//! the entry has only its hash. A node fetches the file before it accepts such an entry, so that no entry lacks its pages.
+//! Copies staged files between nodes. A *staged file* has the pages of a transaction that is too large for a log entry,
+//! and the entry has only its hash. A node fetches the file before it accepts such an entry, so that no entry lacks its
+//! pages.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -19,8 +20,8 @@ use litefs_py_mesh::Purpose;
 const DISK_PAUSE_MAX: Duration = Duration::from_secs(15);
 const DISK_BYTES_A_SECOND_MIN: u64 = 1 << 20;
 
-/// Runs blocking work that syncs `synced_bytes`. Fails if the disk hangs, because a commit on another node waits for as long
-/// as this node is fetching.
+/// Runs blocking work that syncs `synced_bytes`. Fails if the disk hangs, because a commit on another node waits for as
+/// long as this node is fetching.
 async fn on_disk<T: Send + 'static>(
     synced_bytes: u64,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,

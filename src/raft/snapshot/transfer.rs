@@ -38,8 +38,8 @@ pub const DATABASES_MAX: usize = 100_000;
 /// has ended.
 pub type PartSink<'a> = &'a mut dyn FnMut(Part) -> io::Result<()>;
 
-/// Runs `read` on a thread of its own, and queues the parts that it produces in `parts`. They are followed by `end` if `read`
-/// succeeds, and by `Part::Failed` if not.
+/// Runs `read` on a thread of its own, and queues the parts that it produces in `parts`. They are followed by `end` if
+/// `read` succeeds, and by `Part::Failed` if not.
 pub fn read_parts(
     parts: mpsc::Sender<Part>,
     end: Option<Part>,
@@ -69,7 +69,8 @@ pub fn read_chunks(mut reader: &mut dyn Read, emit: PartSink<'_>) -> io::Result<
     }
 }
 
-/// Sends the queued parts until the reading thread has ended. A `Part::Failed` is sent too, and then returned as the error.
+/// Sends the queued parts until the reading thread has ended. A `Part::Failed` is sent too, and then returned as the
+/// error.
 pub async fn send_parts(
     sender: &mut dyn Sender,
     parts: &mut mpsc::Receiver<Part>,

@@ -302,7 +302,7 @@ async fn a_replaced_leader_and_one_restored_node_follow_without_a_halt() {
     group.commit(2, 1).await;
     for id in [1, 3] {
         assert!(!group.has_halted(id));
-        assert_eq!(group.digests(id), group.marks(2));
+        assert_eq!(group.digests(id), group.digests(2));
     }
 }
 
@@ -408,7 +408,7 @@ async fn a_node_that_knows_another_leader_of_the_term_follows_in_the_next_one() 
     *group.net.starved.lock().unwrap() = None;
     group.start([3]).await;
     group.elect_after_stepping_down(2, term).await;
-    assert_eq!(group.digests(3), group.marks(2));
+    assert_eq!(group.digests(3), group.digests(2));
 }
 
 #[tokio::test]
@@ -425,7 +425,7 @@ async fn the_first_leader_of_the_term_follows_only_in_the_next_one() {
 
     group.start([1]).await;
     group.elect_after_stepping_down(2, term).await;
-    assert_eq!(group.digests(1), group.marks(2));
+    assert_eq!(group.digests(1), group.digests(2));
 }
 
 #[tokio::test]
@@ -448,5 +448,5 @@ async fn a_restored_leader_skips_the_term_that_it_has_forgotten() {
     *group.net.starved.lock().unwrap() = None;
     group.start([3]).await;
     group.elect_after_stepping_down(1, forgotten).await;
-    assert_eq!(group.digests(3), group.marks(1));
+    assert_eq!(group.digests(3), group.digests(1));
 }

@@ -14,12 +14,12 @@ use crate::group::view::CoreState;
 use crate::node::Inner;
 use litefs_py_base::NodeId;
 
-/// The number of ticks in the link's `patience`, which is 0.5 s by default. Time is counted in ticks, so that a pause of this
-/// process is not blamed on the partner.
+/// The number of ticks in the link's `patience`, which is 0.5 s by default. Time is counted in ticks, so that a pause
+/// of this process is not blamed on the partner.
 const TICKS: u32 = 10;
 
-/// The partner is lost after this much silence. The leader's limit is the shorter one, so that it borrows first, and a cut
-/// cable between the two does not move the leadership.
+/// The partner is lost after this much silence. The leader's limit is the shorter one, so that it borrows first, and a
+/// cut cable between the two does not move the leadership.
 const LEADER_SILENCE_TICKS: u32 = TICKS;
 const FOLLOWER_SILENCE_TICKS: u32 = 2 * TICKS;
 /// A partner that answers heartbeats may take this long to sync an entry.
@@ -38,7 +38,8 @@ pub enum Contact {
     Steady,
 }
 
-/// Turns the samples of consecutive ticks into a [`Contact`]. It starts over when this node gains or loses the leadership.
+/// Turns the samples of consecutive ticks into a [`Contact`]. It starts over when this node gains or loses the
+/// leadership.
 #[derive(Default)]
 struct ContactMeter {
     is_leader: bool,

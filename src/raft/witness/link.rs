@@ -1,17 +1,18 @@
 //! This node's requests to the witness, the third machine that lends its Raft vote to one of two nodes.
 //!
-//! The witness keeps a *record* that names the holder of the vote. [`WitnessLink`] reads and *swaps* (compare-and-swap) that
-//! record on the witness whose `Registration` (address and token) is in the Raft log, and caches the last answer. The task
-//! that borrows the vote uses it, and so do status reports. Each request also describes this node, so that the witness can
-//! refuse a restored image of it, or a *clone*: a second process that runs as the same node.
+//! The witness keeps a *record* that names the holder of the vote. [`WitnessLink`] reads and *swaps* (compare-and-swap)
+//! that record on the witness whose `Registration` (address and token) is in the Raft log, and caches the last answer.
+//! The task that borrows the vote uses it, and so do status reports. Each request also describes this node, so that the
+//! witness can refuse a restored image of it, or a *clone*: a second process that runs as the same node.
 //!
 //! # Rules
-//! - **Each request names the node's last committed entry.** That raises the record's *floor*, which the log of a borrower
-//!   must reach. Without it, node B is restored from last night's image, boots before node A, and leads without the day's
-//!   transactions.
-//! - **Only one process speaks for a node.** The witness lends nothing to a process while it hears from a better one of the
-//!   same node ([`ProcessIdentity`]), and a node refuses a process while another one answers at that member's address.
-//!   Without it, a clone that cannot reach its original borrows the vote, or leads the other nodes in the original's term.
+//! - **Each request names the node's last committed entry.** That raises the record's *floor*, which the log of a
+//!   borrower must reach. Without it, node B is restored from last night's image, boots before node A, and leads
+//!   without the day's transactions.
+//! - **Only one process speaks for a node.** The witness lends nothing to a process while it hears from a better one of
+//!   the same node ([`ProcessIdentity`]), and a node refuses a process while another one answers at that member's
+//!   address. Without it, a clone that cannot reach its original borrows the vote, or leads the other nodes in the
+//!   original's term.
 
 use std::io;
 use std::sync::Arc;
@@ -102,8 +103,8 @@ impl WitnessLink {
         }
     }
 
-    /// The witness to ask: the one found by [`Self::look_ahead`] while its entry is in the log and unapplied, and otherwise
-    /// the one in the replicated state.
+    /// The witness to ask: the one found by [`Self::look_ahead`] while its entry is in the log and unapplied, and
+    /// otherwise the one in the replicated state.
     pub fn registration(&self) -> Result<Registration, NoAnswer> {
         let state = self.machine.now().state;
         let unapplied = self.unapplied.lock().clone().filter(|(entry, _)| {
@@ -114,7 +115,8 @@ impl WitnessLink {
         newest.or_else(|| state.witness().cloned()).ok_or(NoAnswer::NoWitness)
     }
 
-    /// Looks for a newer registration at the end of the log. This node may need that witness to learn that it is committed.
+    /// Looks for a newer registration at the end of the log. This node may need that witness to learn that it is
+    /// committed.
     pub async fn look_ahead(&self) -> io::Result<()> {
         let log = self.machine.log.clone();
         if let Some(found) = blocking(move || find_registration(&log)).await? {

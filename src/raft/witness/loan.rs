@@ -1,26 +1,27 @@
 //! Borrows the witness's vote when the other node of a two-node cluster is lost, and returns it afterwards.
 //!
-//! The witness is a third machine without data. Its *record* names the *holder* of its Raft vote, and is changed by a *swap*
-//! (compare-and-swap). The holder starts its local *proxy*, which answers openraft for the witness, so that the holder
-//! commits without the other node, its *partner*. That time is a *loan*. Each node runs [`RaftNode::manage_loan`], which
-//! repeats [`Loan::borrow`], [`Loan::hold`] and [`Loan::give_back`] as the [`Contact`] with the partner changes.
+//! The witness is a third machine without data. Its *record* names the *holder* of its Raft vote, and is changed by a
+//! *swap* (compare-and-swap). The holder starts its local *proxy*, which answers openraft for the witness, so that the
+//! holder commits without the other node, its *partner*. That time is a *loan*. Each node runs
+//! [`RaftNode::manage_loan`], which repeats [`Loan::borrow`], [`Loan::hold`] and [`Loan::give_back`] as the [`Contact`]
+//! with the partner changes.
 //!
 //! # Rules
 //! A and B are the two nodes.
 //! - **A loan never expires.** Without it, A commits alone and dies, and the stale B borrows the vote and leads.
 //! - **The proxy stops before the vote is returned.** Without it, A commits alone while the return travels, and B then
 //!   borrows.
-//! - **The partner catches up before the return.** It must have synced all that the proxy acknowledged and an entry of the
-//!   present term, or lead that term itself. Without it, a restarted A, whose proxy has acknowledged nothing yet, returns
-//!   the vote to a partner that lacks the earlier commits.
+//! - **The partner catches up before the return.** It must have synced all that the proxy acknowledged and an entry of
+//!   the present term, or lead that term itself. Without it, a restarted A, whose proxy has acknowledged nothing yet,
+//!   returns the vote to a partner that lacks the earlier commits.
 //! - **Only a successful swap starts the proxy** after a restart, or after a return was sent. Without it, A reads that it
 //!   is the holder, its earlier return arrives late, B borrows, and both lead.
-//! - **A node that has lost its log does not borrow** until it has caught up, and is not refilled while the record names it
-//!   as the holder. Without it, B leads with an empty log. Or B commits alone, loses its disk, and silently gets the history
-//!   of the stale A.
-//! - **The healthy leader borrows first.** A node syncs its disk and checks that it has room before it borrows, and a leader
-//!   borrows sooner than a follower. Without it, a machine whose disk hangs or is full locks the healthy one out, or a cut
-//!   cable moves the application.
+//! - **A node that has lost its log does not borrow** until it has caught up, and is not refilled while the record
+//!   names it as the holder. Without it, B leads with an empty log. Or B commits alone, loses its disk, and silently
+//!   gets the history of the stale A.
+//! - **The healthy leader borrows first.** A node syncs its disk and checks that it has room before it borrows, and a
+//!   leader borrows sooner than a follower. Without it, a machine whose disk hangs or is full locks the healthy one
+//!   out, or a cut cable moves the application.
 //! - **A holder stops its proxy when a later swap has ended its loan.** Without it, the operator recovers B behind a cut
 //!   cable, and both nodes acknowledge writes.
 
@@ -82,9 +83,9 @@ impl LoanParties {
 impl RaftNode {
     /// Borrows and returns the witness's vote as needed, until the future is dropped.
     ///
-    /// `share` is called before each return. It gives the partner the data that a quorum keeps outside the log, the blocks
-    /// of large files, and returns whether that has succeeded. Otherwise blocks from the time of the loan would be lost with
-    /// this node.
+    /// `share` is called before each return. It gives the partner the data that a quorum keeps outside the log, the
+    /// blocks of large files, and returns whether that has succeeded. Otherwise blocks from the time of the loan would
+    /// be lost with this node.
     pub async fn manage_loan<F>(&self, share: impl Fn() -> F + Sync)
     where
         F: Future<Output = bool> + Send,
@@ -141,9 +142,9 @@ impl RaftNode {
     }
 }
 
-/// Whether a partner whose log matches up to `matched` has caught up enough for the return. It needs all that the proxy may
-/// have `acknowledged`, or it could borrow next without those commits. It also needs an entry of this leader's `term`, or
-/// else it could be elected in the same term.
+/// Whether a partner whose log matches up to `matched` has caught up enough for the return. It needs all that the proxy
+/// may have `acknowledged`, or it could borrow next without those commits. It also needs an entry of this leader's
+/// `term`, or else it could be elected in the same term.
 fn has_reached(matched: Option<EntryId>, acknowledged: Option<EntryId>, term: u64) -> bool {
     matched >= acknowledged && matched.is_some_and(|entry| entry.term == term)
 }
@@ -260,8 +261,8 @@ impl Loan<'_> {
         }
     }
 
-    /// Casts the vote whenever the partner does not keep up. Returns with the proxy stopped, when the vote may be returned.
-    /// Until then no return has been sent, so the proxy can start again without the witness.
+    /// Casts the vote whenever the partner does not keep up. Returns with the proxy stopped, when the vote may be
+    /// returned. Until then no return has been sent, so the proxy can start again without the witness.
     async fn hold(&self, share: &Share<'_>) {
         let proxy = &self.node.services.proxy;
         loop {
@@ -321,9 +322,9 @@ impl Loan<'_> {
         }
     }
 
-    /// Watches the record during a loan, whose own record is `loan`. Returns when a later swap has ended the loan, because
-    /// both nodes would otherwise acknowledge writes. If the operator has replaced the witness by an empty one, this writes
-    /// the loan into the new record instead.
+    /// Watches the record during a loan, whose own record is `loan`. Returns when a later swap has ended the loan,
+    /// because both nodes would otherwise acknowledge writes. If the operator has replaced the witness by an empty one,
+    /// this writes the loan into the new record instead.
     async fn watch_record(&self, mut loan: Record) {
         loop {
             let differs = |now: &Record| now.generation != loan.generation || !self.is_holder(now);
@@ -342,7 +343,8 @@ impl Loan<'_> {
         }
     }
 
-    /// The owner that the record has to name: the cluster of `loan`, under the id of the witness that is registered at present.
+    /// The owner that the record has to name: the cluster of `loan`, under the id of the witness that is registered at
+    /// present.
     fn present_owner(&self, loan: &Record) -> Option<Owner> {
         let id = self.link.registration().ok()?.id;
         Some(Owner { id, ..loan.owner.clone()? })

@@ -1,12 +1,12 @@
 //! Lets one node of a two-node cluster work alone, with the help of a *witness*: a third machine that stores no data
 //! (docs/internals/decisions/a-witness-lends-its-vote.md).
 //!
-//! openraft has three voters, but no Raft message goes to the witness. A local [`Proxy`] answers for it. Normally the proxy
-//! is stopped, so each commit needs both nodes. A node that loses [`contact`] with the other one, its *partner*, borrows the
-//! vote: it names itself as the holder in the record that the witness keeps, and starts its proxy. It returns the vote when
-//! the partner has caught up ([`loan`]). [`WitnessLink`] carries the requests to the witness, and the leader gives the
-//! witness its vote and takes it away ([`voting`]). The rules in those modules keep the two nodes from both working alone,
-//! and a restored image or a clone of a node from leading.
+//! openraft has three voters, but no Raft message goes to the witness. A local [`Proxy`] answers for it. Normally the
+//! proxy is stopped, so each commit needs both nodes. A node that loses [`contact`] with the other one, its *partner*,
+//! borrows the vote: it names itself as the holder in the record that the witness keeps, and starts its proxy. It
+//! returns the vote when the partner has caught up ([`loan`]). [`WitnessLink`] carries the requests to the witness, and
+//! the leader gives the witness its vote and takes it away ([`voting`]). The rules in those modules keep the two nodes
+//! from both working alone, and a restored image or a clone of a node from leading.
 //!
 //! This file reports the state of the witness to the other crates.
 

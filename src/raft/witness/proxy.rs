@@ -1,8 +1,8 @@
 //! Answers openraft in the place of the witness, a third voter that stores no data and gets no Raft messages.
 //!
-//! The network client passes everything that is addressed to the witness to the [`Proxy`]. While this node has borrowed the
-//! witness's vote, the proxy is started, and grants votes and acknowledges entries, so that this node is a quorum by itself.
-//! Otherwise the proxy is stopped, and answers like a node that is down.
+//! The network client passes everything that is addressed to the witness to the [`Proxy`]. While this node has borrowed
+//! the witness's vote, the proxy is started, and grants votes and acknowledges entries, so that this node is a quorum
+//! by itself. Otherwise the proxy is stopped, and answers like a node that is down.
 //!
 //! # Rules
 //! - **The proxy acknowledges only what its own node has synced.** Without it, node B and the proxy of node A commit an
@@ -84,8 +84,8 @@ impl Proxy {
         self.check(voter).map(|()| VoteResponse::new(request.vote, None, true))
     }
 
-    /// Acknowledges a snapshot without sending it. It has only entries that this node has synced, so a crash loses none that
-    /// are acknowledged here.
+    /// Acknowledges a snapshot without sending it. It has only entries that this node has synced, so a crash loses none
+    /// that are acknowledged here.
     pub async fn acknowledge_snapshot(&self, voter: u64) -> Result<(), Unreachable<Types>> {
         self.wait_briefly(voter).await
     }

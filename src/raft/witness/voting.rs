@@ -1,8 +1,9 @@
 //! On the leader: makes the witness a Raft voter, and takes its vote away again.
 //!
-//! The witness is a third machine without data. It keeps a *record* that says which of two nodes has borrowed its vote, and
-//! may commit alone. An operator only adds or removes the witness's `Registration` in the replicated state. The leader
-//! then calls [`RaftNode::adjust_witness`] repeatedly, which brings the record and Raft's membership into line with that.
+//! The witness is a third machine without data. It keeps a *record* that says which of two nodes has borrowed its vote,
+//! and may commit alone. An operator only adds or removes the witness's `Registration` in the replicated state. The
+//! leader then calls [`RaftNode::adjust_witness`] repeatedly, which brings the record and Raft's membership into line
+//! with that.
 //!
 //! Every change of the voting nodes takes the witness's vote away in the same step. The witness then gets a new voter id
 //! and a new record, so whatever an earlier holder or an old disk knows of the vote is useless.
@@ -33,8 +34,8 @@ fn failed(why: &impl ToString) -> RaftError {
 }
 
 impl RaftNode {
-    /// On the leader: takes the next step that the registration of the witness calls for. Returns whether there was one. The
-    /// caller makes no other change of the members meanwhile.
+    /// On the leader: takes the next step that the registration of the witness calls for. Returns whether there was
+    /// one. The caller makes no other change of the members meanwhile.
     ///
     /// # Errors
     /// The step is not possible now.
@@ -89,9 +90,9 @@ impl RaftNode {
             && others.all(|id| self.inner.links.reaches(id.0) && status.has_caught_up(*id))
     }
 
-    /// Whether the witness's record is of no use to this cluster: it is for another voter id, or its *floor*, the committed
-    /// entry that a borrower's log must reach, is beyond the leader's log. Such a floor was reported by a clone of a node, or
-    /// both nodes were restored.
+    /// Whether the witness's record is of no use to this cluster: it is for another voter id, or its *floor*, the
+    /// committed entry that a borrower's log must reach, is beyond the leader's log. Such a floor was reported by a
+    /// clone of a node, or both nodes were restored.
     async fn has_lost_record(&self, voter: NodeId) -> bool {
         let link = &self.inner.services.witness;
         let is_lost = |Answer { record, recognition, .. }: Answer| {

@@ -1,7 +1,8 @@
 //! Copies a database to another node page by page, but only the pages that the other node lacks.
 //!
-//! [`send_pages`] and [`receive_pages`] are the two sides. The receiver collects the pages in a file that survives a broken
-//! connection ([`partial`]). A *position* is the state of a database after one transaction: its number and a checksum.
+//! [`send_pages`] and [`receive_pages`] are the two sides. The receiver collects the pages in a file that survives a
+//! broken connection ([`partial`]). A *position* is the state of a database after one transaction: its number and a
+//! checksum.
 //!
 //! ```text
 //! sender                                       receiver

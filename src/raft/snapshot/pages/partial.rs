@@ -1,11 +1,11 @@
 //! The file in which a node collects the pages of a database that another node sends it.
 //!
-//! The sender *offers* the database with a checksum of each page. [`PartialFile::compare`] finds the pages that have to be
-//! sent, [`PartialFile::write`] stores them, and [`PartialFile::finish`] turns the file into [`ReceivedPages`], which can be
-//! installed. SQLite's lock-byte page never has data, and is skipped throughout.
+//! The sender *offers* the database with a checksum of each page. [`PartialFile::compare`] finds the pages that have to
+//! be sent, [`PartialFile::write`] stores them, and [`PartialFile::finish`] turns the file into [`ReceivedPages`],
+//! which can be installed. SQLite's lock-byte page never has data, and is skipped throughout.
 //!
-//! The file survives a broken connection and the end of the process, and the next attempt continues with it. It is named by
-//! the database's *incarnation*, a number that tells the database from earlier ones of the same name.
+//! The file survives a broken connection and the end of the process, and the next attempt continues with it. It is
+//! named by the database's *incarnation*, a number that tells the database from earlier ones of the same name.
 
 use std::fs::{self, File};
 use std::io;
@@ -67,8 +67,9 @@ impl PartialFile {
         Ok(Self { path, file, page_size: 0, sums, wanted, unsynced: 0, progress, _permit: permit })
     }
 
-    /// Compares the file with an offer, whose page checksums are `wanted`, and returns the pages that must be sent. Pages
-    /// that `here`, this node's own database of that name, has with the right checksum are copied from there. This blocks.
+    /// Compares the file with an offer, whose page checksums are `wanted`, and returns the pages that must be sent.
+    /// Pages that `here`, this node's own database of that name, has with the right checksum are copied from there.
+    /// This blocks.
     pub fn compare(
         &mut self,
         offer: &Offer,
@@ -260,8 +261,8 @@ pub const PARTIAL: &str = ".partial";
 /// The name of a complete file ends with this.
 pub const RECEIVED: &str = ".received";
 
-/// A complete database from another node, in a file that can be moved into the database's place. If the file is still there
-/// when this is dropped, the next attempt continues with it.
+/// A complete database from another node, in a file that can be moved into the database's place. If the file is still
+/// there when this is dropped, the next attempt continues with it.
 pub struct ReceivedPages {
     file: PageFile,
     /// The transfer counts as running until the database is in its place.

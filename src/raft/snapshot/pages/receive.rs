@@ -1,8 +1,8 @@
 //! Receives a SQLite database from another node, as a part of a snapshot or to replace a damaged copy.
 //!
-//! The transfer has *rounds*. In each, the sender *offers* the database at one *position* (the state after one transaction)
-//! with a checksum of each page. This node answers with the pages that it lacks, and writes those into a [`PartialFile`].
-//! The sender's database is in use, so rounds repeat until the sender marks one as the last.
+//! The transfer has *rounds*. In each, the sender *offers* the database at one *position* (the state after one
+//! transaction) with a checksum of each page. This node answers with the pages that it lacks, and writes those into a
+//! [`PartialFile`]. The sender's database is in use, so rounds repeat until the sender marks one as the last.
 //!
 //! All transfers into a node share its [`Inbox`], and only one at a time may write files ([`ReceivePermits`]).
 

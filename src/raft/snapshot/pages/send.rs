@@ -1,11 +1,12 @@
 //! Sends a live SQLite database to another node, as a part of a snapshot or to replace a damaged copy.
 //!
 //! The transfer has *rounds*. In each, the sender *offers* the database at its present *position* (the state after one
-//! transaction) with a checksum of each page. The receiver answers with the pages that it lacks, and the sender sends those.
+//! transaction) with a checksum of each page. The receiver answers with the pages that it lacks, and the sender sends
+//! those.
 //!
-//! Reading at one position means holding it, like a read transaction, which keeps the WAL from being reset. So while much is
-//! missing, the sender releases the position every few megabytes, and the next round repairs the pages that have changed
-//! meanwhile. Only the last round, which is normally short, is read entirely at the offered position.
+//! Reading at one position means holding it, like a read transaction, which keeps the WAL from being reset. So while
+//! much is missing, the sender releases the position every few megabytes, and the next round repairs the pages that
+//! have changed meanwhile. Only the last round, which is normally short, is read entirely at the offered position.
 
 use std::io;
 use std::sync::Arc;

@@ -9,6 +9,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::receive::Inbox;
+use super::receive::ReceivePermits;
 use super::{PageSet, *};
 use crate::links::{LinkError, Stream};
 use crate::replica::{Offered, Pages, Replica};
