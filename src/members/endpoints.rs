@@ -1,47 +1,55 @@
-//! The calls that nodes make about the members. [`super::answers`] has their handler.
+//! The calls that the nodes make to each other about members and leaders, and the handler that answers them.
+//!
+//! Each call has a fixed number, and an encoding for its request and its answer. The *mesh*, which is the set of TLS
+//! connections between the nodes, passes each call with one of these numbers to [`MembershipManager::answer`].
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::certificates::Shown;
-use super::proposing::ChangeFailure;
+use super::certificates::CertificateReport;
+use super::membership::Membership;
+use super::peers::{ChangeFailure, propose_here};
 use super::roster::Known;
+use crate::witness;
 use litefs_py_base::NodeId;
 use litefs_py_base::history::{Cause, LeaderChange};
+use litefs_py_base::member_address::check_member;
 use litefs_py_base::members::{MemberRefusal, MemberRequest, Told};
 use litefs_py_config::EngineKind;
 use litefs_py_logic::cluster::{Change, Registration};
-use litefs_py_mesh::{JoinAnswer, JoinRequest, calls};
+use litefs_py_mesh::{Call, HandlerError, JoinAnswer, JoinRequest, calls};
 
 calls! {
-    /// Hand the leadership over to this node or to any, and answer with the new leader. The text says who asked.
+    /// Asks the leader to hand over to this node or to any, and returns the new leader. The text says who asked.
     pub SwitchoverCall = 65: Postcard<(Option<NodeId>, String)> => Postcard<NodeId>;
-    /// Carry out an operator's request about the members, within this many milliseconds.
+    /// Asks the leader to carry out an operator's request about the members, within this many milliseconds.
     pub AdministerCall = 67: Json<(MemberRequest, u64)> => Json<Result<Told, MemberRefusal>>;
-    /// Which certificate do you show, and which CAs do you trust?
-    pub IdentityCall = 68: Postcard<()> => Json<Shown>;
-    /// You were removed from the cluster.
+    /// Asks which CA has signed the node's certificate, and which CAs it trusts.
+    pub IdentityCall = 68: Postcard<()> => Json<CertificateReport>;
+    /// Tells a node that it was removed from the cluster.
     pub LeaveCall = 69: Postcard<()> => Postcard<()>;
-    /// Sign this request, because my certificate expires soon. Both texts are PEM.
+    /// Asks the leader to sign a certificate request, because the caller's certificate expires soon. Both texts are PEM.
     pub RenewCall = 70: Raw<String> => Raw<String>;
-    /// A node wants to join.
+    /// Forwards the request of a new node to the leader.
     pub JoinCall = 71: Json<JoinRequest> => Json<JoinAnswer>;
-    /// I can be reached at this address.
+    /// Tells a node the new address at which the caller can be reached.
     pub HereCall = 73: Raw<String> => Postcard<()>;
-    /// Why do changes of the members wait?
+    /// Asks the leader why changes of the members wait, for each member.
     pub WaitingCall = 74: Postcard<()> => Postcard<BTreeMap<NodeId, String>>;
-    /// Could you use this witness? If not, why?
+    /// Asks a node to try this witness, the third voter of a two-node cluster. The answer is the error, if there is one.
     pub WitnessCall = 75: Json<Registration> => Json<Option<String>>;
-    /// Which members have you applied?
+    /// Asks a node for its list of the members, if it knows that list to be committed.
     pub MembersCall = 76: Postcard<()> => Json<Option<Known>>;
-    /// I hand the leadership over, and this is why.
+    /// Announces that the caller is about to hand the leadership over, and why.
     pub HandOverCall = 80: Json<Handover> => Postcard<()>;
-    /// Who led, and when?
-    pub HistoryCall = 81: Postcard<()> => Json<Report>;
-    /// Put this change into the log, and answer with an index at which it is applied.
+    /// Asks a node for the changes of the leader that it knows of.
+    pub HistoryCall = 81: Postcard<()> => Json<LeaderReport>;
+    /// Asks the leader to put this change into the log, and returns an index at which it is applied.
     pub ProposeCall = 100: Postcard<Change> => Postcard<Result<u64, ChangeFailure>>;
-    /// Which engine do you run?
+    /// Asks a node which replication engine it runs.
     pub EngineCall = 135: Postcard<()> => Json<EngineKind>;
 }
 
@@ -50,15 +58,93 @@ calls! {
 pub struct Handover {
     pub term: u64,
     pub cause: Cause,
+    /// Who has asked for the handover, for the history.
     pub asked: Option<String>,
 }
 
 /// What a node answers when it is asked who led, and when.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Report {
+pub struct LeaderReport {
     /// The node's term, if it leads.
     pub leading: Option<u64>,
     pub changes: Vec<LeaderChange>,
+}
+
+impl Membership {
+    /// The numbers of the calls that [`Membership::answer`] answers.
+    pub const METHODS: [u8; 14] = [
+        SwitchoverCall::NUMBER,
+        AdministerCall::NUMBER,
+        IdentityCall::NUMBER,
+        LeaveCall::NUMBER,
+        RenewCall::NUMBER,
+        JoinCall::NUMBER,
+        HereCall::NUMBER,
+        WaitingCall::NUMBER,
+        WitnessCall::NUMBER,
+        MembersCall::NUMBER,
+        HandOverCall::NUMBER,
+        HistoryCall::NUMBER,
+        ProposeCall::NUMBER,
+        EngineCall::NUMBER,
+    ];
+
+    /// Decodes a call of node `from` by its number, and returns the encoded answer.
+    pub async fn answer(
+        &self,
+        from: NodeId,
+        method: u8,
+        request: &[u8],
+    ) -> Result<Bytes, HandlerError> {
+        match method {
+            SwitchoverCall::NUMBER => {
+                let (to, asked) = SwitchoverCall::read_request(request)?;
+                SwitchoverCall::write_answer(&self.answer_switchover(to, asked).await?)
+            }
+            AdministerCall::NUMBER => {
+                let (request, ms) = AdministerCall::read_request(request)?;
+                let outcome = self.decide_within(request, Duration::from_millis(ms)).await;
+                AdministerCall::write_answer(&outcome)
+            }
+            IdentityCall::NUMBER => IdentityCall::write_answer(&self.certificates.report()),
+            LeaveCall::NUMBER => {
+                self.note_removal_by(from);
+                LeaveCall::write_answer(&())
+            }
+            RenewCall::NUMBER => {
+                let chain = self.renew(from, &RenewCall::read_request(request)?);
+                RenewCall::write_answer(&chain.map_err(HandlerError::failed)?)
+            }
+            JoinCall::NUMBER => {
+                let request = JoinCall::read_request(request)?;
+                JoinCall::write_answer(&self.admit(request).await)
+            }
+            HereCall::NUMBER => {
+                let address = HereCall::read_request(request)?;
+                let name = self.roster.now().name_of(from);
+                check_member(&name, &address).map_err(HandlerError::failed)?;
+                self.mesh.look_for(from, address);
+                HereCall::write_answer(&())
+            }
+            WaitingCall::NUMBER => WaitingCall::write_answer(&self.wait_reasons.lock()),
+            WitnessCall::NUMBER => {
+                let probed = witness::probe(&WitnessCall::read_request(request)?).await;
+                WitnessCall::write_answer(&probed.err().map(|why| why.to_string()))
+            }
+            MembersCall::NUMBER => MembersCall::write_answer(&self.committed_members()),
+            HandOverCall::NUMBER => {
+                self.leaders.handover_announced(from, HandOverCall::read_request(request)?);
+                HandOverCall::write_answer(&())
+            }
+            HistoryCall::NUMBER => HistoryCall::write_answer(&self.leaders.report()),
+            ProposeCall::NUMBER => {
+                let change = ProposeCall::read_request(request)?;
+                ProposeCall::write_answer(&propose_here(&self.raft, change).await)
+            }
+            EngineCall::NUMBER => EngineCall::write_answer(&self.config.engine),
+            _ => Err(HandlerError::UnknownMethod(method)),
+        }
+    }
 }
 
 #[cfg(test)]

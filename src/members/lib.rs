@@ -1,17 +1,19 @@
 //! The members of the cluster: who belongs to it, who leads it, and how both change.
 //!
-//! [`Roster`] is this node's list of the members, and [`Leaders`] notes in the [`History`] who leads. [`NodeGroup`] presents both to the
-//! write path. [`Peers`] is how the rest of the node reaches the members. [`Membership`] changes them: it carries out
-//! operators' requests, admits new nodes and renews certificates. Background work runs as [`Tasks`].
+//! - [`Roster`] is this node's list of the members. [`make_mesh`] connects to them over TLS, with the [`Certificates`].
+//! - [`Peers`] is how the rest of the node reaches the members, and proposes changes of the replicated state.
+//! - [`NodeGroup`] presents the members, the leader and Raft to the code that commits transactions.
+//! - [`LeaderTracker`] notes in the [`History`] who leads, and why the leader has changed.
+//! - [`MembershipManager`] changes the members. It carries out operators' requests, admits new nodes and renews
+//!   certificates.
 //!
-//! Promises: a cluster is founded only once, and a node that is a stale copy stops (one-history). The leader refuses a
-//! change that would cost the cluster its quorum. A change that has to wait holds up no other.
+//! A cluster is founded only once, and a node that is a stale copy stops, so there is only one history of the data. The
+//! leader refuses a change that would cost the cluster its quorum. A change that has to wait holds up no other.
 #![forbid(unsafe_code)]
 
 mod address;
 mod administration;
 mod admission;
-mod answers;
 mod blocks;
 mod caretaker;
 mod certificates;
@@ -21,42 +23,36 @@ mod engine;
 mod founding;
 mod group;
 mod history;
-mod lag_meter;
 mod leaders;
 mod membership;
 mod mesh;
-mod other_engine;
 mod peer_watch;
 mod peers;
-mod proposing;
 mod raft_port;
 mod reconciling;
-mod resizing;
 mod returning;
 mod roster;
 mod rotation;
 mod stale_copy;
 mod steps;
 mod switchover;
-mod tls_files;
-mod versions;
 mod witness;
 
 pub use caretaker::{
     follow_members, keep_certificate, listen_for_removal, maintain_membership, tell_mesh,
 };
 pub use certificates::Certificates;
+pub use certificates::TlsFileError;
+pub use engine::OtherEngine;
 pub use founding::{FirstStep, Found, file_of, first_step, known_members, remember, remembered};
 pub use group::NodeGroup;
 pub use history::History;
 pub use leaders::Leaders;
 pub use membership::{LateFiles, Membership};
 pub use mesh::make_mesh;
-pub use other_engine::OtherEngine;
 pub use peer_watch::watch_peers;
+pub use peers::ChangeFailure;
 pub use peers::Peers;
-pub use proposing::ChangeFailure;
 pub use raft_port::{RaftPort, leadership_of};
 pub use roster::{Known, MEMBERS_FILE, Named, Roster};
 pub use stale_copy::DuplicateNode;
-pub use tls_files::TlsFileError;

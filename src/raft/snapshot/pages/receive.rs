@@ -1,26 +1,104 @@
-//! The receiver's side.
+//! Receives a SQLite database from another node, as a part of a snapshot or to replace a damaged copy.
+//!
+//! The transfer has *rounds*. In each, the sender *offers* the database at one *position* (the state after one
+//! transaction) with a checksum of each page. This node answers with the pages that it lacks, and writes those into a
+//! [`PartialFile`]. The sender's database is in use, so rounds repeat until the sender marks one as the last.
+//!
+//! All transfers into a node share its [`Inbox`], and only one at a time may write files ([`ReceivePermits`]).
 
+use std::future::Future;
 use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 
-use super::page_set::PageSet;
-use super::partial::{self, Partial};
-use super::permits::ReceivePermit;
+use super::PageSet;
+use super::partial::{self, PartialFile};
 use crate::blocking::blocking;
 use crate::links::{LinkError, Receiver, Sender};
-use crate::replica::{Content, IncomingDatabase};
-use crate::snapshot::messages::{Part, Reply};
-use crate::snapshot::offer::Offer;
-use crate::snapshot::pages::inbox::Inbox;
+use crate::replica::{Content, IncomingDatabase, Replica};
+use crate::snapshot::messages::{Offer, Part, Reply};
 use crate::snapshot::transfer::{keep_alive, receive, receive_chunk};
+use crate::transfer_progress::DatabaseTransfers;
 use crate::wire::encode;
+
+/// What a node needs to receive databases: where their files go, and which transfer may write them.
+pub struct Inbox {
+    pub directory: PathBuf,
+    /// This node's databases. Pages that they already have need not be sent.
+    pub replica: Arc<dyn Replica>,
+    pub transfers: Arc<DatabaseTransfers>,
+    pub permits: ReceivePermits,
+}
+
+impl Inbox {
+    pub fn new(
+        directory: &Path,
+        replica: Arc<dyn Replica>,
+        transfers: Arc<DatabaseTransfers>,
+    ) -> Self {
+        let permits = ReceivePermits::default();
+        Self { directory: directory.to_owned(), replica, transfers, permits }
+    }
+}
+
+/// The right to write into the files in which databases are received. A transfer keeps it for as long as it writes.
+pub type ReceivePermit = Arc<OwnedMutexGuard<()>>;
+
+/// Lets one transfer at a time have the [`ReceivePermit`].
+pub struct ReceivePermits {
+    busy: Arc<Mutex<()>>,
+    /// Counts the snapshots that have begun to arrive.
+    latest: watch::Sender<u64>,
+}
+
+impl Default for ReceivePermits {
+    fn default() -> Self {
+        Self { busy: Arc::default(), latest: watch::Sender::new(0) }
+    }
+}
+
+impl ReceivePermits {
+    /// Waits until the current transfer is over, and takes the permit.
+    pub async fn wait(&self) -> ReceivePermit {
+        Arc::new(Arc::clone(&self.busy).lock_owned().await)
+    }
+
+    /// Receives a snapshot with `work`. A later snapshot replaces an earlier one: the earlier work
+    /// is dropped and answered with an error.
+    pub async fn supersede<T, F>(
+        &self,
+        work: impl FnOnce(ReceivePermit) -> F,
+    ) -> Result<T, LinkError>
+    where
+        F: Future<Output = Result<T, LinkError>>,
+    {
+        let mut mine = 0;
+        self.latest.send_modify(|latest| {
+            *latest += 1;
+            mine = *latest;
+        });
+        let mut later = self.latest.subscribe();
+        let all = async {
+            let permit = self.wait().await;
+            work(permit).await
+        };
+        tokio::select! {
+            done = all => done,
+            _ = later.wait_for(|latest| *latest != mine) => {
+                Err(LinkError::new("another snapshot has begun to arrive"))
+            }
+        }
+    }
+}
 
 /// Bytes of the set of missing pages in one frame.
 const FRAME_BYTES: usize = 256 << 10;
 
-/// Receives the database that `offer` announces.
+/// Receives the database that `offer` announces, from node `from`. Returns it as a complete file that is ready to be
+/// installed, or without content if this node already has the database at the offered position.
 pub async fn receive_pages(
     inbox: &Inbox,
     from: u64,
@@ -33,7 +111,7 @@ pub async fn receive_pages(
         |error: io::Error| LinkError::new(format!("cannot store a received database: {error}"));
     let first = offer.header.clone();
     let progress = inbox.transfers.begin(&first.name, from);
-    let mut partial: Option<Partial> = None;
+    let mut partial: Option<PartialFile> = None;
     loop {
         let sums = receive_checksums(receiver, offer.pages).await?;
         offer.check(&sums).map_err(|error| LinkError::new(error.to_string()))?;
@@ -43,7 +121,7 @@ pub async fn receive_pages(
             sender.send(encode(&Reply::RoundReceived)).await?;
             let directory = inbox.directory.clone();
             let incarnation = first.incarnation;
-            // The file is gone when it is closed, too: that takes a while if it is large.
+            // This runs on a blocking thread, because freeing a large file takes a while, also if closing it does that.
             blocking(move || {
                 drop(partial);
                 partial::forget(&directory, incarnation);
@@ -61,7 +139,7 @@ pub async fn receive_pages(
         let compare = blocking(move || {
             let mut partial = match partial {
                 Some(partial) => partial,
-                None => Partial::open(&directory, offered.header.incarnation, counted, permit)?,
+                None => PartialFile::open(&directory, offered.header.incarnation, counted, permit)?,
             };
             let mut here = replica.pages_here(&offered.header.name);
             let compared = partial.compare(&offered, sums, here.as_mut());
@@ -108,6 +186,7 @@ pub async fn receive_pages(
     }
 }
 
+/// Tells the sender which pages this node lacks.
 async fn send_missing(sender: &mut dyn Sender, missing: &PageSet) -> Result<(), LinkError> {
     for bytes in missing.as_bytes().chunks(FRAME_BYTES) {
         let missing = Reply::Missing(Bytes::copy_from_slice(bytes));
@@ -116,7 +195,7 @@ async fn send_missing(sender: &mut dyn Sender, missing: &PageSet) -> Result<(), 
     Ok(())
 }
 
-/// The round that follows if no page is missing.
+/// Receives the last round without pages, which the sender sends if no page is missing.
 async fn receive_empty_round(receiver: &mut dyn Receiver) -> Result<(), LinkError> {
     match receive(receiver, "a round of pages").await? {
         Part::Round { last: true } => {}
@@ -128,8 +207,8 @@ async fn receive_empty_round(receiver: &mut dyn Receiver) -> Result<(), LinkErro
     }
 }
 
-/// Hands the file back with the result. If the disk is full, removes the file to make room.
-fn discard_if_full<T>(partial: Partial, done: io::Result<T>) -> io::Result<(Partial, T)> {
+/// Returns the file together with the result of work on it. If the disk is full, removes the file to make room.
+fn discard_if_full<T>(partial: PartialFile, done: io::Result<T>) -> io::Result<(PartialFile, T)> {
     match done {
         Ok(done) => Ok((partial, done)),
         Err(error) => {
@@ -141,6 +220,7 @@ fn discard_if_full<T>(partial: Partial, done: io::Result<T>) -> io::Result<(Part
     }
 }
 
+/// Receives the checksums that follow an offer of so many pages.
 async fn receive_checksums(receiver: &mut dyn Receiver, pages: u32) -> Result<Vec<u64>, LinkError> {
     let mut sums = Vec::new();
     while let Some(bytes) = receive_chunk(receiver).await? {
@@ -153,6 +233,7 @@ async fn receive_checksums(receiver: &mut dyn Receiver, pages: u32) -> Result<Ve
     Ok(sums)
 }
 
+/// The error for a part that is not the expected one, which may be the sender's report of its own failure.
 fn out_of_order(part: Part) -> LinkError {
     match part {
         Part::Failed(why) => LinkError::new(why),

@@ -8,16 +8,12 @@ use proptest::prelude::*;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::page_set::PageSet;
-use super::*;
+use super::receive::Inbox;
+use super::receive::ReceivePermits;
+use super::{PageSet, *};
 use crate::links::{LinkError, Stream};
-use crate::page_source::{Offered, Pages};
-use crate::replica::Replica;
-use crate::snapshot::header::DatabaseHeader;
-use crate::snapshot::messages::Part;
-use crate::snapshot::offer::Offer;
-use crate::snapshot::offer::OfferError;
-use crate::snapshot::pages::inbox::Inbox;
+use crate::replica::{Offered, Pages, Replica};
+use crate::snapshot::messages::{DatabaseHeader, Offer, OfferError, Part};
 use crate::snapshot::transfer::receive;
 use crate::testing::streams;
 use crate::transfer_progress::{DatabaseTransfer, DatabaseTransfers};
@@ -139,7 +135,7 @@ async fn once(
     let header = DatabaseHeader { name: name.clone(), incarnation: Incarnation(7), index: 20 };
     let sent = DatabaseTransfers::default().begin(&name, 2);
     let inbox = Inbox::new(directory, Arc::clone(taker), Arc::default());
-    let give = async {
+    let emit = async {
         let given = send_pages(giver, &mut ours, &header, &sent).await;
         drop(ours);
         given
@@ -155,7 +151,7 @@ async fn once(
         progress.lock().unwrap().extend(inbox.transfers.now());
         Ok(taken)
     };
-    let (given, taken) = tokio::join!(give, take);
+    let (given, taken) = tokio::join!(emit, take);
     let (position, bytes) = match taken.ok()?.content {
         Content::Here(position) => (position, None),
         Content::Pages(pages) => {

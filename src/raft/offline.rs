@@ -1,0 +1,243 @@
+//! Reads and changes the Raft directory of a stopped node, for two commands of the operator.
+//!
+//! The directory has the Raft log and the *state file*, which is the replicated state (the cluster's metadata and the
+//! position of each database) as of one entry.
+//!
+//! - `litefs-py convert` creates the directory for a cluster whose databases exist already ([`found_group`]).
+//! - `litefs-py recover` continues with one node, the *survivor*, when the others are lost for good. [`inspect_survivor`]
+//!   shows what the node has, and [`force_new_cluster`] makes it the only member.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::Arc;
+
+use crate::RaftError;
+use crate::history::halt;
+use crate::log::disk::{Directory, Disk};
+use crate::log::staged::{NoStagedFiles, StagedFiles};
+use crate::log::{Log, LogConfig, wait_durable};
+use crate::state_file::StateFile;
+use crate::state_machine::AppliedState;
+use crate::types::{
+    Entry, Member, Members, Membership, Payload, Proposal, StoredMembership, entry_id, log_id,
+    nodes_of,
+};
+use crate::wire::{WireMeta, WireVote};
+use litefs_py_base::{DatabaseName, EntryId, NodeId, durable};
+use litefs_py_logic::cluster::{Change, Claims, DatabaseState, Node, Part, Registration, State};
+
+/// Creates the directory, which must not exist yet, for a group with these members and this state. Members that are not
+/// among the `voters` are learners.
+///
+/// The directory looks like that of a node that has made its state durable and purged its whole log, so the other nodes
+/// get the databases as from any leader. They must begin without a log: then they can vote, but not lead before they
+/// have caught up with this node.
+///
+/// # Errors
+/// The disk failed, or there are no members.
+// RENAME found -> found_group
+pub fn found(
+    directory: &Path,
+    own_id: NodeId,
+    members: &Members,
+    voters: &BTreeSet<NodeId>,
+    state: &State,
+) -> Result<(), RaftError> {
+    let io = |source| RaftError::Directory { path: directory.to_owned(), source };
+    durable::make_directory(directory).map_err(io)?;
+    let nodes: BTreeMap<_, _> = members.iter().map(|(id, member)| (id.0, member.clone())).collect();
+    let voters = voters.iter().map(|id| id.0).collect();
+    let membership = Membership::new(vec![voters], nodes)
+        .map_err(|error| RaftError::Membership(error.to_string()))?;
+    let applied = log_id(state.applied());
+    let membership = StoredMembership::new(Some(applied), membership);
+    let (file, _) = StateFile::open(directory)?;
+    file.write(&WireMeta::from_openraft(Some(&applied), &membership), state).map_err(io)?;
+    // The vote must have at least the term of the last entry (Raft paper §5.4.1).
+    let disk = Directory::new(&directory.join("log")).map_err(io)?;
+    let failed = Arc::new(|why| tracing::error!(why, "the Raft log failed"));
+    let log = Log::open(Arc::new(disk), LogConfig::default(), Arc::new(NoStagedFiles), failed)?;
+    let vote = WireVote { term: state.applied().term, node: own_id.0, committed: false };
+    let saved = wait_durable(|done| log.save_vote(vote, done));
+    log.close();
+    saved.map_err(|error| RaftError::Stopped(error.to_string()))
+}
+
+/// Whether this Raft directory has a log or a state file.
+#[must_use]
+pub fn has_log(directory: &Path) -> bool {
+    let has_files =
+        |path: &Path| std::fs::read_dir(path).is_ok_and(|mut files| files.next().is_some());
+    directory.join("state").exists() || has_files(&directory.join("log"))
+}
+
+/// What a stopped node has, with all entries of its log applied.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Survivor {
+    /// The last entry of its log.
+    pub last: Option<EntryId>,
+    /// The last entry that it knew to be committed.
+    pub committed: Option<EntryId>,
+    pub members: Members,
+    /// The registered witness, which is the third voter of a two-node cluster.
+    pub witness: Option<Registration>,
+    /// The marks by which the cluster recognises a backup as its own.
+    pub claims: Claims,
+    /// The databases as of the last entry.
+    pub databases: BTreeMap<DatabaseName, DatabaseState>,
+}
+
+/// Reads what the node of this directory has, and changes nothing.
+///
+/// # Errors
+/// The directory cannot be read, or is damaged.
+// RENAME look -> inspect_survivor
+pub fn look(directory: &Path, staged: Arc<dyn StagedFiles>) -> Result<Survivor, RaftError> {
+    let (log, survivor) = open(directory, staged)?;
+    log.close();
+    Ok(survivor)
+}
+
+/// Makes the node the only member of its group, and returns what it had before. The other members are removed for good:
+/// if one of them comes back, it can neither vote nor replicate into this node.
+///
+/// Like etcd's `--force-new-cluster` and Consul's `peers.json`, this bypasses Raft, because an operator says that the
+/// other nodes will never come back. Entries that only they had are lost. All entries in the log of this node stay,
+/// whether it knew them to be committed or not. Some may have been acknowledged to an application, and no other node
+/// can tell any more.
+///
+/// # Errors
+/// Like [`inspect_survivor`], or the disk failed.
+// RENAME go_on_alone -> force_new_cluster
+pub fn go_on_alone(
+    directory: &Path,
+    staged: Arc<dyn StagedFiles>,
+    id: NodeId,
+    own: Member,
+) -> Result<Survivor, RaftError> {
+    let (log, survivor) = open(directory, staged)?;
+    let term = log.vote().map_or(0, |vote| vote.term).max(survivor.last.map_or(0, |id| id.term));
+    let term = term.saturating_add(1);
+    let first = survivor.last.map_or(0, |id| id.index.saturating_add(1));
+    // The survivor may have been a learner, or about to leave.
+    let record = Node { name: own.name.clone(), address: own.address.clone(), part: Part::Voter };
+    let stays = Payload::Normal(Proposal::Change(Change::Register { node: id, record }));
+    let alone = Membership::new(vec![[id.0].into()], BTreeMap::from([(id.0, own)]))
+        .map_err(|error| RaftError::Membership(error.to_string()))?;
+    let gone = survivor.members.iter().filter(|(other, _)| **other != id).map(|(other, member)| {
+        let name = member.name.clone();
+        let address = member.address.clone();
+        let record = Node { name, address, part: Part::Removed };
+        Payload::Normal(Proposal::Change(Change::Register { node: *other, record }))
+    });
+    let no_witness = Payload::Normal(Proposal::Change(Change::Witness(None)));
+    let gone = gone.chain(survivor.witness.is_some().then_some(no_witness));
+    // The backup goes on from here, although it may have transactions that only the lost nodes had.
+    let mut claims = survivor.claims.clone();
+    claims.abandon_all();
+    let abandoned = (claims != survivor.claims)
+        .then_some(Payload::Normal(Proposal::Change(Change::Claims(claims))));
+    let payloads =
+        std::iter::once(Payload::Membership(alone)).chain(gone).chain(abandoned).chain([stays]);
+    let entries = (first..)
+        .zip(payloads)
+        .map(|(index, payload)| Entry { log_id: log_id(EntryId { term, index }), payload });
+    let entries = entries.collect();
+    let failed = |error: std::io::Error| RaftError::Stopped(error.to_string());
+    let vote = WireVote { term, node: id.0, committed: false };
+    wait_durable(|done| log.save_vote(vote, done)).map_err(failed)?;
+    wait_durable(|done| log.append(entries, done)).map_err(failed)?;
+    // A node that has halted because its history differs from its leader's may start again.
+    halt::lift(directory).map_err(failed)?;
+    log.close();
+    Ok(survivor)
+}
+
+/// Opens the log, and replays all of it in memory on top of the state file.
+fn open(directory: &Path, staged: Arc<dyn StagedFiles>) -> Result<(Log, Survivor), RaftError> {
+    let io = |source| RaftError::Directory { path: directory.to_owned(), source };
+    let disk = Directory::new(&directory.join("log")).map_err(io)?;
+    let (_, content) = StateFile::open(directory)?;
+    if content.is_none() && disk.list().map_err(io)?.is_empty() {
+        let source = std::io::Error::new(std::io::ErrorKind::NotFound, "it has no log");
+        return Err(io(source));
+    }
+    let now = match content {
+        Some((meta, state)) => AppliedState::read(&meta, state)?,
+        None => AppliedState::default(),
+    };
+    let log = Log::open(
+        Arc::new(disk),
+        LogConfig::default(),
+        staged,
+        Arc::new(|why| {
+            tracing::error!(why, "the Raft log failed");
+        }),
+    )?;
+    let mut state = (*now.state).clone();
+    let mut membership = now.membership.membership().clone();
+    let mut next = now.applied.as_ref().map_or(0, |id| id.index + 1);
+    let last = log.last();
+    while last.is_some_and(|last| next <= last.index) {
+        let entries = log.read(next..u64::MAX, 16 << 20).map_err(io)?;
+        let Some(end) = entries.last() else { break };
+        next = end.log_id.index + 1;
+        for entry in entries {
+            let id = entry_id(&entry.log_id);
+            match entry.payload {
+                Payload::Blank => state.pass(id),
+                Payload::Membership(members) => {
+                    state.pass(id);
+                    membership = members;
+                }
+                Payload::Normal(Proposal::Command(command)) => {
+                    state.apply(id, &command);
+                }
+                Payload::Normal(Proposal::Change(change)) => {
+                    // A refused change changes nothing.
+                    let _ = state.change(id, &change);
+                }
+            }
+        }
+    }
+    let members = nodes_of(&membership);
+    let witness = state.witness().cloned();
+    let databases = state.databases().map(|(name, database)| (name.clone(), *database)).collect();
+    let last = last.max(now.applied.as_ref().map(entry_id));
+    let claims = Claims::clone(state.claims());
+    let survivor =
+        Survivor { last, committed: log.committed(), members, witness, claims, databases };
+    Ok((log, survivor))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Member, look};
+    use litefs_py_base::{Checksum, DatabaseName, EntryId, Incarnation, Position, Txid};
+    use litefs_py_logic::cluster::DatabaseState;
+
+    #[test]
+    fn the_node_holds_the_state_that_was_founded() {
+        let directory = tempfile::tempdir().unwrap();
+        let raft = directory.path().join("raft");
+        let entry = EntryId { term: 77, index: 1_000_002 };
+        let position = Position { txid: Txid(57), checksum: Checksum(Checksum::FLAG | 5) };
+        let incarnation = Incarnation(1_000_001);
+        let database =
+            DatabaseState { incarnation, position, page_size: 4096, pages: 3, index: 1_000_001 };
+        let databases = BTreeMap::from([(DatabaseName::new("a.db").unwrap(), database)]);
+        let later = DatabaseState { index: 1_000_003, ..database };
+        let impossible = BTreeMap::from([(DatabaseName::new("a.db").unwrap(), later)]);
+        assert!(State::founded(entry, impossible).is_none(), "of a later entry");
+        let state = State::founded(entry, databases.clone()).unwrap();
+        let member = |name: &str| Member { name: name.into(), address: format!("{name}:1") };
+        let members = Members::from([(NodeId(1), member("n1")), (NodeId(2), member("n2"))]);
+        let voters = members.keys().copied().collect();
+        found(&raft, NodeId(1), &members, &voters, &state).unwrap();
+        assert!(has_log(&raft) && !has_log(directory.path()));
+        let held = look(&raft, Arc::new(NoStagedFiles)).unwrap();
+        assert_eq!((held.last, held.members), (Some(entry), members));
+        assert_eq!(held.databases, databases);
+    }
+}
