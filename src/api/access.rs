@@ -1,4 +1,14 @@
-//! Decides which requests need a token (authenticated-access).
+//! Decides whether a request may reach its handler, and manages the temporary tokens of the web page.
+//!
+//! Each route names the [`Access`] that it needs. Whether that takes a bearer token depends on the listener:
+//!
+//! - The Unix socket needs none, because only root and the service's group can open it.
+//! - A loopback address needs none for requests that change nothing. For [`Access::Details`], the local user also has to be
+//!   root or the node's own.
+//! - Any other address needs one for everything but the health checks and the empty page, and the metrics if they are
+//!   exposed.
+//!
+//! A valid token is either the one in the file `api.token_file`, or one of the [`Logins`].
 
 use std::io::Read;
 use std::net::IpAddr;
@@ -68,7 +78,7 @@ pub(super) enum Access {
     Change,
 }
 
-/// The state on which access to one listener depends.
+/// Decides on access for one listener.
 #[derive(Debug, Clone)]
 pub(super) struct Guard {
     pub listener: ListenerKind,
@@ -77,8 +87,8 @@ pub(super) struct Guard {
     pub logins: Arc<Logins>,
 }
 
-/// Whether a request names this machine. A page of another site whose name was pointed at a loopback address (DNS rebinding)
-/// names that site, and nobody can register a name without a dot.
+/// Whether the header `Host` names this machine, or an IP address. A page of another site whose name was pointed at a
+/// loopback address (DNS rebinding) names that site, and nobody can register a name without a dot.
 fn is_for_this_machine(headers: &HeaderMap) -> bool {
     let Some(host) = headers.get(header::HOST) else { return true };
     let Ok(authority) = axum::http::uri::Authority::try_from(host.as_bytes()) else { return false };
@@ -101,6 +111,7 @@ impl Guard {
         }
     }
 
+    /// Returns the error response for a request that lacks this access, or `None` if the request is allowed.
     async fn refuse(&self, access: Access, request: &Parts) -> Option<Rejection> {
         let headers = &request.headers;
         if self.is_open(access, request).await
@@ -117,7 +128,7 @@ impl Guard {
         };
         // The file is read for each request, so that the token can be changed without a restart.
         match read_token(file).await {
-            Ok(token) if same(given.as_bytes(), token.as_bytes()) => None,
+            Ok(token) if tokens_match(given.as_bytes(), token.as_bytes()) => None,
             Ok(_) => Some(unauthorized("this is not the token")),
             Err(why) => {
                 tracing::error!(file = %file.display(), "cannot use the token file: {why}");
@@ -127,7 +138,8 @@ impl Guard {
         }
     }
 
-    /// Refuses a request that lacks this access. Returns whether the client could also change something.
+    /// Refuses a request that lacks this access. Otherwise returns whether the client could also change something, and so may
+    /// see secrets.
     pub async fn admit(&self, access: Access, request: &Parts) -> Outcome<bool> {
         if let Some(refusal) = self.refuse(access, request).await {
             return Err(refusal);
@@ -143,7 +155,7 @@ fn unauthorized(why: &str) -> Rejection {
     Rejection::new(StatusCode::UNAUTHORIZED, why)
 }
 
-/// The token in a file.
+/// Reads the token from a file.
 ///
 /// # Errors
 /// It cannot be read, holds no token, is too long, or any user may read it.
@@ -168,8 +180,8 @@ pub fn read_token_now(file: &Path) -> Result<String, TokenFileError> {
     Ok(text::token(&bytes)?)
 }
 
-/// Compares in constant time, by comparing all bytes of the two digests.
-fn same(a: &[u8], b: &[u8]) -> bool {
+/// Compares two tokens in constant time, by comparing all bytes of their digests.
+fn tokens_match(a: &[u8], b: &[u8]) -> bool {
     let a = Sha256::digest(a);
     let b = Sha256::digest(b);
     std::hint::black_box(a.iter().zip(b.iter()).fold(0, |all, (a, b)| all | (a ^ b))) == 0

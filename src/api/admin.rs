@@ -1,4 +1,4 @@
-//! Requests that make the cluster do something: barriers, switchovers, checks, backups.
+//! The requests that make the cluster do something: barriers, switchovers, checks of a database, and backups.
 
 use axum::Json;
 use schemars::JsonSchema;
@@ -41,6 +41,7 @@ requests! {
     ];
 }
 
+// The body of `POST /switchover`.
 #[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SwitchoverBody {
@@ -49,6 +50,7 @@ pub struct SwitchoverBody {
     pub to: Option<String>,
 }
 
+// The body of `POST /check`.
 #[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CheckBody {

@@ -1,4 +1,13 @@
-//! The requests about applications: what operators ask for, and what guards use.
+//! The HTTP requests about applications, which the cluster runs on one machine and fails over to another.
+//!
+//! Operators send the first group. The rest comes from `litefs-py app` and from the *guard* (`litefs-py run`), the process
+//! that supervises an application on one machine. A guard runs an *instance* while it has a lease from the leader, and the
+//! *epoch* numbers the right to do so. An *operation*, such as an update, takes several steps and makes a *release*. An
+//! *approval* is root's permission for all machines to run one definition of an application. A *ticket* is a file with a
+//! secret name in the node's data directory, which proves that the client is root.
+//!
+//! Each declaration in `requests!` names its handler, its path, the access that it needs, and its answer. The handlers only
+//! validate, and call the node's [`Applications`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -147,6 +156,7 @@ requests! {
     } => Upgraded [101: "The instance waits for the command."] + BY_NAME;
 }
 
+// The body of `POST /applications/{name}/move`.
 #[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct MoveBody {
@@ -154,6 +164,7 @@ pub struct MoveBody {
     pub to: Option<String>,
 }
 
+// The body of `POST /applications/{name}/start`.
 #[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct StartBody {
@@ -172,6 +183,7 @@ impl From<ApplicationError> for Rejection {
 }
 
 impl Context {
+    /// Returns the node's service for applications, which it lacks with LiteFS as its engine.
     fn service(&self) -> Outcome<&dyn Applications> {
         self.node
             .applications
@@ -279,6 +291,7 @@ async fn await_application_commits(request: AwaitCommits, context: Context) -> O
     Ok(context.service()?.barrier(&request.name).await?)
 }
 
+/// Turns the connection into a tunnel, through which a guard forwards one client to the instance on another machine.
 async fn connect_to_application(
     request: ConnectToInstance,
     context: Context,
@@ -303,7 +316,7 @@ async fn exec_in_application(
     Ok(upgrade(context, "tcp", stream, ()))
 }
 
-/// Joins the request's connection to `stream`. `kept` is dropped when they have ended.
+/// Answers 101, and then copies bytes between the request's connection and `stream`. `kept` is dropped when they have ended.
 fn upgrade(
     mut context: Context,
     protocol: &'static str,

@@ -1,5 +1,8 @@
-//! A client of a node's HTTP API. Each request has its own connection, a timeout, and a limit on its answer's
-//! size.
+//! The client of a node's HTTP API, which the commands and the applications' supervisors use.
+//!
+//! A request is a struct that implements [`Request`], and so knows its method, its path and the type of its answer. Each
+//! one gets its own connection, over the Unix socket or TCP, and has a timeout and a limit on its answer's size. Any status
+//! code but a success becomes [`ClientError::Refused`].
 
 use std::io;
 use std::marker::PhantomData;
@@ -74,6 +77,7 @@ pub enum ClientError {
 #[derive(Debug, Clone)]
 pub struct Client {
     pub address: Address,
+    /// The bearer token, if the address needs one.
     pub token: Option<String>,
 }
 
@@ -86,6 +90,7 @@ pub struct Received<T> {
 }
 
 impl<T: DeserializeOwned> Received<T> {
+    /// Decodes the body as JSON.
     pub fn decode(self) -> Result<T, ClientError> {
         serde_json::from_slice(&self.body)
             .map_err(|source| ClientError::Unexpected { address: self.address, source })
@@ -94,6 +99,7 @@ impl<T: DeserializeOwned> Received<T> {
 
 impl Client {
     /// A client of the Unix socket at this path.
+    // RENAME of_socket -> for_socket
     pub fn of_socket(path: PathBuf) -> Self {
         Self { address: Address::Socket(path), token: None }
     }
@@ -128,7 +134,8 @@ impl Client {
         Ok(Received { code, body, address: self.address.clone(), answer: PhantomData })
     }
 
-    /// Downloads a database, and passes each piece to `take` as it arrives. Returns the headers.
+    /// Downloads a database, and passes each piece to `take` as it arrives. Returns the headers. The timeout applies to each
+    /// piece, and not to the whole.
     pub async fn download<R: Request<Answer = SqliteFile>, E: From<ClientError>>(
         &self,
         request: &R,
@@ -146,7 +153,8 @@ impl Client {
         Ok(head.headers)
     }
 
-    /// Asks the node to turn a new connection into this protocol.
+    /// Asks the node to switch a new connection to `protocol`, and returns that connection. `forwarded_for` is the address of
+    /// the client whose traffic it will carry.
     pub async fn upgrade<R: Request<Answer = Upgraded>>(
         &self,
         request: &R,
@@ -164,6 +172,7 @@ impl Client {
         Ok(TokioIo::new(hyper::upgrade::on(response).await.map_err(|error| self.broken(&error))?))
     }
 
+    /// Sends a request and reads the whole answer, within `time`.
     async fn exchange(
         &self,
         method: Method,
@@ -216,7 +225,7 @@ impl Client {
         if code.is_success() || code == StatusCode::SWITCHING_PROTOCOLS {
             return Ok(response);
         }
-        // A health check has a reason in the place of an error.
+        // The body of a failed health check has the field `reason` instead of `error`.
         let json: Value =
             serde_json::from_slice(&self.whole_body(response).await?).unwrap_or_default();
         let message = json["error"]
@@ -230,7 +239,7 @@ impl Client {
         ClientError::Broken { address: self.address.clone(), why: error.to_string() }
     }
 
-    /// Whether something accepts a connection there.
+    /// Checks that something accepts a connection at the address.
     pub async fn reachable(&self) -> Result<(), ClientError> {
         self.connect().await.map(drop)
     }

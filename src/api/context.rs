@@ -1,4 +1,8 @@
-//! Takes a request from the router to its handler: checks its access, and reads its parameters and its body within the limits.
+//! Takes a request from the router to its handler, and defines what a handler gets and returns.
+//!
+//! [`answer`] checks the request's access, and reads its parameters and its body within limits of size and time. The handler
+//! then gets its decoded request and a [`Context`]. It returns an [`Outcome`]: either its answer, perhaps wrapped in a
+//! [`Reply`], or a [`Rejection`], which becomes JSON with one line that says what failed and what to do.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,11 +44,11 @@ const PIECE_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 2 } else { 6
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 const DISCARD_MAX: usize = 1 << 20;
 
-/// What all requests on one listener share.
+/// What all requests on one listener share: the node, the rules of access, and the limit on streams of events.
 pub(crate) struct Shared {
     pub engine: Arc<dyn Engine>,
     pub console: Arc<dyn Console>,
-    /// `None`: the node has LiteFS as its engine.
+    /// `None` if the node has LiteFS as its engine, and so runs no applications.
     pub applications: Option<Arc<dyn Applications>>,
     pub guard: Guard,
     pub streams: Streams,
@@ -64,18 +68,19 @@ impl Context {
         self.head.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
     }
 
+    /// Finds out who is asking, which decides the names of databases and files that the answer may contain.
     pub async fn viewer(&self) -> Viewer {
         if self.is_operator { Viewer::Privileged } else { Viewer::of_request(&self.head).await }
     }
 
-    /// Takes from an answer what the client may not learn.
+    /// Removes from an answer what the client may not learn.
     pub async fn shown<T: Withhold>(&self, answer: T) -> Outcome<T> {
         let shown = self.viewer().await.shown(&self.node.engine, answer).await;
         shown.ok_or_else(|| Rejection::unavailable("the node is stopping"))
     }
 }
 
-/// Answers a request, within the time of its route (bounded-answer).
+/// Answers a request. If that takes longer than its route allows, the answer is 503, so that no request hangs.
 pub(crate) async fn answer(node: Arc<Shared>, route: &Route, request: Request) -> Response {
     let limit = match route.duration {
         AnswerTime::Short => SHORT_TIMEOUT,
@@ -97,8 +102,9 @@ pub(crate) async fn answer(node: Arc<Shared>, route: &Route, request: Request) -
     if route.method == Method::OPTIONS { response.map(|_| Body::empty()) } else { response }
 }
 
-/// The parameters in the path and the query. An unknown one is probably a misspelled one, so it is refused. But a route without any
-/// ignores the query, and so does a health check, because browsers and load balancers may add their own.
+/// Returns the parameters in the path and the query. An unknown one is probably misspelled, so it is refused. But a route
+/// without any ignores the query, and a health check ignores unknown ones, because browsers and load balancers may add
+/// their own.
 async fn read_parameters(route: &Route, head: &mut Parts) -> Outcome<Vec<(String, String)>> {
     let path =
         RawPathParams::from_request_parts(head, &()).await.map_err(Rejection::bad_request)?;

@@ -1,4 +1,8 @@
-//! `GET /events`: a stream of server-sent events (HTML Living Standard, 9.2).
+//! `GET /events`: streams what happens in the cluster as server-sent events (HTML Living Standard, 9.2).
+//!
+//! The node produces the events in batches. This file encodes them, removes those that name databases which the client may
+//! not learn of, and adds keep-alives. An event's id is the index of its entry in the Raft log, so a client can resume on
+//! any node. It can also resume after a *position* of one database, which is a transaction number with a checksum.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -41,7 +45,7 @@ enum QueryError {
     Name(#[from] NameError),
 }
 
-/// The streams of one listener.
+/// Limits the number of streams on one listener, and ends them.
 pub(super) struct Streams {
     permits: Arc<Semaphore>,
     /// Streams end when the API stops, so that they do not delay it.
@@ -121,6 +125,7 @@ async fn events(request: FollowEvents, context: Context) -> Outcome<Reply<Server
     Ok(Reply::raw((headers, Sse::new(body))))
 }
 
+/// Parses where a client wants to resume: after an event's id, or after a position of the one selected database.
 fn read_start(after: &str, databases: &[String]) -> Result<EventStart, QueryError> {
     if let Ok(id) = after.trim().parse() {
         return Ok(EventStart::AfterId(id));
@@ -134,6 +139,7 @@ fn read_start(after: &str, databases: &[String]) -> Result<EventStart, QueryErro
     Ok(EventStart::AfterPosition(name, position))
 }
 
+/// The state of one client's stream. It counts toward the listener's limit until it is dropped.
 struct Frames {
     batches: EventStream,
     engine: Arc<dyn Engine>,
@@ -142,8 +148,8 @@ struct Frames {
 }
 
 impl Frames {
-    /// Returns the next events, or else a keep-alive. The keep-alive carries the id up to which the filter has dropped
-    /// all events, so that the client's id stays recent.
+    /// Returns the next events, or else a keep-alive, or `None` when the stream has ended. The keep-alive carries the id up to
+    /// which the filter has dropped all events, so that the client's id stays recent.
     async fn next(&mut self) -> Option<Vec<sse::Event>> {
         let deadline = Instant::now() + KEEP_ALIVE_INTERVAL;
         let mut cursor = None;
@@ -161,7 +167,8 @@ impl Frames {
     }
 }
 
-/// Of the events of one entry, only the last frame has the id. So a client that resumes between them misses none.
+/// Encodes an event, given the id of the one after it. The events of one log entry share an id, and only the last frame has
+/// it. So a client that resumes between them misses none.
 fn frame((event, next_id): (&Event, Option<u64>)) -> sse::Event {
     let mut frame = sse::Event::default().event(event.data.event_type().word());
     if let Some(id) = event.id.filter(|id| Some(*id) != next_id) {

@@ -1,4 +1,7 @@
-//! A fake engine for tests, which returns preset answers and records its requests.
+//! A fake node for the tests of the API and of the commands, which returns preset answers and records its requests.
+//!
+//! By default it is n1, the healthy leader of two members, with the one database `app.db`. A test changes the public fields
+//! to set up a case, and reads them to see what the server has asked for.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -29,6 +32,7 @@ use litefs_py_base::transfer::{
 use litefs_py_base::{Checksum, DatabaseName, Incarnation, NodeId, Position, Txid};
 use litefs_py_config::{ChangeError, ConfigView, Overlay, example};
 
+/// Implements all traits through which the API asks a node, apart from that for applications.
 pub struct FakeEngine {
     pub status: Mutex<Status>,
     pub barrier: Mutex<Result<BarrierPassed, Unavailable>>,
@@ -75,6 +79,7 @@ impl FakeEngine {
     }
 }
 
+/// The status of a healthy leader.
 fn primary() -> Status {
     let member = |id, role| MemberStatus {
         id: NodeId(id),

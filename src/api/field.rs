@@ -1,6 +1,10 @@
-//! The fields of a request: how each type is read from the wire, written to it, and described.
+//! Encodes, decodes and describes the fields of an API request.
 //!
-//! A field is in the path if that names it, as in `/members/{name}`. `Json` and `Bytes` are the body. Any other field is in the query.
+//! The macro `requests!` makes a struct of each request, and calls the trait [`Field`] for each of its fields. The server
+//! reads a field from an [`Incoming`], the client writes it to an [`Outgoing`], and the `OpenAPI` description gets its schema.
+//!
+//! The type and the name of a field decide where it goes. `Json` and `Bytes` are the body. A field that the path names, as
+//! in `/members/{name}`, is in the path. Any other field is in the query.
 
 use std::time::Duration;
 
@@ -29,6 +33,7 @@ pub struct Incoming {
 }
 
 impl Incoming {
+    /// Parses all values of the parameter `name`.
     fn all<T: Text>(&self, name: &str) -> Result<Vec<T>, Rejection> {
         let texts = self.parameters.iter().filter(|(key, _)| key == name);
         let parse = |text: &str| {
@@ -51,6 +56,7 @@ impl Outgoing {
         Self { target: path.to_owned(), body: None }
     }
 
+    /// Puts a value into the path if that has a placeholder for `name`, and otherwise appends it to the query.
     fn add(&mut self, name: &str, value: &impl Text) {
         let (placeholder, value) = (format!("{{{name}}}"), percent_encode(&value.show()));
         self.target = if self.target.contains(&placeholder) {
@@ -75,10 +81,13 @@ impl Route {
     }
 }
 
-/// The type of a field of a request.
+/// A type that a field of a request can have.
 pub(crate) trait Field: Sized {
+    /// Decodes the field on the server.
     fn read(name: &str, incoming: &mut Incoming) -> Result<Self, Rejection>;
+    /// Encodes the field on the client.
     fn write(&self, name: &str, outgoing: &mut Outgoing);
+    /// Adds the field to the route, as a parameter or as its body.
     fn describe(name: &'static str, description: &'static str, route: &mut Route);
 }
 
@@ -165,6 +174,7 @@ impl<T: Text> Field for T {
     }
 }
 
+/// A parameter that may be left out.
 impl<T: Text> Field for Option<T> {
     fn read(name: &str, incoming: &mut Incoming) -> Result<Self, Rejection> {
         let mut all = incoming.all(name)?;

@@ -1,4 +1,7 @@
-//! The health endpoints, for load balancers. They reveal no data, so anyone may ask.
+//! The health endpoints, for load balancers and monitors. They reveal no data, so anyone may ask.
+//!
+//! Each handler looks in the node's status for a reason to fail. The *primary* is the leader, and a *replica* is any other
+//! node. The cluster is *safe* if it would survive the loss of any one machine, and has a current backup.
 //!
 //! `GET`, `HEAD` and `OPTIONS` give the same code, 200 or 503. The names are Patroni's (its page "REST API",
 //! "Health check endpoints"), as far as they mean something here.
@@ -106,11 +109,12 @@ pub struct Health {
     note: Option<String>,
 }
 
-/// 200 without a `reason`, else 503.
+/// Builds the response, whose code is 200 without a `reason` to fail, and 503 with one.
 fn answer(status: &Status, reason: Option<&str>) -> Reply<Health> {
     noted(status, reason, None)
 }
 
+/// Like [`answer`], with a warning in the body.
 fn noted(status: &Status, reason: Option<&str>, note: Option<String>) -> Reply<Health> {
     let code = if reason.is_none() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let state = match status {
@@ -132,7 +136,8 @@ fn not_serving(status: &Status) -> Option<&'static str> {
     (!status.serving).then_some("the databases are not being served")
 }
 
-/// Why clients should not be sent to this node's databases.
+/// Why clients should not be sent to this node's databases. A difference that names only this node is one between its files
+/// and its own Raft log.
 fn not_usable(status: &Status) -> Option<&'static str> {
     let is_wrong = status.data_differences.iter().any(|one| one.nodes == [&*status.name]);
     not_serving(status).or(is_wrong.then_some("this node has other data than its log says"))
@@ -144,7 +149,7 @@ const LAG_PLAUSIBLE_MAX: Duration = Duration::from_mins(1);
 /// Whether such a `lag` has been logged already.
 static WARNED: AtomicBool = AtomicBool::new(false);
 
-/// How far behind a node may be.
+/// The parameter `lag`, which says how far behind its leader a node may be.
 #[derive(Debug, Clone)]
 pub struct Lag {
     allowed: Duration,
@@ -235,7 +240,7 @@ async fn health(_: CheckHealth, context: Context) -> Outcome<Reply<Health>> {
     Ok(answer(&status, status.stuck.as_deref().or(not_serving(&status))))
 }
 
-/// The problems are left out, because their texts name data.
+/// Answers only with the level of safety. The problems are left out, because their texts name data.
 async fn safe(_: CheckSafety, context: Context) -> Outcome<Reply<Health>> {
     let status = context.node.engine.status();
     let level = status.safety.level;

@@ -16,26 +16,35 @@ use crate::request::requests;
 use litefs_py_base::console::Login;
 use litefs_py_base::{hex, text};
 
+/// How long a temporary token is valid.
 const VALIDITY: Duration = Duration::from_hours(12);
 
 /// Beyond this number, a new login invalidates the oldest one.
 const LOGINS_MAX: usize = 64;
 
-/// The hash of each token, and when it was made.
+/// The temporary tokens that `litefs-py login` creates for the web page, newest first. They need no `api.token_file`, and
+/// end with this process.
 #[derive(Debug, Default)]
-pub(super) struct Logins(Mutex<VecDeque<([u8; 32], Instant)>>);
+pub(super) struct Logins(Mutex<VecDeque<IssuedToken>>);
+
+/// A temporary token, of which only the SHA-256 is kept.
+#[derive(Debug)]
+struct IssuedToken {
+    hash: [u8; 32],
+    created: Instant,
+}
 
 impl Logins {
     pub fn is_valid(&self, token: &str) -> bool {
         let hash: [u8; 32] = Sha256::digest(token).into();
-        self.0.lock().iter().any(|(known, made)| *known == hash && made.elapsed() < VALIDITY)
+        self.0.lock().iter().any(|token| token.hash == hash && token.created.elapsed() < VALIDITY)
     }
 }
 
-/// RFC 6750, 2.1; the scheme's case does not matter (RFC 9110, 11.1).
+/// Returns the bearer token of a request (RFC 6750, 2.1). The scheme's case does not matter (RFC 9110, 11.1).
 pub(super) fn bearer(headers: &HeaderMap) -> Option<String> {
     let (scheme, token) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
-    // A script may have copied quotes from the token file, which are removed here. A header has no comments.
+    // A script may have copied quotes from the token file, which are removed here. Unlike that file, a header has no comments.
     let token = token.trim();
     let is_quoted = token.starts_with(['"', '\'']);
     let token = if is_quoted { text::value(token) } else { token };
@@ -57,7 +66,7 @@ async fn create_login(_: CreateLogin, context: Context) -> Outcome<Login> {
     // The generator of `rand::random` is cryptographically secure (`rand::rngs::ThreadRng`).
     let token = hex(&rand::random::<[u8; 24]>());
     let mut all = context.node.guard.logins.0.lock();
-    all.push_front((Sha256::digest(&token).into(), Instant::now()));
+    all.push_front(IssuedToken { hash: Sha256::digest(&token).into(), created: Instant::now() });
     all.truncate(LOGINS_MAX);
     Ok(Login { token, valid_seconds: VALIDITY.as_secs() })
 }
@@ -69,7 +78,7 @@ pub struct LoginState {
     is_temporary: bool,
 }
 
-/// A request without a valid token has been refused already.
+/// Says which kind of token the request has. One without a valid token has been refused already.
 async fn current_login(_: CheckLogin, Context { node, head, .. }: Context) -> Outcome<LoginState> {
     let is_temporary =
         bearer(&head.headers).is_some_and(|token| node.guard.logins.is_valid(&token));
@@ -80,6 +89,6 @@ async fn end_login(_: EndLogin, Context { node, head, .. }: Context) -> Outcome<
     let hash: [u8; 32] = Sha256::digest(bearer(&head.headers).unwrap_or_default()).into();
     let mut all = node.guard.logins.0.lock();
     let count = all.len();
-    all.retain(|(known, _)| *known != hash);
+    all.retain(|token| token.hash != hash);
     Ok(LoginState { is_temporary: all.len() < count })
 }

@@ -1,4 +1,11 @@
-//! Shows and changes the members, the witness, the tokens and the CA.
+//! The HTTP requests that show and change who belongs to the cluster.
+//!
+//! They cover the members, the *witness* (a third voter without data, for a cluster of two), the tokens with which new nodes
+//! join, and the CA that signs the nodes' certificates. One more upgrades the *tree*, the internal database of the ordinary
+//! files. Each declaration in `requests!` names its handler, its path, the access that it needs, and its answer.
+//!
+//! Any node takes these requests. All but the list of members become a [`MemberRequest`], which the node sends to the Raft
+//! leader, so they share one type of answer and one set of status codes.
 
 use std::time::Duration;
 
@@ -80,6 +87,7 @@ requests! {
     UpgradeFiles = upgrade_files: POST "/files/upgrade", Change { timeout: Timeout } => Told [] + BY_LEADER;
 }
 
+// The body of `POST /members`.
 #[derive(Clone, Deserialize, Serialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AddBody {
@@ -89,12 +97,14 @@ pub struct AddBody {
     pub learner: bool,
 }
 
+// The body of `POST /members/{name}/address`.
 #[derive(Clone, Deserialize, Serialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AddressBody {
     pub address: String,
 }
 
+// The body of `POST /witness`.
 #[derive(Clone, Deserialize, Serialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct WitnessBody {
@@ -103,6 +113,7 @@ pub struct WitnessBody {
     pub token: String,
 }
 
+// The body of `POST /tokens`.
 #[derive(Clone, Deserialize, Serialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TokenBody {
@@ -176,12 +187,13 @@ async fn upgrade_files(request: UpgradeFiles, context: Context) -> Outcome<Reply
     ask_leader(context, request.timeout, MemberRequest::UpgradeFiles).await
 }
 
+/// Sends a request to the leader, and chooses the status code for its answer.
 async fn ask_leader(
     context: Context,
     timeout: Timeout,
     request: MemberRequest,
 ) -> Outcome<Reply<Told>> {
-    let told =
+    let answer =
         context.node.engine.administer(request, timeout.0).await.map_err(|why| match why {
             MemberRefusal::Unknown(_) => Rejection::new(StatusCode::NOT_FOUND, why),
             MemberRefusal::Conflict(_) => Rejection::new(StatusCode::CONFLICT, why),
@@ -190,5 +202,5 @@ async fn ask_leader(
                 Rejection::unavailable(why)
             }
         })?;
-    Ok(Reply::with_progress(matches!(told, Told::Accepted { .. }), told))
+    Ok(Reply::with_progress(matches!(answer, Told::Accepted { .. }), answer))
 }

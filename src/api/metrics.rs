@@ -1,4 +1,8 @@
-//! `/metrics`: the engine's metrics for Prometheus. docs/reference/metrics.md explains each of them.
+//! `GET /metrics`: the node's metrics for Prometheus. docs/reference/metrics.md explains each of them.
+//!
+//! Nothing is registered in advance. For each request, [`NodeCollector`] reads the node's counters, its status and its list
+//! of databases, and writes them out, and [`ProcessCollector`] adds the usual `process_*` metrics. A client without the
+//! token gets no series for the databases whose names it may not learn, unless `api.expose_metrics` is set.
 //!
 //! Names end in a base unit, and counters in `_total`. No label has an unbounded number of values.
 
@@ -67,7 +71,7 @@ async fn metrics(_: GetMetrics, context: Context) -> Outcome<Reply<MetricsText>>
 
 fn encode(engine: Arc<dyn Engine>, viewer: Viewer) -> Result<String, fmt::Error> {
     let mut ours = Registry::with_prefix("litefs_py");
-    ours.register_collector(Box::new(Snapshot(engine, viewer)));
+    ours.register_collector(Box::new(NodeCollector { engine, viewer }));
     let mut standard = Registry::default();
     standard.register_collector(Box::new(Standard));
     let mut text = String::new();
@@ -101,7 +105,11 @@ fn older(text: &str) -> String {
     lines.join("\n")
 }
 
-struct Snapshot(Arc<dyn Engine>, Viewer);
+/// Writes the metrics `litefs_py_*`, as far as the viewer may see them.
+struct NodeCollector {
+    engine: Arc<dyn Engine>,
+    viewer: Viewer,
+}
 
 impl Debug for Snapshot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -112,13 +120,14 @@ impl Debug for Snapshot {
 impl Collector for Snapshot {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
         let to = &mut encoder;
-        numbers(to, self.0.as_ref())?;
-        cluster(to, self.0.as_ref())?;
-        databases(to, self.0.as_ref(), &self.1)
+        counters(to, self.engine.as_ref())?;
+        cluster(to, self.engine.as_ref())?;
+        databases(to, self.engine.as_ref(), &self.viewer)
     }
 }
 
-fn numbers(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
+/// Writes the node's counters since its start, and the figures of its disk and its certificates.
+fn counters(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
     let m = engine.metrics();
     let outcomes =
         [("committed", m.committed), ("refused", m.refused), ("indeterminate", m.indeterminate)];
@@ -172,6 +181,7 @@ fn numbers(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
     )
 }
 
+/// Writes the metrics that come from the status.
 fn cluster(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
     let s = engine.status();
     let primary = s.role == Role::Primary && s.quorum.ok;
@@ -249,6 +259,7 @@ fn cluster(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
     )
 }
 
+/// Writes the metrics of the witness, the third voter of a cluster of two, whose vote a node borrows to continue alone.
 fn witness(to: &mut DescriptorEncoder, witness: Option<&WitnessStatus>) -> fmt::Result {
     let mut each = |name, help, value: fn(&WitnessStatus) -> bool| {
         let series =
@@ -282,6 +293,7 @@ fn backups(to: &mut DescriptorEncoder, targets: &[BackupStatus]) -> fmt::Result 
     })
 }
 
+/// Writes the metrics of each application. `node` is the name of this node.
 fn applications(to: &mut DescriptorEncoder, node: &str, all: &[ApplicationStatus]) -> fmt::Result {
     let mut each = |name, help, kind, value: &dyn Fn(&ApplicationStatus) -> u64| {
         family(
@@ -338,8 +350,8 @@ fn databases(to: &mut DescriptorEncoder, engine: &dyn Engine, viewer: &Viewer) -
     let mut may_learn = viewer.sight(engine);
     all.retain(|database| may_learn(database.name.as_str()));
     let mut each = |name, help, number: fn(&DatabaseStatus) -> u64| {
-        let told = all.iter().take(DATABASES_MAX);
-        let numbers = told.map(|d| ([("database", d.name.as_str())], number(d)));
+        let listed = all.iter().take(DATABASES_MAX);
+        let numbers = listed.map(|d| ([("database", d.name.as_str())], number(d)));
         family(to, name, help, MetricType::Gauge, numbers)
     };
     each("database_txid", "The database's last transaction here", |d| d.position.txid.0)?;
@@ -355,7 +367,7 @@ fn databases(to: &mut DescriptorEncoder, engine: &dyn Engine, viewer: &Viewer) -
     each("database_lock_waiting", "Nodes that wait for the write lock", |d| u64::from(d.waiting))
 }
 
-/// The metrics of the process, under the names that all Prometheus clients use.
+/// Writes the metrics of the process, under the names that all Prometheus clients use.
 #[derive(Debug)]
 struct Standard;
 
@@ -398,6 +410,7 @@ fn counter(to: &mut DescriptorEncoder, name: &str, help: &str, number: u64) -> f
     metric.encode(to.encode_descriptor(name, help, None, metric.metric_type())?)
 }
 
+/// Writes the metrics of the blocks, which hold the content of large files.
 fn blocks(to: &mut DescriptorEncoder, blocks: &BlockStatus) -> fmt::Result {
     gauge(to, "block_bytes", "The content of large files", blocks.bytes)?;
     gauge(
@@ -412,6 +425,7 @@ fn blocks(to: &mut DescriptorEncoder, blocks: &BlockStatus) -> fmt::Result {
     gauge(to, "block_lost_bytes", help, blocks.lost_bytes)
 }
 
+/// Writes whether the cluster would survive the loss of a machine, and counts its problems.
 fn safety(to: &mut DescriptorEncoder, safety: &Safety) -> fmt::Result {
     let is_safe = safety.level == SafetyLevel::Safe;
     gauge(to, "safe", "1 when the cluster is known to be safe", u64::from(is_safe))?;
@@ -455,12 +469,12 @@ fn float(to: &mut DescriptorEncoder, name: &str, help: &str, number: f64) -> fmt
     metric.encode(to.encode_descriptor(name, help, None, metric.metric_type())?)
 }
 
-/// A gauge in seconds, of a time in milliseconds.
+/// Writes a gauge in seconds, from a time in milliseconds.
 fn seconds(to: &mut DescriptorEncoder, name: &str, help: &str, ms: u64) -> fmt::Result {
     float(to, name, help, to_float(ms) / 1000.0)
 }
 
-/// A metric with a label. Without a value, the metric is left out.
+/// Writes a metric with one series for each set of labels. Without any series, the metric is left out.
 fn family<'a, const LABELS: usize>(
     to: &mut DescriptorEncoder,
     name: &str,
@@ -483,11 +497,11 @@ fn family<'a, const LABELS: usize>(
     Ok(())
 }
 
-fn histogram(to: &mut DescriptorEncoder, name: &str, help: &str, of: &Latency) -> fmt::Result {
+fn histogram(to: &mut DescriptorEncoder, name: &str, help: &str, latency: &Latency) -> fmt::Result {
     // The encoder adds up the buckets itself, and wants a last one without a bound.
-    let within: u64 = of.buckets.iter().map(|(_, number)| number).sum();
-    let mut buckets = of.buckets.clone();
-    buckets.push((f64::INFINITY, of.count.saturating_sub(within)));
+    let within: u64 = latency.buckets.iter().map(|(_, number)| number).sum();
+    let mut buckets = latency.buckets.clone();
+    buckets.push((f64::INFINITY, latency.count.saturating_sub(within)));
     let mut encoder = to.encode_descriptor(name, help, None, MetricType::Histogram)?;
-    encoder.encode_histogram::<NoLabelSet>(of.sum_seconds, of.count, &buckets, None)
+    encoder.encode_histogram::<NoLabelSet>(latency.sum_seconds, latency.count, &buckets, None)
 }

@@ -1,4 +1,10 @@
-//! The traits through which the API asks the node.
+//! The traits through which the HTTP API asks the node. The crate `node` implements them, and tests use a fake.
+//!
+//! - [`Engine`] is the part that replicates the databases, which is either the embedded one or LiteFS.
+//! - [`Console`] has what is the same with both engines: events, reports, incidents and restores.
+//! - [`Applications`] runs applications, and fails them over between machines.
+//!
+//! No method waits without a limit, so that every request gets an answer.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,18 +35,20 @@ use litefs_py_config::{ChangeError, ConfigView};
 
 /// The replication engine of this node.
 ///
-/// Methods that do not return [`BoxedFuture`] answer from memory, because health checks call them. The
-/// others return within their `timeout` (bounded-answer).
+/// Methods that do not return [`BoxedFuture`] answer from memory, because health checks call them. The others return within
+/// their `timeout`.
 pub trait Engine: Transfers {
+    /// This node's state, and the cluster as it sees it.
     fn status(&self) -> Status;
 
     /// All databases, sorted by name. This fails while the disk hangs.
     fn databases(&self) -> Result<Vec<DatabaseStatus>, Unavailable>;
 
-    /// What a user may do with the file or the directory at a path of the mount. The empty path is the top directory. Blocks.
+    /// What a user may do with the file or the directory at a path of the mount. The empty path is the top directory. Unlike
+    /// the others, this call may wait for the disk.
     fn rights(&self, user: &LocalUser, path: &str) -> Rights;
 
-    /// The last leaders, the newest one last.
+    /// The last changes of the leader, oldest first.
     fn history(&self) -> Vec<LeaderChange>;
 
     fn metrics(&self) -> Metrics;
@@ -55,8 +63,7 @@ pub trait Engine: Transfers {
         patch: serde_json::Value,
     ) -> BoxedFuture<'_, Result<ConfigView, ChangeError>>;
 
-    /// Waits until this node has applied, visibly to a new reader (Rule 18), all that was committed
-    /// before the call. So no read after it is stale.
+    /// Waits until a new reader on this node sees all that was committed before the call, so that no later read is stale.
     fn barrier(&self, timeout: Duration) -> BoxedFuture<'_, Result<BarrierPassed, Unavailable>>;
 
     /// Like [`Self::barrier`]. An engine that can wait for this database alone does that.
@@ -68,8 +75,8 @@ pub trait Engine: Transfers {
         Box::pin(async move { self.barrier(timeout).await.map(drop) })
     }
 
-    /// Hands the leadership over, to the named node or to the one with the most entries. `asked`:
-    /// through which interface the switchover was requested, for the history.
+    /// Hands the leadership over, to the named node or to the one with the most entries. `asked` names the interface through
+    /// which that was requested, for the history.
     fn switchover(
         &self,
         to: Option<String>,
@@ -77,7 +84,7 @@ pub trait Engine: Transfers {
         timeout: Duration,
     ) -> BoxedFuture<'_, Result<Switchover, SwitchoverError>>;
 
-    /// Changes the members of the cluster. Any node can do this.
+    /// Passes a request about the members, the tokens, the witness or the CA to the leader.
     fn administer(
         &self,
         wish: MemberRequest,
@@ -105,7 +112,7 @@ pub trait Engine: Transfers {
 
 /// What the API offers with either engine: events, and the reports and actions of the web page.
 ///
-/// The crate `node` implements it. Every method returns within a few seconds, or its `timeout` (bounded-answer).
+/// Every method returns within a few seconds, or within its `timeout`.
 pub trait Console: Send + Sync {
     /// Returns a stream with every change that happens after this call has returned.
     fn events(&self, start: EventStart, filter: EventFilter) -> BoxedFuture<'_, EventStream>;
@@ -113,16 +120,17 @@ pub trait Console: Send + Sync {
     /// Asks every member for its report.
     fn nodes(&self) -> BoxedFuture<'_, Vec<ReportedNode>>;
 
-    /// Asks all members whether the cluster can do without this one. Returns `None` if there is no such member.
+    /// Asks all members whether the cluster can do without the member `name`, which with `wipe` also loses its data. Returns
+    /// `None` if there is no such member.
     fn can_stop(&self, name: String, wipe: bool) -> BoxedFuture<'_, Option<StopCheck>>;
 
-    /// The cluster's history as this node knows it, oldest first.
+    /// The cluster's history of problems, failovers, releases and restores as this node knows it, oldest first.
     fn incidents(&self) -> Vec<Incident>;
 
     /// Adds a restore to the history.
     fn note_restore(&self, note: RestoreNote) -> Incident;
 
-    /// Has every member send a test message to each of its receivers.
+    /// Asks every member to send a test message to each of its receivers of notifications.
     fn test_notify(&self) -> BoxedFuture<'_, Vec<TestDelivery>>;
 
     /// What `litefs-py doctor` finds on this machine.
@@ -135,7 +143,7 @@ pub trait Console: Send + Sync {
         timeout: Duration,
     ) -> BoxedFuture<'_, Result<RestoreStatus, RestoreUnderWay>>;
 
-    /// Lists what a path held at some time. An error has the message of `litefs-py backup list`.
+    /// Lists what a path held at some time, according to the backup. An error has the message of `litefs-py backup list`.
     fn backup_contents(
         &self,
         request: ContentsRequest,
@@ -148,7 +156,7 @@ pub trait Console: Send + Sync {
         name: String,
     ) -> BoxedFuture<'_, Result<Vec<String>, Unavailable>>;
 
-    /// Up to `bytes` of a file in such a target, as they are stored. `None`: the backup has no such file.
+    /// Reads up to `bytes` of a file in such a target, as they are stored. Returns `None` if the backup has no such file.
     fn backup_file(
         &self,
         target: String,
@@ -166,19 +174,20 @@ pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 
-/// What a guard wants to be connected to.
+/// Names the instance and the port to which a guard wants to forward a client.
 #[derive(Debug, Clone, Copy)]
 pub struct TunnelRequest {
     pub epoch: u64,
     /// The position among the application's ports, from 0.
     pub port: usize,
+    /// The address of that client.
     pub client: Option<std::net::IpAddr>,
 }
 
 /// A connection to an instance on another machine.
 pub struct Tunnel {
     pub stream: Box<dyn ByteStream>,
-    /// It counts towards the node's limit until this is dropped.
+    /// The tunnel counts toward the node's limit until this is dropped.
     pub place: OwnedSemaphorePermit,
 }
 
@@ -186,9 +195,14 @@ type Outcome<'a, T> = BoxedFuture<'a, Result<T, ApplicationError>>;
 
 /// What a node does for applications.
 ///
-/// The crate `node` implements it. Each method returns within a few seconds, or within its `time` (bounded-answer).
+/// A *guard* is the process that supervises an application on one machine. It runs an *instance* while its node has the
+/// right to, and the *epoch* is the serial number of that right. An *operation*, such as an update or a restore, takes
+/// several steps and makes a *release*. An *approval* is root's permission for all machines to run an application. A
+/// *ticket* is the secret name of a file in the data directory, and proves that the client is root.
+///
+/// Each method returns within a few seconds, or within its `time`.
 pub trait Applications: Send + Sync {
-    /// The status, as soon as its index is above `after`, and at the latest after `time`.
+    /// Returns the status as soon as the log index of its last change is above `after`, and at the latest after `time`.
     fn watch<'a>(
         &'a self,
         name: &'a str,
@@ -204,13 +218,13 @@ pub trait Applications: Send + Sync {
         time: Duration,
     ) -> Outcome<'a, Option<ApplicationStatus>>;
 
-    /// It is empty for an application that has had no operation, or does not exist.
+    /// Returns the application's releases. There are none if it has had no operation, or does not exist.
     fn history(&self, name: &str) -> ReleaseHistory;
 
-    /// Those that are under way, by the names of their applications.
+    /// Returns the operations that are under way, by the names of their applications.
     fn operations(&self) -> BTreeMap<String, OperationStatus>;
 
-    /// Takes a step of an operation. A pause also waits for the stop.
+    /// Records a step of an operation. The step that pauses the application also waits until it has stopped.
     fn operate<'a>(
         &'a self,
         name: &'a str,
@@ -228,14 +242,17 @@ pub trait Applications: Send + Sync {
         time: Duration,
     ) -> Outcome<'a, Vec<ApplicationStatus>>;
 
+    /// Takes a guard's regular report, and returns whether it may run the application.
     fn report<'a>(&'a self, name: &'a str, report: GuardReport) -> Outcome<'a, GuardAnswer>;
 
     /// Waits until this node shows all that is committed in the application's directory.
     fn barrier<'a>(&'a self, name: &'a str) -> Outcome<'a, ()>;
 
+    /// Waits until a quorum has the changes that an application made without waiting. Its guard holds the answers to clients
+    /// back until then.
     fn settle(&self, request: SettleRequest) -> Outcome<'_, Settled>;
 
-    /// The application's log on the machine of a member. By default, that is this machine.
+    /// Reads the application's log on the machine of a member. By default, that is this machine.
     fn log<'a>(
         &'a self,
         name: &'a str,
@@ -243,13 +260,13 @@ pub trait Applications: Send + Sync {
         request: LogRequest,
     ) -> Outcome<'a, ApplicationLog>;
 
-    /// The present approvals. It needs a quorum.
+    /// Returns the current approvals, which needs a quorum.
     fn approvals(&self) -> Outcome<'_, Approvals>;
 
     /// Ends the approval with this revision, if the ticket is valid. All machines then remove the application.
     fn withdraw(&self, name: String, revision: u64, ticket: String) -> Outcome<'_, Approvals>;
 
-    /// Connects to the instance, on another machine.
+    /// Opens a tunnel to the instance, which runs on another machine.
     fn connect<'a>(&'a self, name: &'a str, request: TunnelRequest) -> Outcome<'a, Tunnel>;
 
     /// Stops each instance in turn and starts it again on its machine, and waits until it is ready.

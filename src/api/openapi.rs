@@ -1,4 +1,4 @@
-//! The API described as `OpenAPI` 3.1: `GET /openapi.json`, and docs/reference/openapi.json.
+//! Lists all routes of the API, and describes them as `OpenAPI` 3.1 for `GET /openapi.json` and docs/reference/openapi.json.
 //!
 //! The operations come from the declarations of the requests, and the schemas from the types of their bodies. A test of a
 //! real node compares its answers with the schemas.
@@ -52,6 +52,7 @@ pub(crate) fn all_routes() -> Vec<Route> {
     .concat()
 }
 
+/// Builds the `OpenAPI` document.
 #[must_use]
 pub fn document() -> Value {
     let mut settings = SchemaSettings::draft2020_12().for_serialize();
@@ -96,6 +97,7 @@ pub fn document() -> Value {
     })
 }
 
+/// Describes one route as an Operation Object.
 fn operation(route: &Route, schemas: &mut SchemaGenerator) -> Value {
     let (tag, security) = match route.access {
         Access::Health => ("health", json!([])),
@@ -165,8 +167,8 @@ fn parameter(parameter: &Parameter, schemas: &mut SchemaGenerator) -> Value {
     object
 }
 
-/// Turns a choice of documented words into a plain list of words: generators of clients do not understand the
-/// first form.
+/// Rewrites each `oneOf` of documented string constants as a plain `enum`, with the meanings in its description. schemars
+/// emits the first form, which generators of clients do not understand.
 fn plain_choices(schema: &mut Value) {
     match schema {
         Value::Array(list) => list.iter_mut().for_each(plain_choices),

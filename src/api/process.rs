@@ -4,7 +4,7 @@ use std::fs;
 
 use litefs_py_base::procfs::{Stat, boot_time_secs};
 
-/// A field is `None` if it cannot be read.
+/// The resource usage of this process, from `/proc` (proc(5)). A field is `None` if it cannot be read.
 #[derive(Debug, Default)]
 pub(super) struct Process {
     pub cpu_seconds: Option<f64>,
@@ -38,7 +38,7 @@ impl Process {
     }
 }
 
-/// Metrics are floats, which are exact up to 2^53.
+/// Converts a count to a metric's value. Metrics are floats, which are exact up to 2^53.
 #[allow(clippy::cast_precision_loss)]
 pub(super) fn to_float(number: u64) -> f64 {
     number as f64

@@ -8,7 +8,7 @@ use axum::response::{IntoResponse, Response};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// What a handler returns.
+/// The result of a handler.
 pub(crate) type Outcome<T> = Result<T, Rejection>;
 
 /// The response to a request whose declared answer is a `T`. A plain `T` becomes JSON with the code 200.

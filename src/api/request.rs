@@ -1,4 +1,5 @@
-//! How a request of the API is declared. The router, the description and the client all come from that declaration.
+//! The macro with which each request of the HTTP API is declared once, and the types that it generates code for. The router,
+//! the `OpenAPI` description and the client all come from that declaration.
 //!
 //! Each file of handlers lists its requests in [`requests!`], which makes three things of each:
 //!
@@ -27,13 +28,14 @@ pub trait Request {
     const METHOD: Method;
     const DURATION: AnswerTime;
 
+    /// Encodes the request's fields into its path, its query and its body.
     fn encode(&self) -> Outgoing;
 }
 
-/// How long the node may take for an answer (bounded-answer).
+/// Which of two time limits applies to a request, on the server and in the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AnswerTime {
-    /// It is the default of `GET`.
+    /// The request only reads. This is the default for `GET`.
     Short,
     /// The request changes something, or waits for the cluster.
     Long,
@@ -78,6 +80,7 @@ pub struct Parameter {
     pub schema: Schema,
 }
 
+/// Decodes a request's fields, calls its handler, and encodes the answer.
 type Handler = fn(Incoming, Context) -> BoxedFuture<'static, Result<Response, Rejection>>;
 
 /// One method on one path, with all that the server and the description need to know.
@@ -190,6 +193,7 @@ macro_rules! requests {
             }),+]
         }
     };
+    // A field's name on the wire, without the prefix of a raw identifier such as `r#type`.
     (@name $field:ident) => { stringify!($field).trim_start_matches("r#") };
     (@duration GET) => { $crate::request::AnswerTime::Short };
     (@duration $method:ident $(Long)?) => { $crate::request::AnswerTime::Long };

@@ -1,4 +1,8 @@
-//! Listens, routes requests, and limits their size, time and number (bounded-answer).
+//! The HTTP/1.1 server of a node's API.
+//!
+//! [`serve`] listens on a Unix socket and on a TCP address. Each listener has its own router, because the listener decides
+//! which requests need a token. The routes come from the declarations of the requests. The number of connections, and the
+//! size of a request's head and the time for it, are limited here, so that no client can exhaust the node.
 
 use std::io;
 use std::net::SocketAddr;
@@ -39,7 +43,8 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 3 } else { 30
 const HEAD_BYTES_MAX: usize = 16 << 10;
 const HEADERS_MAX: usize = 64;
 
-/// The connection limit of each listener. It is separate for each, so that network clients cannot block the socket.
+/// The connection limit of each listener. It is separate for each, so that network clients cannot block the socket. Streams
+/// of events may take half of it.
 const CONNECTIONS_MAX: usize = 2 * STREAMS_MAX;
 
 /// How long accepting pauses when it fails, as it does without free file descriptors.
@@ -58,7 +63,7 @@ pub struct Options {
     pub token_file: Option<PathBuf>,
     /// This setting can change while the API is running.
     pub expose_metrics: Arc<AtomicBool>,
-    /// `None`: this node cannot run applications.
+    /// `None` if this node cannot run applications.
     pub applications: Option<Arc<dyn Applications>>,
 }
 
@@ -118,7 +123,7 @@ impl Serving {
     }
 }
 
-/// Begins to serve.
+/// Binds the listeners, and serves them in background tasks.
 ///
 /// # Errors
 /// It cannot listen on one of the addresses; then it listens on none.
@@ -174,6 +179,7 @@ pub async fn serve(
     Ok(Serving { local_addr, socket: options.socket, stop, listeners })
 }
 
+/// Builds the router of one listener.
 fn router(node: &Arc<context::Shared>) -> Router {
     let mut router = Router::new();
     // The route for `GET` answers `HEAD` too, without the body.
@@ -198,6 +204,7 @@ enum Listener {
 }
 
 impl Listener {
+    /// Accepts a connection. For TCP, it also returns the two addresses, from which the local user can be looked up.
     async fn accept(&self) -> io::Result<(Box<dyn ByteStream>, Option<Arc<Peer>>)> {
         match self {
             Listener::Tcp(listener) => {
@@ -211,6 +218,7 @@ impl Listener {
     }
 }
 
+/// Accepts connections until `stop` is cancelled, and then waits for the open ones to end.
 async fn accept_loop(listener: Listener, router: Router, stop: CancellationToken) {
     let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let mut connections = JoinSet::new();
@@ -246,6 +254,7 @@ async fn accept_loop(listener: Listener, router: Router, stop: CancellationToken
     while connections.join_next().await.is_some() {}
 }
 
+/// Serves one connection. After `stop` is cancelled, it finishes the current request and closes.
 async fn connection(
     stream: Box<dyn ByteStream>,
     peer: Option<Arc<Peer>>,

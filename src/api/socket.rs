@@ -13,11 +13,12 @@ use rustix::net::{
 
 use litefs_py_base::ShortPath;
 
-/// Connections that wait to be accepted.
+/// How many connections may wait to be accepted on the Unix socket.
 const BACKLOG: i32 = 128;
 
-/// Listens on a non-blocking Unix socket of mode 0660 (authenticated-access). A socket left by an earlier process is
-/// replaced atomically. The directory is created if it is missing, because /run is empty after each boot.
+/// Listens on a non-blocking Unix socket of mode 0660, which no other user can open at any moment. Its path may be longer
+/// than the system allows for sockets. A socket left by an earlier process is replaced atomically. The directory is created
+/// if it is missing, because /run is empty after each boot.
 ///
 /// # Errors
 /// The directory cannot be created or written to, or the group cannot be set.
@@ -48,7 +49,7 @@ pub fn bind_socket(path: &Path, group: Option<u32>) -> io::Result<UnixListener> 
     listener
 }
 
-/// Nobody can connect before `listen`, and by then mode and group are set.
+/// Binds a socket at a path that is free. Nobody can connect before `listen`, and by then its mode and its group are set.
 fn bind_new(path: &Path, group: Option<u32>) -> io::Result<UnixListener> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;

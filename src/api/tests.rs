@@ -152,7 +152,7 @@ async fn health_follows_the_role() {
     assert_eq!(codes(&api).await, [503, 503, 200, 200, 200, 503]);
     assert_eq!(api.get("/readiness").await.reason(), "no majority; catching up");
 
-    // Rule 112: no client is sent to a node whose files are of another history.
+    // No client is sent to a node whose files are of another history.
     api.engine.change(|s| {
         s.data_differences = vec![DataDifference::new(vec![s.name.clone()], Vec::new())];
     });

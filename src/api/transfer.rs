@@ -1,7 +1,11 @@
-//! Imports and exports databases, and gives access to those that were set aside.
+//! The HTTP requests that import and export databases.
 //!
-//! An import begins an upload, sends its pieces in order, and then finishes it. So each request has a bounded size (bounded-answer).
-//! Only an export is as long as the database, and it is cut off when nobody takes it for a while.
+//! An import begins an upload, sends its pieces in order, and then finishes it, so each request has a bounded size. An export
+//! is one response as long as the database, and is cut off if the client stalls. Its *position* is the number and the
+//! checksum of its last transaction. *Diverged* databases are those that the node has set aside instead of overwriting them,
+//! because their transactions are not part of the cluster's history.
+//!
+//! Each declaration in `requests!` names its handler, its path, the access that it needs, and its answer.
 
 use std::io::{self, Read};
 use std::time::Duration;
@@ -100,6 +104,7 @@ requests! {
         => Diverged [200: "The databases were deleted."] + ERRORS;
 }
 
+// The body that begins an import. It announces the size and the hash of the whole file.
 #[derive(Clone, Deserialize, Serialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BeginBody {
@@ -196,8 +201,8 @@ fn streamed(export: Export) -> Reply<SqliteFile> {
     Reply::raw(response)
 }
 
-/// Reads the file on a thread of its own, until its end or until the client is gone. The last part is sent after the file
-/// is closed, so an export that the client has whole no longer keeps a checkpoint from running (Rule 21).
+/// Reads the file on a thread of its own, until its end or until the client is gone. The last part is sent only after the
+/// file is closed. An open export makes an application's checkpoints fail, which must be over when the client has it all.
 fn read_all(mut file: Box<dyn Read + Send>, read: &mpsc::Sender<Part>) {
     let mut last = None;
     loop {

@@ -1,4 +1,14 @@
-//! Who asks without a token, and which names of the mount they may learn (Rule 182).
+//! Finds out which local user has sent a request without a token, and removes from the answer what they may not learn.
+//!
+//! On a loopback address, anyone may read the node's state. But that state names databases and files on the FUSE mount. The
+//! user is found from the TCP connection's addresses, and [`Viewer::path_filter`] applies their rights on the mount. Each
+//! type of answer implements [`Redact`].
+//!
+//! # Rules
+//!
+//! - **No more names than the mount shows.** Without a token, the API shows a local user only the names that they own or
+//!   could list on the mount, and no text that may contain others. Without it, every account reads the names of all
+//!   customers' databases from the loopback port.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -16,7 +26,7 @@ use litefs_py_base::console::{Event, EventData};
 use litefs_py_base::engine::{SafetyProblem, Status};
 use litefs_py_base::local_user::{LocalUser, Rights};
 
-/// It stands in place of a text that may name a file.
+/// The text that replaces one which may name a file.
 const WITHHELD: &str = "only root, or a client with the token, is told the details";
 
 /// The two ends of a TCP connection. Its user is looked up once, by the first request that depends on it.
@@ -31,6 +41,7 @@ impl Peer {
         Arc::new(Self { client, server, user: OnceCell::new() })
     }
 
+    /// Looks up the user who owns the client's socket. A failed lookup is repeated by the next request.
     pub async fn viewer(&self) -> Viewer {
         let (client, server) = (self.client, self.server);
         let look_up = async || {
@@ -48,17 +59,19 @@ impl Peer {
     }
 }
 
+/// Who is asking, as far as that matters for what an answer may name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Viewer {
     /// Root, the node's own user, or a client with the token or the socket.
     Privileged,
+    /// Any other local user.
     User(Arc<LocalUser>),
     /// No socket of this machine is the other end, as when a firewall has translated the address.
     Unknown,
 }
 
 impl Viewer {
-    /// The user at the other end of a request's connection.
+    /// Finds the user at the other end of a request's connection.
     pub async fn of_request(head: &Parts) -> Self {
         match head.extensions.get::<Arc<Peer>>() {
             Some(peer) => peer.viewer().await,
@@ -66,7 +79,7 @@ impl Viewer {
         }
     }
 
-    /// Fails for an unknown user, to whom a list would look empty.
+    /// Refuses an unknown user, to whom a filtered list would look empty.
     pub fn known(self) -> Outcome<Self> {
         let why =
             "the node cannot tell which user asks: send the token, or ask through the Unix socket";
@@ -77,7 +90,8 @@ impl Viewer {
         }
     }
 
-    /// A test of whether the viewer may learn a path. It blocks, and remembers what it has read.
+    /// Returns a test of whether the viewer may learn a path. The test may wait for the disk, and caches the rights to
+    /// directories.
     pub fn sight<'a>(&'a self, engine: &'a dyn Engine) -> impl FnMut(&str) -> bool + 'a {
         let mut directories = HashMap::new();
         move |path| match self {
@@ -93,7 +107,8 @@ impl Viewer {
         }
     }
 
-    /// Takes from an answer what the viewer may not learn. That reads the tree, so it runs on a thread that may block.
+    /// Removes from an answer what the viewer may not learn. That reads permissions from the disk, so it runs on a thread that
+    /// may block. Returns `None` if that thread fails, as when the node stops.
     pub async fn shown<T: Withhold>(&self, engine: &Arc<dyn Engine>, mut answer: T) -> Option<T> {
         if *self == Self::Privileged {
             return Some(answer);
@@ -107,10 +122,11 @@ impl Viewer {
     }
 }
 
-/// Whether a user comes upon a path by listing directories, from the top or from one that they own. An application reaches
+/// Whether a user could find a path by listing directories, from the top or from one that they own. An application reaches
 /// its own directory through a bind mount, without rights to those above.
 fn is_listed(path: &str, mut rights: impl FnMut(&str) -> Rights) -> bool {
     let directories = path.rmatch_indices('/').map(|(end, _)| &path[..end]).chain([""]);
+    // Going upwards, the first directory that is not merely readable decides: it is either owned or forbidden.
     directories.map(&mut rights).find(|rights| *rights != Rights::Reader) != Some(Rights::None)
 }
 
@@ -193,6 +209,7 @@ impl Withhold for Status {
     }
 }
 
+/// A problem's own text may name files, so it is replaced by the general description of its kind.
 impl Withhold for SafetyProblem {
     fn withhold(&mut self, _: &mut dyn FnMut(&str) -> bool) {
         let text = format!("{} {} ({WITHHELD})", self.subject, self.kind.describe().meaning);

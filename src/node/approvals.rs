@@ -1,4 +1,8 @@
-//! Rule 80: reads and withdraws the approvals in the log, and keeps the copy that this machine's guards read.
+//! Reads and withdraws approvals, and keeps a copy of them in the data directory.
+//!
+//! An *approval* is the record in the Raft log by which root allows all machines to run one definition of an
+//! application. A machine runs a definition only if its hash is in the local copy, so that write access to the mount is
+//! not enough to run code as root.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -17,6 +21,7 @@ use litefs_py_raft::RaftNode;
 /// How long the log may take for a request, and to confirm that this node is up to date.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Gives access to the approvals in the log, and writes this machine's copy of them.
 pub struct ApprovalDesk {
     data_dir: PathBuf,
     peers: Peers,
@@ -35,7 +40,7 @@ impl ApprovalDesk {
         })
     }
 
-    /// The present approvals. The copy has them when this returns.
+    /// Returns the current approvals, as a quorum confirms them. The copy has them when this returns.
     pub async fn present(&self) -> Result<Approvals, ApplicationError> {
         let caught_up = tokio::time::timeout(QUORUM_TIMEOUT, self.raft.catch_up()).await;
         caught_up.map_err(|_| {

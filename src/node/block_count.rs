@@ -11,6 +11,8 @@ use litefs_py_blocks::{Block, BlockStore};
 use litefs_py_files::TreeCopy;
 use litefs_py_store::StoppedDatabase;
 
+/// How much of the content of large files a stopped node has. That content is stored in blocks beside the tree, the
+/// internal database that lists the files.
 #[derive(Debug, Clone, Serialize)]
 #[serde(tag = "state", rename_all = "snake_case")]
 pub enum BlockCount {
@@ -26,7 +28,7 @@ pub enum BlockCount {
     },
 }
 
-/// `in_log` is the checksum that the tree has at the end of the node's log.
+/// Counts the blocks on a stopped node's disk. `in_log` is the checksum that the tree has at the end of the node's log.
 pub fn count_blocks(directory: &DataDirectory, in_log: Checksum) -> BlockCount {
     let store = BlockStore::new(directory.part(BLOCKS));
     match used_blocks(directory) {

@@ -1,4 +1,7 @@
-//! What a leader notes for its successors: the claims of the backup, and the cursors of the webhooks.
+//! What a leader stores in the Raft log so that its successors can continue the backup and the webhooks.
+//!
+//! A *claim* is a random number that a leader also writes into the backup, by which the cluster recognises that backup as
+//! its own. A *cursor* is the id of the last event that a webhook has acknowledged.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +15,7 @@ use litefs_py_raft::{ProposeError, RaftNode};
 
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Why claims or cursors could not be read or stored.
 #[derive(Debug, thiserror::Error)]
 pub enum BookmarkError {
     #[error(transparent)]
@@ -24,7 +28,7 @@ pub enum BookmarkError {
     Timeout,
 }
 
-/// Only a leader that has applied the first entry of its term may use this.
+/// Reads and stores the claims and the cursors. Only a leader that has applied the first entry of its term may use it.
 #[derive(Clone)]
 pub struct Bookmarks {
     raft: Arc<RaftNode>,
@@ -41,7 +45,7 @@ impl Bookmarks {
         Ok(Claims::clone(self.raft.state().claims()))
     }
 
-    /// Every later leader has these claims when this returns.
+    /// Adds claims to the log. Every later leader has them when this returns.
     pub async fn add_claims(&self, term: u64, claims: Claims) -> Result<(), BookmarkError> {
         let present = Arc::clone(self.raft.state().claims());
         let mut merged = Claims::clone(&present);
@@ -58,7 +62,7 @@ impl Bookmarks {
         Ok(self.raft.state().cursors().get(url).copied())
     }
 
-    /// Every later leader has these cursors when this returns.
+    /// Stores cursors in the log. Every later leader has them when this returns.
     pub async fn move_cursors(&self, term: u64, moved: Cursors) -> Result<(), BookmarkError> {
         self.store(term, Change::Cursors(moved)).await
     }

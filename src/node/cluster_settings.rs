@@ -1,5 +1,9 @@
-//! Applies the settings that were changed for all nodes. Each node applies a change once, when it first hears of it. So a
-//! node that was down or joins later gets it, too, and a later change on one node stays there.
+//! Changes settings on all nodes, for `litefs-py config set`.
+//!
+//! The *shared* settings, such as the backup targets and the webhooks, have to be equal on all nodes. A change of one is
+//! an entry in the Raft log, with a unique id. Each node applies a change to its own [`RuntimeConfig`] once, when it
+//! first sees it, and remembers the id in a file. So a node that was down or joins later gets the change too, and a later
+//! change on a single node is not overwritten.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -21,7 +25,7 @@ use litefs_py_mesh::{Call, calls};
 use litefs_py_raft::RaftNode;
 
 calls! {
-    /// Answer when you use the settings that the log has at this index.
+    /// Asks a node to apply the settings that the log has at this index. The answer comes when it has done so.
     pub SettingsCall = 101: Postcard<u64> => Postcard<()>;
 }
 
@@ -31,16 +35,19 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The changes that this node has applied, by their keys.
 pub type AppliedSettings = BTreeMap<String, AppliedSetting>;
 
+/// The last change of one shared setting that this node has applied.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppliedSetting {
     /// Null means that the change was reverted.
     pub value: Value,
-    /// The id of the change. In a cluster of version 4, it is a time and the node that made the change, and the higher one
-    /// wins.
+    /// The id of the change. The node is 0, except in data from a cluster of version 4. There the pair is a time and the node
+    /// that made the change, and the higher pair wins.
     pub version: (u64, NodeId),
 }
 
+/// Proposes changes of the shared settings, and applies those in the log to this node.
 pub struct ClusterSettings {
+    /// The file in which `applied` is stored.
     path: PathBuf,
     peers: Peers,
     raft: Arc<RaftNode>,
@@ -70,12 +77,13 @@ impl ClusterSettings {
         self.applied.lock().clone()
     }
 
-    /// Changes the shared settings of a patch on all nodes, and its others here. Only the shared ones need a quorum.
+    /// Applies a JSON merge patch: its shared settings on all nodes, and the others only here. Only the shared ones need a
+    /// quorum.
     pub async fn change(self: &Arc<Self>, mut patch: Value) -> Result<(), ChangeError> {
         let checked = patch.clone();
         let config = self.blocking(move |this| this.config.preview(&checked)).await?;
         let values = shared_values(&patch);
-        // A node of the release before would drop the change for good.
+        // A node of the previous release does not know such a receiver of notifications, and would drop the change for good.
         if values.contains_key("notify") && config.notify.iter().any(Receiver::needs_version_6) {
             let required = self.peers.require(ClusterVersion::V6, "this kind of receiver").await;
             required.map_err(ChangeError::UpgradeUnfinished)?;
@@ -118,14 +126,15 @@ impl ClusterSettings {
         .await
     }
 
-    /// `news` finds the changes that this node lacks. Blocks.
+    /// Applies and remembers the changes that `find_new` returns. That function gets those that are applied already. This
+    /// call blocks.
     fn apply(
         &self,
-        news: impl FnOnce(&AppliedSettings) -> AppliedSettings,
+        find_new: impl FnOnce(&AppliedSettings) -> AppliedSettings,
     ) -> Result<(), ChangeError> {
         let _alone = self.changing.lock();
         let mut applied = self.applied();
-        let mut news = news(&applied);
+        let mut news = find_new(&applied);
         news.retain(|key, _| is_shared(key));
         if news.is_empty() {
             return Ok(());

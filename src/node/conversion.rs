@@ -1,19 +1,24 @@
-//! Converts a stopped node's data from one engine to the other (`litefs-py convert`).
+//! Converts a stopped node's data from one engine to the other, for `litefs-py convert`.
 //!
-//! It reads one directory without changing it, and fills another, which must be empty. New files get their final names
-//! only when all are complete. Bytes and positions stay the same, because both engines use the same checksum.
+//! An *engine* replicates the databases. The embedded one sends transactions through the node's Raft log. The other one
+//! is LiteFS, which keeps them as LTX files, and needs Raft only for the lease of its primary.
+//!
+//! [`convert`] reads one directory without changing it, and fills another, which must be empty. New files get their final
+//! names only when all are complete. The bytes and the *position* (transaction number and checksum) of each database stay
+//! the same, because both engines use the same checksum.
 //!
 //! In LiteFS's directory, each database must match its last LTX file. In a node's own directory, it must match the log.
 //! If it does not, the node was not stopped cleanly and has to be started once more.
 //!
-//! A change of the engine begins a new group, because the two engines have no log in common (one-history). For LiteFS
-//! its log begins without databases. For the embedded engine:
+//! A change of the engine begins a new Raft group, because the two engines have no log in common, and all nodes must apply
+//! the same one (one-history). For LiteFS, the new log begins without databases. For the embedded engine:
 //!
-//! - The founder, whose configuration says `bootstrap: true`, has its databases in the state that its log begins
-//!   with ([`found`]). The first term and entry are computed from the time. They are higher than those of any
-//!   earlier group of these members, so that a node which still belongs to one follows, and does not lead.
-//! - All others are new to that group. Their files belong to no incarnation in the log ([`Incarnation::UNNAMED`]).
-//!   They keep the pages that are the same as the founder's, and get the rest from it.
+//! - The *founder*, whose configuration says `bootstrap: true`, has its databases in the state that its log begins with
+//!   ([`found`]). The first term and entry are computed from the time. They are higher than those of any earlier group of
+//!   these members, so that a node which still belongs to one follows, and does not lead.
+//! - All others are *newcomers*. The log identifies a database by its *incarnation*, the index of the entry that created
+//!   it, and their files have none yet ([`Incarnation::UNNAMED`]). They keep the pages that are the same as the
+//!   founder's, and get the rest from it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -40,8 +45,10 @@ use litefs_py_store::{
 /// LiteFS's `dbs` directory until it is complete.
 const DBS_CONVERTING: &str = "dbs.converting";
 
+/// The arguments of [`convert`].
 #[derive(Debug)]
 pub struct Conversion<'a> {
+    /// The engine to convert to.
     pub to: EngineKind,
     /// The source: a data directory of LiteFS or of a node.
     pub from: PathBuf,
@@ -53,6 +60,7 @@ pub struct Conversion<'a> {
     pub check: bool,
 }
 
+/// The result of a conversion, as the command reports it.
 #[derive(Debug, Clone, Serialize)]
 pub struct Converted {
     pub from: PathBuf,
@@ -62,9 +70,10 @@ pub struct Converted {
     pub databases: Vec<ConvertedDatabase>,
 }
 
-/// The node's part in its new group.
+/// The node's role in its new Raft group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
+// RENAME Part -> GroupRole
 pub enum Part {
     /// The group starts with its databases.
     Founder,
@@ -72,6 +81,7 @@ pub enum Part {
     Newcomer,
 }
 
+/// One converted database. Its checksum was computed again from the new file.
 #[derive(Debug, Clone, Serialize)]
 pub struct ConvertedDatabase {
     pub name: DatabaseName,
@@ -80,8 +90,8 @@ pub struct ConvertedDatabase {
     pub bytes: u64,
     pub checksum_before: String,
     pub checksum_after: String,
-    /// LiteFS was stopped while an application was writing. The last transaction in the WAL has no LTX file and is
-    /// left out.
+    /// Whether the last transaction in the WAL was left out, because it has no LTX file. That happens if LiteFS was stopped
+    /// while an application was writing.
     pub cut: bool,
 }
 
@@ -123,6 +133,14 @@ pub enum ConvertError {
     Impossible,
 }
 
+/// The name, position and size of a database with which a new Raft log begins.
+pub(super) struct InitialDatabase<'a> {
+    pub name: &'a DatabaseName,
+    pub position: Position,
+    pub page_size: u32,
+    pub pages: u32,
+}
+
 /// A database that is to be converted.
 struct Source {
     name: DatabaseName,
@@ -130,7 +148,7 @@ struct Source {
     opened: SqliteFile,
 }
 
-/// A directory that is being filled. It is removed when this is dropped before all is complete.
+/// A directory that is being filled. Dropping this removes the directory, unless `kept` is set.
 struct Unfinished {
     path: PathBuf,
     kept: bool,
@@ -156,6 +174,7 @@ pub fn convert(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
     }
 }
 
+/// Copies each of LiteFS's databases into a numbered directory of the node's store, which is called a slot.
 fn to_embedded(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
     let Conversion { into, config, .. } = conversion;
     let from = litefs_directory(&conversion.from)?;
@@ -175,9 +194,12 @@ fn to_embedded(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
     durable::make_directory(into).map_err(io("make", into))?;
     let mut unfinished = Unfinished { path: into.join(CONVERTING), kept: false };
     let part = if config.bootstrap { Part::Founder } else { Part::Newcomer };
-    let shapes = sources
-        .iter()
-        .map(|one| (&one.name, one.position, one.opened.page_size(), one.opened.pages()));
+    let shapes = sources.iter().map(|one| InitialDatabase {
+        name: &one.name,
+        position: one.position,
+        page_size: one.opened.page_size(),
+        pages: one.opened.pages(),
+    });
     let (state, records) = state_of(part, NodeId(config.node.id), shapes)?;
     let mut done = Vec::new();
     for (slot, (source, record)) in (1_u64..).zip(sources.iter().zip(&records)) {
@@ -209,6 +231,8 @@ fn to_embedded(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
     Ok(Converted { from, into: into.clone(), part: Some(part), databases: done })
 }
 
+/// Writes each of a node's databases in LiteFS's layout. If the node is already configured for LiteFS, this also prepares
+/// its own data directory for the new Raft group.
 fn to_litefs(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
     let Conversion { from, into, config, .. } = conversion;
     check_apart(from, into)?;
@@ -266,7 +290,8 @@ fn to_litefs(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
     Ok(Converted { from: from.clone(), into: into.clone(), part: None, databases: done })
 }
 
-/// The databases of a stopped node. Each must be at the position that the log says.
+/// Opens the databases of a stopped node. Each must be at the position that the log says. The internal database of the
+/// ordinary files is left out.
 fn embedded_sources(from: &Path, scratch: &Path) -> Result<Vec<Source>, ConvertError> {
     // Reading the log may repair it, so a temporary copy is read.
     let copied = copy_log(&from.join("raft"), scratch).map_err(io("copy", from));
@@ -299,7 +324,7 @@ fn embedded_sources(from: &Path, scratch: &Path) -> Result<Vec<Source>, ConvertE
     Ok(sources)
 }
 
-/// Copies the state file and the log.
+/// Copies Raft's state file and its log.
 fn copy_log(raft: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir_all(to.join("log"))?;
     if raft.join("state").exists() {
@@ -312,18 +337,18 @@ fn copy_log(raft: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The state that the new log begins with, and a record for each database: its name, position, page size and pages.
+/// Returns the replicated state that the new log begins with, and the store's metadata for each database.
 pub(super) fn state_of<'a>(
     part: Part,
     me: NodeId,
-    shapes: impl IntoIterator<Item = (&'a DatabaseName, Position, u32, u32)>,
+    shapes: impl IntoIterator<Item = InitialDatabase<'a>>,
 ) -> Result<(State, Vec<Record>), ConvertError> {
     let term = unix_seconds();
     // Groups that two nodes found in the same second still get different numbers.
     let begin = term * 1024 + me.0 % 1024;
     let mut databases = BTreeMap::new();
     let mut records = Vec::new();
-    for (index, (name, position, page_size, pages)) in (begin + 1..).zip(shapes) {
+    for (index, InitialDatabase { name, position, page_size, pages }) in (begin + 1..).zip(shapes) {
         let incarnation = Incarnation(index);
         databases
             .insert(name.clone(), DatabaseState { incarnation, position, page_size, pages, index });
@@ -370,6 +395,7 @@ pub(super) fn configured_members(config: &Config) -> Members {
 }
 
 impl Source {
+    /// Describes the converted database. `after` is the checksum of its new file.
     fn done(&self, after: Checksum) -> ConvertedDatabase {
         ConvertedDatabase {
             name: self.name.clone(),
@@ -411,6 +437,7 @@ fn unchanged(from: &Path, sources: &[Source]) -> Result<(), ConvertError> {
     Ok(())
 }
 
+/// Checks that neither directory lies within the other.
 fn check_apart(from: &Path, into: &Path) -> Result<(), ConvertError> {
     let whole = |path: &Path| fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let a = whole(from);
@@ -448,7 +475,7 @@ fn must_be_free(into: &Path, may_be: &[&str]) -> Result<(), ConvertError> {
     Ok(())
 }
 
-/// Keeps daemons out of the directories until the returned files are dropped.
+/// Locks the directories, which keeps daemons out of them until the returned files are dropped.
 fn keep_out(directories: &[&Path]) -> Result<Vec<File>, ConvertError> {
     let mut locks = Vec::new();
     let mut known = Vec::new();
@@ -467,6 +494,7 @@ fn keep_out(directories: &[&Path]) -> Result<Vec<File>, ConvertError> {
     Ok(locks)
 }
 
+/// Returns a function for `map_err` that says what failed on which path.
 pub(super) fn io(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> ConvertError {
     let path = path.to_owned();
     move |source| ConvertError::Io { what, path, source }

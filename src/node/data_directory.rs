@@ -1,7 +1,16 @@
-//! The data directory: which node it belongs to, a lock that keeps other processes out, and a number for each start
-//! of the node.
+//! Opens a node's data directory, which holds its Raft log, its databases and its files.
 //!
-//! docs/internals/architecture.md lists its content.
+//! The daemon opens it at its start, and so do the commands that work on a stopped node. These files at its top are
+//! handled here:
+//!
+//! - `lock` keeps other processes out, and has the holder's process id.
+//! - `identity` names the cluster and the node that the data belong to, and the format of the directory.
+//! - `boot` has a number that grows with each start.
+//! - `newcomer` marks a node that has just joined, and `removed` one that was removed from its cluster.
+//!
+//! Data that belong to another node or cluster are never overwritten (the promise nothing-discarded). They are *set
+//! aside*, which means moved into a subdirectory of `aside`. If a power loss interrupts that move, the next start
+//! finishes or undoes it.
 
 use std::fs::{self, File};
 use std::io;
@@ -20,11 +29,11 @@ use litefs_py_base::procfs::Stat;
 
 /// The version of the directory's layout.
 const FORMAT: u32 = 1;
-/// The same layout, in a cluster of the newest version: 2 for version 5, and one more for each later one. A release that does
-/// not know that version refuses the directory before it touches anything.
+/// The format number of the same layout, once the cluster has been raised to the newest version: 2 for version 5, and one
+/// more for each later one. A release that does not know that version refuses the directory before it touches anything.
 const RAISED_FORMAT: u32 = ClusterVersion::NEWEST.0 - 3;
 
-/// The parts of the directory that belong to one history.
+/// The entries that hold one node's state in one cluster. They are set aside together.
 const HISTORY: [&str; 14] = [
     "identity",
     "boot",
@@ -42,12 +51,16 @@ const HISTORY: [&str; 14] = [
     "backup-claims",
 ];
 
+/// The directory with the content of large files.
 pub const BLOCKS: &str = "blocks";
+/// The file that [`DataDirectory::prepare`] writes, and that the first start removes.
 pub const NEWCOMER: &str = "newcomer";
 /// What `litefs-py convert` writes, until it is complete.
 pub const CONVERTING: &str = "converting";
+/// The file that keeps a removed node from starting. It holds a [`Removal`].
 const REMOVED: &str = "removed";
 
+/// Why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirectoryError {
     #[error("cannot {what} {path}: {source}")]
@@ -172,16 +185,17 @@ impl DataDirectory {
         Self::open(path, cluster, node)
     }
 
-    /// The cluster and the node whose history the directory holds.
+    /// Returns the name of the cluster and the id of the node that the data belong to, or `None` if there are no data.
     ///
     /// # Errors
     /// The file `identity` cannot be read.
+    // RENAME whose -> read_owner
     pub fn whose(path: &Path) -> Result<Option<(String, u64)>, DataDirectoryError> {
         Ok(read_identity(path)?.map(|found| (found.cluster, found.node)))
     }
 
     /// Sets aside the data of an old cluster before a new one is founded. Otherwise a node with the same name and
-    /// number would continue with it. Returns where the data is kept.
+    /// number would continue with it. Returns where the data is kept, or `None` if there was none.
     ///
     /// # Errors
     /// The directory is in use, or a file operation failed.
@@ -227,7 +241,8 @@ impl DataDirectory {
         remove(path, REMOVED).map_err(failed("prepare"))
     }
 
-    /// Rule 152: keeps the release before from starting on this directory.
+    /// Writes [`RAISED_FORMAT`] into the identity. That keeps the previous release, which cannot read the log of the raised
+    /// cluster, from starting on this directory.
     pub(crate) fn mark_as_raised(path: &Path) -> Result<(), DataDirectoryError> {
         let found = read_json::<Identity>(path, "identity")?;
         let Some(found) = found.filter(|found| found.format < RAISED_FORMAT) else { return Ok(()) };
@@ -263,11 +278,12 @@ impl DataDirectory {
         Ok(aside)
     }
 
-    /// The number of this start, which is never used again, so that no two transactions have the same id (Rule 5).
+    /// The number of this start. It is part of each transaction's id and is never used again, so that those ids are unique.
     pub fn boot(&self) -> Boot {
         self.boot
     }
 
+    /// The path of an entry of the directory.
     pub fn part(&self, name: &str) -> PathBuf {
         self.path.join(name)
     }
@@ -277,7 +293,7 @@ impl DataDirectory {
     }
 }
 
-/// Locks the directory, as long as the file is open.
+/// Locks the directory for as long as the returned file is open.
 fn hold(path: &Path) -> Result<File, DataDirectoryError> {
     let lock = File::options().create(true).truncate(false).write(true).open(path.join("lock"));
     let lock =
@@ -294,6 +310,7 @@ fn remove(path: &Path, name: &str) -> io::Result<()> {
     }
 }
 
+/// Reads the identity. All formats that this release knows are returned as [`FORMAT`], so that identities compare equal.
 fn read_identity(path: &Path) -> Result<Option<Identity>, DataDirectoryError> {
     let found: Option<Identity> = read_json(path, "identity")?;
     Ok(found.map(|found| match found.format {
@@ -321,7 +338,7 @@ fn write_identity(path: &Path, identity: &Identity) -> io::Result<()> {
     durable::write(&path.join("identity"), &bytes)
 }
 
-/// Where this node's data is being set aside, if that was interrupted.
+/// Finds the directory of an interrupted move of this node's data, which is one that lacks the file `identity`.
 fn unfinished(path: &Path, found: &Identity) -> io::Result<Option<PathBuf>> {
     let begin = format!("{}-{}-", found.cluster, found.node);
     let listing = match fs::read_dir(path.join("aside")) {
@@ -339,7 +356,8 @@ fn unfinished(path: &Path, found: &Identity) -> io::Result<Option<PathBuf>> {
     Ok(None)
 }
 
-/// Creates a directory for a node's data, named after the node and the time.
+/// Creates a directory to set a node's data aside in, named after the node and the time. That of an interrupted move is
+/// used again.
 fn aside_of(path: &Path, found: &Identity) -> io::Result<PathBuf> {
     let place = |seconds: u64| {
         path.join("aside").join(format!("{}-{}-{seconds}", found.cluster, found.node))
@@ -369,7 +387,7 @@ fn set_aside(path: &Path, found: &Identity) -> io::Result<()> {
 }
 
 /// Undoes an interrupted [`set_aside`], when the data is this node's after all. With only half of its data, a node
-/// would forget what it has acknowledged (no-lost-ack).
+/// would forget transactions that it has acknowledged, which no node may (no-lost-ack).
 fn put_back(path: &Path, found: &Identity) -> io::Result<()> {
     let Some(aside) = unfinished(path, found)? else { return Ok(()) };
     for part in HISTORY {
@@ -389,6 +407,7 @@ fn move_part(part: &str, from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Stores and returns the next boot number.
 fn next_boot(path: &Path) -> io::Result<Boot> {
     let file = path.join("boot");
     let last = match fs::read_to_string(&file) {
@@ -398,9 +417,9 @@ fn next_boot(path: &Path) -> io::Result<Boot> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
         Err(error) => return Err(error),
     };
-    // Rule 5: node, boot and sequence identify a transaction, so that none gets the verdict of another. The time keeps
-    // a node that has lost its directory from using an old boot number again, unless its clock is behind
-    // (src/commit/consensus/transaction_ids.rs).
+    // Node, boot number and sequence identify a transaction, so that none is taken for another one that the log has
+    // committed. The time keeps a node that has lost its directory from using an old boot number again, unless its clock is
+    // behind. The crate `commit` handles that case when it assigns the ids.
     let now = unix_seconds();
     let boot = (last + 1).max(now);
     durable::write(&file, format!("{boot}\n").as_bytes())?;
@@ -416,7 +435,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let first = DataDirectory::open(directory.path(), "c", 1).unwrap();
         let Boot(number) = first.boot();
-        assert!(number > 1_700_000_000, "not that of an earlier directory of this node (Rule 5)");
+        assert!(number > 1_700_000_000, "not that of an earlier directory of this node");
         assert!(matches!(
             DataDirectory::open(directory.path(), "c", 1),
             Err(DataDirectoryError::InUse(_))

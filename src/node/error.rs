@@ -1,4 +1,4 @@
-//! Why a node does not start, or ends.
+//! The errors with which a node fails to start or has to stop, and their categories for the exit code.
 
 use super::data_directory::DataDirectoryError;
 use litefs_py_base::accounts::UnknownAccount;
@@ -55,6 +55,7 @@ pub enum NodeError {
 
 /// The kind of cause of a [`NodeError`], which determines the exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+// RENAME Blame -> ErrorCause
 pub enum Blame {
     /// The configuration, or what it names: certificates, accounts, the mount point.
     Configuration,
@@ -74,6 +75,8 @@ impl NodeError {
         move |source| NodeError::Io { what, source }
     }
 
+    /// Classifies the error, for the exit code.
+    // RENAME blame -> cause_kind
     pub fn blame(&self) -> Blame {
         use litefs_py_mesh::MeshError;
         use litefs_py_mount::MountError;

@@ -1,8 +1,9 @@
-//! The fd store, which keeps the mount open while no daemon serves it. systemd provides it, and `litefs-py dev`
-//! imitates it. With it, applications continue after a restart or a crash of the daemon (`docs/operate/members.md`).
+//! Keeps the FUSE mount open while no daemon serves it, by means of systemd's file descriptor store (*fd store*).
+//! `litefs-py dev` imitates that store. With it, applications continue after a restart or a crash of the daemon.
 //!
 //! The daemon sends the mount's descriptors to the fd store as soon as it has mounted (`sd_pid_notify_with_fds(3)`).
-//! The next daemon inherits them (`sd_listen_fds(3)`).
+//! The next daemon inherits them (`sd_listen_fds(3)`). A daemon that gets a signal has to know whether another one will
+//! follow, because it must unmount otherwise; see [`is_restart`].
 
 use std::os::fd::BorrowedFd;
 use std::path::Path;
@@ -30,6 +31,7 @@ fn has_store() -> bool {
     most.is_some_and(|most| most > 0)
 }
 
+/// Whether this process has an fd store, and can send descriptors to it.
 pub fn is_available() -> bool {
     has_store() && std::env::var_os("NOTIFY_SOCKET").is_some()
 }
@@ -78,7 +80,10 @@ pub fn end_mount_if_final(config: &Config, is_inherited: bool, why: &DataDirecto
 
 /// Puts the mount's descriptors into the fd store.
 pub fn store(mount: &Mount) {
-    let Some(connection) = mount.resumable_connection().filter(|_| is_available()) else { return };
+    let Some(connection) = mount.resumable_connection() else { return };
+    if !is_available() {
+        return;
+    }
     let descriptors: Vec<BorrowedFd<'_>> = connection.descriptors().collect();
     let states = [NotifyState::FdStore, NotifyState::FdName(MOUNT_DESCRIPTOR)];
     let stored = mount.write_restart_record().and_then(|()| {
@@ -107,8 +112,9 @@ pub fn is_restart(signal: Signal) -> bool {
     is_available() && (signal == Signal::USR2 || (signal == Signal::TERM && systemd_restarts()))
 }
 
-/// Whether systemd is about to start another daemon after the one that has just ended (`ExecStopPost`),
-/// soon enough for the programs that wait.
+/// Whether systemd is about to start another daemon after the one that has just ended, soon enough for the programs that
+/// wait. The unit's `ExecStopPost` command asks this before it clears the mount away.
+// RENAME is_followed -> next_daemon_follows
 pub fn is_followed(config: &Config) -> bool {
     // `systemd.exec(5)`: what the main process has exited with.
     let is_final = std::env::var("EXIT_STATUS").is_ok_and(|code| code == NOT_RESTARTED);
@@ -133,8 +139,8 @@ fn job_is(wanted: impl Fn(&str) -> bool) -> bool {
     })
 }
 
-/// `cgroups(7)`: each line ends with the path, whose last part is the unit.
-/// A line for each job: its number, the unit, the type, the state.
+/// Finds the type of a unit's job in the output of `systemctl list-jobs`. That has a line for each job, with its number,
+/// the unit, the type and the state.
 fn job_of<'a>(jobs: &'a str, unit: &str) -> Option<&'a str> {
     jobs.lines().find_map(|job| {
         let mut fields = job.split_whitespace().skip(1);

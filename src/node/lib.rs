@@ -1,15 +1,19 @@
-//! A node: what it starts, in which order, and how it stops.
+//! The daemon of one machine, which is called a *node*: what it starts, in which order, and how it stops.
 //!
-//! [`run`] opens the data directory. [`start`] then starts what every node has: the store, the mesh, the write path
-//! ([`wiring`]), Raft, which replays its log into the databases, and the background tasks. Then the engine serves. The
-//! embedded engine mounts the databases ([`engines::embedded`]), and the other one supervises LiteFS
-//! ([`engines::litefs`]). Both open the API last, and report to systemd that the node is ready.
+//! This crate connects the others, and decides nothing about data itself. [`run`] opens the data directory. [`start`] then
+//! starts what every node has: the *store* (the databases' files), the *mesh* (the TLS connections between nodes), the
+//! write path ([`wiring`]), and Raft, which replays its log into the databases. These are the node's [`Parts`]. The
+//! [`Services`] on top of them, such as the backup and the failover of applications, share one [`NodeContext`].
+//!
+//! Then the *engine* serves. The embedded engine mounts the databases with FUSE ([`engines::embedded`]), and the other one
+//! supervises LiteFS ([`engines::litefs`]). Both open the HTTP API last, and report to systemd that the node is ready.
 //!
 //! A stop has the reverse order. The engine refuses new work and lets transactions finish. It hands the leadership
 //! over, so that no statement fails on other nodes, and closes the API and the mount. Then [`Parts::stop`] makes the
-//! databases durable, and ends the tasks, Raft and the mesh.
+//! databases durable, and ends the tasks, Raft and the mesh. A restart leaves the mount open in systemd's file descriptor
+//! store instead ([`fd_store`]), and the next daemon *inherits* it.
 //!
-//! It decides nothing about data.
+//! The crate also has the commands' work on a stopped node: [`convert`], [`recover`] and [`found_with`].
 #![forbid(unsafe_code)]
 
 mod applications;
@@ -60,7 +64,7 @@ use engines::{Ended, embedded, litefs};
 pub use error::{Blame, NodeError};
 pub use fd_store::{MOUNT_DESCRIPTOR, is_followed};
 pub use health::{ContainerProblems, application_problem, is_application_problem};
-use parts::Parts;
+use parts::{NodeContext, Parts};
 pub use recovery::{Recovered, Recovery, recover, who_answers};
 pub use restoration::{FirstDatabase, found_with};
 use runtime_config::RuntimeConfig;
@@ -146,9 +150,9 @@ fn keep_private(config: &Config) {
 
 /// Starts what every node has, whichever its engine.
 ///
-/// With `engine: litefs` there is an `AllDatabases` with its write path, too, but it has no databases. Raft needs it
-/// as the replica of its log, and it lists, exports and drops what was set aside in the data directory. Without
-/// databases it does nothing else, and to make it optional would complicate everything that manages the members.
+/// With `engine: litefs` there is an `AllDatabases` with its write path too, but it has no databases. Raft needs it as its
+/// state machine, and it lists, exports and drops what was set aside in the data directory. Without databases it does
+/// nothing else, and to make it optional would complicate everything that manages the members.
 async fn start(
     config: &Config,
     directory: DataDirectory,
@@ -163,7 +167,7 @@ async fn start(
             fd_store::end_inherited_mount(&config.mount.path, why);
             can_resume = false;
         })?;
-    let inherited = inherited.filter(|_| can_resume);
+    let inherited = if can_resume { inherited } else { None };
     for (aside, why) in &recovered.set_aside {
         tracing::error!(kept = %aside.directory.display(), %why, "a database was set aside");
     }
@@ -174,7 +178,8 @@ async fn start(
     let runtime_config = Arc::new(RuntimeConfig::open(&directory, with_files(config)));
     let config = &runtime_config.running();
 
-    // The databases come before Raft, which replays its log into them.
+    // The databases come before Raft, which replays its log into them. Staged files hold transactions that are too large for
+    // an entry of the log.
     let staged =
         wiring::open_staged(directory.path()).map_err(NodeError::io("open the staged files"))?;
     let group = NodeGroup::new(me, roster.clone(), mesh.clone(), staged.clone(), config);
@@ -206,7 +211,7 @@ async fn start(
     group.follow(Arc::clone(&raft), &tasks);
     let litefs = litefs::build(config, &directory, &mesh, &raft)?;
 
-    // The other nodes can connect from here on.
+    // These parts answer the other nodes, which can connect once the mesh listens below.
     let leaders = Leaders::new(
         me,
         Arc::clone(&roster),
@@ -231,10 +236,9 @@ async fn start(
     members::tell_mesh(&membership);
     let arbiter = Arc::clone(&service.arbiter);
     tasks.spawn(members::follow_members(Arc::clone(&membership), Arc::clone(&arbiter)));
-    let parts = Parts {
+    let context = Arc::new(NodeContext {
         files: membership.files(),
         config: config.clone(),
-        directory,
         peers,
         membership,
         raft,
@@ -243,11 +247,9 @@ async fn start(
         databases,
         arbiter,
         blocks,
-        paused_mount,
-        litefs,
-        failure: failed,
         tasks,
-    };
+    });
+    let parts = Parts { context, directory, paused_mount, litefs, failure: failed };
     let services = Services::start(&parts, recorder, runtime_config);
     let handlers = rpc::handlers(&parts, service, services.clone());
     let address = listening_address(config.mesh.listen, config.own_address());
@@ -258,7 +260,7 @@ async fn start(
     Ok((parts, services, listening))
 }
 
-/// The configuration with `mount.files` as it is in effect, whatever the file says.
+/// Returns the configuration with the obsolete setting `mount.files` turned on, whatever the file says.
 fn with_files(config: &Config) -> Config {
     let mut config = config.clone();
     if config.mount.files.replace(true) == Some(false) && config.has_files() {
@@ -269,7 +271,8 @@ fn with_files(config: &Config) -> Config {
     config
 }
 
-/// The members, and whether the cluster is known to be founded. Fails if this node would found it a second time.
+/// Loads the list of members, and returns with it whether the cluster is known to be founded. Fails if this node has lost
+/// its log and would found the cluster a second time.
 fn open_roster(
     config: &Config,
     directory: &DataDirectory,
@@ -290,7 +293,8 @@ fn open_roster(
     Ok((roster, founded))
 }
 
-/// Resumes the databases that applications have open. From now on, changes to them reach the kernel's cache.
+/// Takes over the inherited mount, if there is one, and the databases that applications have open on it. The mount does not
+/// answer requests yet, but from now on changes to the databases reach the kernel's cache.
 fn resume(
     config: &Config,
     directory: &DataDirectory,
@@ -325,7 +329,7 @@ fn spawn_tasks(
     is_resuming: bool,
     failure: &Sender<Option<String>>,
 ) {
-    let Parts { tasks, membership, raft, arbiter, leaders, config, .. } = parts;
+    let NodeContext { tasks, membership, raft, arbiter, leaders, config, .. } = &*parts.context;
     let shared = || Arc::clone(membership);
     tasks.spawn(shared().watch_for_duplicates(failure.clone()));
     tasks.spawn(shared().watch_for_newer_logs());

@@ -13,6 +13,7 @@ use litefs_py_mesh::certificate_expires;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
+/// Reads the free space and the certificates' expiry at intervals, and keeps the last values.
 pub struct MachineWatch {
     data_dir: PathBuf,
     certificates: [(&'static str, PathBuf); 2],
@@ -33,7 +34,7 @@ impl MachineWatch {
         self.last.lock().clone()
     }
 
-    /// Runs until the node stops. If the disk hangs, this keeps one thread and the last values.
+    /// Refreshes the values until the node stops. If the disk hangs, this blocks one thread, and the last values stay.
     pub async fn run(self: Arc<Self>) {
         loop {
             let watch = Arc::clone(&self);

@@ -1,4 +1,7 @@
-//! The parts that every node runs, whichever engine it has, and how they stop.
+//! The parts that every node runs, whichever engine replicates its databases, and how they stop.
+//!
+//! [`NodeContext`] has the parts that the services and their background tasks share. [`Parts`] adds those that only the
+//! node's main task owns. The engine uses its methods to learn that the node has to stop, and to give up the leadership.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -30,27 +33,40 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long the background tasks may take to end. Each ends where it next waits.
 const TASKS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Each service takes the parts that it uses from here when it is built, and keeps only those.
-pub struct Parts {
+/// The shared parts of a running node. Each service holds an `Arc` of it. It holds no service, which would be a cycle.
+pub struct NodeContext {
     /// The configuration that this node was started with.
     pub config: Config,
-    pub directory: DataDirectory,
+    /// The list of members, and the calls to them.
     pub peers: Peers,
+    /// Changes who belongs to the cluster, and carries out switchovers.
     pub membership: Arc<Membership>,
     pub raft: Arc<RaftNode>,
+    /// The Raft group as the write path sees it.
     pub group: Arc<NodeGroup>,
+    /// Follows the changes of the leader, and has the history of incidents.
     pub leaders: Arc<Leaders>,
     pub databases: Arc<AllDatabases>,
+    /// Hands out the databases' write locks while this node leads.
     pub arbiter: Arc<Arbiter>,
+    /// The content of large files.
     pub blocks: Arc<Blocks>,
+    /// The ordinary files of the mount. They are set once the embedded engine has mounted.
     pub files: LateFiles,
-    /// The inherited mount, until this daemon resumes it.
+    /// The background tasks, which are cancelled when the node stops.
+    pub tasks: Tasks,
+}
+
+/// All parts of a running node.
+pub struct Parts {
+    pub context: Arc<NodeContext>,
+    pub directory: DataDirectory,
+    /// The mount that was inherited from the previous daemon, until this one resumes it.
     pub paused_mount: Arc<Mutex<Option<PausedMount>>>,
-    /// With `engine: litefs`.
+    /// The supervisor of LiteFS, with `engine: litefs`.
     pub litefs: Option<Arc<Litefs>>,
     /// Set to the reason when an unrecoverable failure occurs.
     pub failure: Receiver<Option<String>>,
-    pub tasks: Tasks,
 }
 
 impl Parts {
@@ -67,7 +83,7 @@ impl Parts {
         first_reason(self.membership.removal()).await
     }
 
-    /// Waits until this node halts because its history differs from its leader's, and returns the message for the operator.
+    /// Waits until this node halts because its log contradicts its leader's, and returns the message for the operator.
     pub async fn halted(&self) -> String {
         first_reason(self.raft.halted()).await
     }
@@ -77,7 +93,8 @@ impl Parts {
         if !self.raft.leadership().borrow().me_leading {
             return;
         }
-        // When all nodes stop at once, there is soon no majority left.
+        // When all nodes stop at once, there is soon no majority left. A node that works alone with a witness's vote has no
+        // successor either.
         let no_majority = async {
             while self.membership.reaches_majority() && !self.raft.works_alone() {
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -115,19 +132,21 @@ impl Parts {
     /// Stops everything. For up to `apply_timeout` the databases go on applying what the log has, so that the
     /// next start has less to replay. Returns the data directory, which this process still holds.
     pub async fn stop(self, listening: Listening, apply_timeout: Duration) -> DataDirectory {
-        let Self { databases, raft, tasks, directory, .. } = self;
+        let Self { context, directory, .. } = self;
+        let databases = Arc::clone(&context.databases);
         let kept =
             run_blocking(move || databases.closing().keep_what_is_applied(apply_timeout)).await;
         if let Err(error) = kept.and_then(|kept| Ok(kept?)) {
             tracing::warn!(%error, "cannot make the databases durable; the next start replays more of the log");
         }
-        tasks.stop(TASKS_TIMEOUT).await;
-        raft.stop().await;
+        context.tasks.stop(TASKS_TIMEOUT).await;
+        context.raft.stop().await;
         listening.stop().await;
         directory
     }
 }
 
+/// Waits until the channel has a reason. If its sender is gone, this never returns.
 async fn first_reason(mut reason: Receiver<Option<String>>) -> String {
     match reason.wait_for(Option::is_some).await {
         Ok(why) => why.clone().unwrap_or_default(),

@@ -1,4 +1,8 @@
-//! Recovers a cluster from one node, after the quorum is permanently lost (`litefs-py recover`).
+//! Recovers a cluster from one surviving node after the quorum is permanently lost, for `litefs-py recover`.
+//!
+//! The node is stopped meanwhile. The command first checks that the others really are gone ([`probe_voters`]), and shows
+//! what the survivor holds ([`Recovery::Preview`]). [`Recovery::CarryOut`] then rewrites its Raft state, so that it is the
+//! only member. The others are listed as removed, and so is a *witness*, the third voter of a cluster of two.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -27,7 +31,7 @@ use litefs_py_witness::{Client, WitnessError};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(30);
 
-/// What the survivor holds, and whether it goes on alone.
+/// What the survivor holds, and whether it has been made the only member.
 #[derive(Debug, Clone, Serialize)]
 pub struct Recovered {
     /// Seconds since 1970.
@@ -37,10 +41,11 @@ pub struct Recovered {
     pub committed: Option<u64>,
     /// Name, position, number of pages, and page size.
     pub databases: Vec<(String, String, u32, u32)>,
-    /// `None`: the cluster has no ordinary files.
+    /// How much of the large files it has. `None` if the cluster has no ordinary files.
     pub blocks: Option<BlockCount>,
     /// The other members, by name.
     pub lost: Vec<String>,
+    /// False for a preview.
     pub done: bool,
     /// The witness, which a recovery removes too.
     #[serde(skip)]
@@ -48,7 +53,7 @@ pub struct Recovered {
 }
 
 impl Recovered {
-    /// Empties the witness's record, so that a lost node that returns cannot borrow its vote.
+    /// Makes the witness forget this cluster, so that a lost node that returns cannot borrow its vote and work alone.
     pub async fn release_witness(&self) -> Result<(), WitnessError> {
         let Some(Registration { id, address, token }) = &self.witness else { return Ok(()) };
         Client::new(address, token).release(*id).await
@@ -62,8 +67,8 @@ pub enum Recovery {
     CarryOut,
 }
 
-/// Reports what a stopped node holds. With [`Recovery::CarryOut`], also makes it the only member, and records that in `recoveries`,
-/// a file of the data directory.
+/// Reports what a stopped node holds. With [`Recovery::CarryOut`], also makes it the only member, and logs that in the file
+/// `recoveries` of the data directory.
 ///
 /// # Errors
 /// The directory cannot be read or written.
@@ -124,11 +129,12 @@ fn known_alone(config: &Config, survivor: &Survivor) -> Known {
     Known { members, voters: [me].into(), index: Some(index), removed }
 }
 
-/// The names of the other voters that answer, and whether they are a majority without this node. Then the cluster
-/// is not lost, and nothing is to be recovered.
+/// Tries to connect to the other voters. Returns the names of those that answer, and whether they are a majority without
+/// this node. In that case the cluster is not lost, and nothing is to be recovered.
 ///
 /// # Errors
 /// This node's certificates cannot be used.
+// RENAME who_answers -> probe_voters
 pub async fn who_answers(
     config: &Config,
     directory: &DataDirectory,
@@ -149,6 +155,7 @@ pub async fn who_answers(
     Ok((up.into_iter().map(|id| known.name_of(id)).collect(), is_majority))
 }
 
+/// Stores what a recovery changes outside Raft's own files: the backup's claims, the log of recoveries, and the members.
 fn record(directory: &DataDirectory, recovered: &Recovered, known: &Known) -> std::io::Result<()> {
     Files::abandon_claims(directory.path())?;
     let mut line = serde_json::to_vec(recovered)?;

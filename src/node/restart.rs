@@ -2,7 +2,7 @@
 //!
 //! A daemon without FUSE passthrough that was killed together with the mount's helper may be unable to exit: the
 //! kernel waits for it to answer for pages of a shm file that was mapped through its own mount. Its lock on the data
-//! directory would then be held for ever. So its mount is ended by force first (bounded-answer).
+//! directory would then be held for ever. So its mount is ended by force first, and no start hangs.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,8 @@ pub const KILL_VISIBLE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The delay between attempts to take what a killed daemon still holds.
 pub const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// `is_resuming` is true if this daemon has inherited the mount, which should then survive.
+/// Opens the data directory, and retries while a killed daemon holds it. `is_resuming` is true if this daemon has inherited
+/// the mount, which should then survive.
 pub async fn open_data_directory(
     config: &Config,
     is_resuming: bool,

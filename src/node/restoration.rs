@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use super::conversion::{ConvertError, Part, configured_members, io, state_of};
+use super::conversion::{ConvertError, InitialDatabase, Part, configured_members, io, state_of};
 use super::data_directory::DataDirectory;
 use litefs_py_base::{DatabaseName, NodeId, Position, approvals};
 use litefs_py_config::Config;
@@ -12,16 +12,18 @@ use litefs_py_logic::cluster::{Claims, Imported};
 use litefs_py_raft::found;
 use litefs_py_store::move_into_slot;
 
+/// A restored database with which the new cluster begins.
 pub struct FirstDatabase {
     pub name: DatabaseName,
     pub position: Position,
     pub page_size: u32,
     pub pages: u32,
-    /// It is moved into the store.
+    /// The restored SQLite file, which is moved into the store.
     pub file: PathBuf,
 }
 
-/// Fills a data directory that holds no history. If this breaks off, `init --replace` sets aside what it left.
+/// Fills an empty data directory with the databases and a new Raft log. `claims` are the random numbers by which the new
+/// cluster recognises the old one's backup. If this is interrupted, `init --replace` sets aside what it left.
 pub fn found_with(
     config: &Config,
     databases: &[FirstDatabase],
@@ -37,9 +39,14 @@ pub fn found_with(
         }
     }
     let directory = DataDirectory::open(&config.data_dir, &config.cluster, me.0)?;
-    let shapes = databases.iter().map(|one| (&one.name, one.position, one.page_size, one.pages));
+    let shapes = databases.iter().map(|one| InitialDatabase {
+        name: &one.name,
+        position: one.position,
+        page_size: one.page_size,
+        pages: one.pages,
+    });
     let (mut state, records) = state_of(Part::Founder, me, shapes)?;
-    // The backup has no approvals, but a machine of the old cluster keeps those that its root has given.
+    // The backup has no approvals, which allow applications to run as root. A machine of the old cluster keeps its own.
     let approvals =
         approvals::read(directory.path()).map_err(io("read the approvals in", directory.path()))?;
     state.import(Imported { claims, approvals, ..Imported::default() });

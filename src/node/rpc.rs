@@ -1,4 +1,9 @@
-//! Answers the calls that other nodes make over the mesh, or passes them to the crate that they are for.
+//! Dispatches what other nodes send over the *mesh*, the TLS connections between the nodes.
+//!
+//! A remote call is identified by a one-byte method number. The module that makes a call declares it with the macro
+//! `calls!`, which defines its number and the encoding of its request and its answer. [`Calls`] passes the numbers of the
+//! write path, of LiteFS, of the membership and of Raft to their crates, and [`answer`] handles those of the node's own
+//! [`Services`]. [`handlers`] adds the handlers for byte streams and for nodes that want to join.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,8 +52,9 @@ const METHODS: [u8; 16] = [
     PositionsCall::NUMBER,
 ];
 
+/// The handler of all remote calls.
 struct Calls {
-    /// With `engine: litefs`.
+    /// The supervisor of LiteFS, with `engine: litefs`.
     litefs: Option<Arc<Litefs>>,
     raft: RaftHandlers,
     writes: Service,
@@ -84,6 +90,7 @@ impl RpcHandler for Calls {
     }
 }
 
+/// Decodes a call to one of the node's services, runs it, and encodes the answer.
 async fn answer(
     services: &Services,
     from: NodeId,
@@ -158,6 +165,7 @@ impl JoinHandler for Joins {
     }
 }
 
+/// Collects the handlers for each kind of connection, with which the mesh begins to listen.
 pub fn handlers(parts: &Parts, writes: Service, services: Services) -> Handlers {
     let raft = parts.raft.handlers();
     let litefs = parts.litefs.clone();

@@ -1,7 +1,7 @@
-//! The configuration that a running node uses: its file, and the changes made while it runs.
+//! The configuration that a running node uses: its file, overlaid with the changes made through the API.
 //!
-//! The changes are kept in a file of the data directory and survive a restart. The configuration file itself is
-//! never written to.
+//! The changes, the [`Overlay`], are kept in a file of the data directory and survive a restart. The configuration file
+//! itself is never written to. The engine registers one callback, which makes each change take effect.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -19,14 +19,20 @@ const FILE: &str = "config-changes.json";
 
 type Apply = Box<dyn Fn(&Config) + Send + Sync>;
 
+/// The configuration of a running node, which can be read and changed from any thread.
 pub struct RuntimeConfig {
     path: PathBuf,
     /// What the configuration file says.
     file: Config,
-    /// The changes, and the configuration that results from them.
-    current: Mutex<(Overlay, Config)>,
+    current: Mutex<Current>,
     /// Makes a configuration take effect.
     apply: OnceLock<Apply>,
+}
+
+/// The changes, and the configuration that results from them.
+struct Current {
+    overlay: Overlay,
+    config: Config,
 }
 
 impl RuntimeConfig {
@@ -42,38 +48,40 @@ impl RuntimeConfig {
                     "the stored changes of the configuration are not valid, so only the file counts; make them again \
                      (litefs-py config set)"
                 );
-                (Overlay::default(), file.clone())
+                Current { overlay: Overlay::default(), config: file.clone() }
             }
         };
         Self { path, file, current: Mutex::new(current), apply: OnceLock::new() }
     }
 
-    /// The changes that are stored at `path`, and the configuration that results from them.
-    fn read_changes(path: &Path, file: &Config) -> Result<(Overlay, Config), String> {
+    /// Reads the changes that are stored at `path`, and applies them to the configuration file's settings.
+    fn read_changes(path: &Path, file: &Config) -> Result<Current, String> {
         let overlay = match std::fs::read(path) {
             Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| error.to_string())?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => Overlay::default(),
             Err(error) => return Err(error.to_string()),
         };
         let config = overlay.over(file).map_err(|error| error.to_string())?;
-        Ok((overlay, config))
+        Ok(Current { overlay, config })
     }
 
+    /// The configuration that is in effect.
     pub fn running(&self) -> Config {
-        self.current.lock().1.clone()
+        self.current.lock().config.clone()
     }
 
     /// Calls `apply` with the configuration now, and again after each change.
     pub fn follow(&self, apply: impl Fn(&Config) + Send + Sync + 'static) {
         let current = self.current.lock();
-        apply(&current.1);
-        // It is set once.
+        apply(&current.config);
+        // A node calls this only once, so the cell is empty.
         let _ = self.apply.set(Box::new(apply));
     }
 
+    /// Shows the file's settings, the changes and the result, for the API.
     pub fn view(&self) -> ConfigView {
-        let (overlay, config) = &*self.current.lock();
-        // A configuration that was read from text can be written as text.
+        let Current { overlay, config } = &*self.current.lock();
+        // The fallback is never needed, because a configuration that was read from text can be written as text.
         overlay.view(&self.file, config).unwrap_or_else(|_| ConfigView {
             file: Value::Null,
             changed: overlay.clone(),
@@ -84,17 +92,17 @@ impl RuntimeConfig {
 
     /// The configuration that a JSON merge patch would result in.
     pub fn preview(&self, patch: &Value) -> Result<Config, ChangeError> {
-        self.current.lock().0.patched(&self.file, patch).map(|(_, config)| config)
+        self.current.lock().overlay.patched(&self.file, patch).map(|(_, config)| config)
     }
 
     /// Applies a JSON merge patch. Blocks for a sync: the change is durable before it takes effect.
     ///
     /// # Errors
-    /// Nothing was changed.
+    /// The patch is invalid or cannot be stored. Nothing was changed then.
     pub fn change(&self, patch: &Value) -> Result<ConfigView, ChangeError> {
         let mut current = self.current.lock();
-        let (overlay, config) = current.0.patched(&self.file, patch)?;
-        if overlay != current.0 {
+        let (overlay, config) = current.overlay.patched(&self.file, patch)?;
+        if overlay != current.overlay {
             let failed = |error: io::Error| {
                 ChangeError::Failed(format!("cannot write {}: {error}", self.path.display()))
             };
@@ -107,7 +115,7 @@ impl RuntimeConfig {
             if let Some(apply) = self.apply.get() {
                 apply(&config);
             }
-            *current = (overlay, config);
+            *current = Current { overlay, config };
         }
         drop(current);
         Ok(self.view())

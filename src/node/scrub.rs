@@ -1,7 +1,8 @@
-//! Finds pages that the disk has damaged, and replaces them with the copies that other nodes have.
+//! Finds database pages that the disk has damaged, and replaces them with the copies that other nodes have.
 //!
-//! All databases are read from time to time. An application's own reads find damaged pages, too, and so does
-//! `litefs-py check`.
+//! The node knows the checksum of every page. A *scrub* reads a whole database and compares, which happens on a schedule.
+//! An application's own reads find damaged pages too, and so does `litefs-py check`. A page is requested together with its
+//! database's *incarnation*, which tells that database from an earlier one of the same name.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,12 +29,13 @@ const FIRST_PAUSE: Duration = Duration::from_secs(10);
 const PAGE_TIMEOUT: Duration = Duration::from_secs(12);
 
 calls! {
-    /// Check your copy of this database, within this many milliseconds.
+    /// Asks a node to check its copy of this database, within this many milliseconds.
     pub CheckCall = 66: Postcard<(DatabaseName, u64)> => Json<Copy>;
-    /// Send me this page, because mine is damaged.
+    /// Asks a node for a page that is damaged on the caller.
     pub PageCall = 72: Json<PageRequest> => Raw<Vec<u8>>;
 }
 
+/// Identifies the page that a node asks for.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PageRequest {
     name: DatabaseName,
@@ -41,11 +43,12 @@ pub struct PageRequest {
     pgno: u32,
 }
 
+/// Why a damaged page could not be repaired.
 #[derive(Debug, thiserror::Error)]
 enum RepairError {
     #[error("there is no other node")]
     NoOtherNode,
-    /// It has the reason of each other node.
+    /// No other node had the page. This has the reason for each of them.
     #[error("{}", .0.join("; "))]
     NoCopy(Vec<String>),
 
@@ -53,6 +56,7 @@ enum RepairError {
     Task(#[from] tokio::task::JoinError),
 }
 
+/// Scrubs and repairs this node's databases, and provides pages to other nodes.
 #[derive(Clone)]
 pub struct Scrubber {
     peers: Peers,
@@ -91,7 +95,7 @@ impl Scrubber {
         }
     }
 
-    /// Scrubs the databases that the start did not read, because their checksums were stored.
+    /// Scrubs, once, the databases that the node did not read at its start, because their checksums were stored.
     pub async fn scrub_unread(self) {
         tokio::time::sleep(FIRST_PAUSE).await;
         for database in self.databases.all() {
@@ -101,7 +105,7 @@ impl Scrubber {
         }
     }
 
-    /// Reads one database, and replaces its damaged pages.
+    /// Reads one database with a `pause` after each MiB, and replaces its damaged pages.
     async fn scrub(&self, name: DatabaseName, pause: Duration) {
         let databases = Arc::clone(&self.databases);
         let read = name.clone();
@@ -140,6 +144,7 @@ impl Scrubber {
         }
     }
 
+    /// Returns whether the page was repaired. One that was not is remembered, and shows as a problem of the node.
     async fn repair_and_log(
         &self,
         name: &DatabaseName,
@@ -162,7 +167,7 @@ impl Scrubber {
         repaired.is_ok()
     }
 
-    /// Returns the name of the node that had the page.
+    /// Asks one node after the other for the page, and returns the name of the one whose copy was used.
     async fn repair(
         &self,
         name: &DatabaseName,

@@ -1,5 +1,5 @@
 //! Reports to systemd that the node is ready, sends the status line that `systemctl status` shows, and pings the
-//! watchdog, which restarts a stuck node (bounded-answer). It also logs when the quorum is lost and regained.
+//! watchdog, so that systemd restarts a stuck node. It also logs when the quorum is lost and regained.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -86,7 +86,7 @@ impl Majority {
     }
 }
 
-/// `leader, term 7, 3 of 3 members up, in step; app.db 1f, b.db 3 and 2 more`
+/// Formats the status line, such as `leader, term 7, 3 of 3 members up, in step; app.db 1f, b.db 3 and 2 more`.
 fn status_line(status: &Status, databases: &[DatabaseStatus]) -> String {
     let role = match status.role {
         Role::Primary => "leader",

@@ -1,4 +1,4 @@
-//! What a node does beside replication.
+//! Creates the services that a node runs beside replication, and connects them to each other.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,11 +21,13 @@ use litefs_py_supervision::Job;
 /// The pause after the disk has refused a setting or the approvals.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
+/// Handles to all services, which the engine and the handlers of remote calls share.
 #[derive(Clone)]
 pub struct Services {
     pub applications: Arc<ApplicationService>,
     pub backups: Arc<Backups>,
     pub events: Arc<EventSource>,
+    /// The last known health of all members, which `exchange` keeps up to date.
     pub health: Arc<HealthView>,
     pub exchange: Arc<HealthExchange>,
     pub incidents: Arc<IncidentService>,
@@ -37,6 +39,7 @@ pub struct Services {
 }
 
 impl Services {
+    /// Creates the services. The backup and the webhooks stay idle until the engine runs them.
     pub fn start(
         parts: &Parts,
         recorder: Arc<Recorder>,
@@ -81,7 +84,7 @@ impl Services {
     }
 }
 
-/// Keeps this machine's settings and its copy of the approvals equal to those in the log.
+/// Keeps this machine's shared settings, and its copy of the approvals of applications, equal to those in the log.
 async fn follow_log(
     raft: Arc<RaftNode>,
     upgrade: Arc<Upgrade>,

@@ -23,8 +23,8 @@ pub fn write_settings(config: &Config) -> commit::Settings {
     }
 }
 
-/// When the Raft log is compacted, and how much of it is kept. On a small disk the log stays well within what files
-/// leave free, so that the two together do not fill it (Rule 52).
+/// Computes when the Raft log is compacted, and how much of it is kept. On a small disk the log stays well within the space
+/// that ordinary files leave free, so that the two together do not fill it.
 pub fn compaction(config: &Config) -> Compaction {
     let disk = rustix::fs::statvfs(&config.data_dir).ok().filter(|disk| disk.f_blocks > 0);
     let disk_bytes = disk.map_or(u64::MAX, |disk| disk.f_blocks.saturating_mul(disk.f_frsize));
@@ -32,7 +32,8 @@ pub fn compaction(config: &Config) -> Compaction {
     Compaction { after, keep: after / 4, most: after.saturating_mul(8).min(disk_bytes / 16) }
 }
 
-/// `failure` is told why Raft stopped, if it fails.
+/// Builds Raft's configuration. `founded` says that the cluster is known to exist already. If Raft fails, it sends the
+/// reason to `failure`.
 pub fn raft_config(
     config: &Config,
     directory: &DataDirectory,

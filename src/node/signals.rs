@@ -7,6 +7,7 @@ use tokio::signal::unix::{Signal as Incoming, SignalKind, signal};
 
 use super::error::NodeError;
 
+/// Listens for all signals that stop the daemon.
 pub struct StopSignals {
     term: Incoming,
     int: Incoming,

@@ -8,23 +8,26 @@ use litefs_py_base::engine::DiskCondition;
 use litefs_py_mesh::calls;
 
 calls! {
-    /// Here is my standing; answer with yours. It announces a restart.
+    /// Sends this node's [`NodeInfo`], and gets the other's in return. A node uses it to announce its restart.
     pub StandingCall = 86: Json<Message> => Json<Message>;
 }
 
+/// The envelope in which a [`NodeInfo`] is sent.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Message {
-    /// `None`: the node only asks.
+    /// `None` if the node only asks, or has not answered.
     pub standing: Option<Standing>,
-    /// It is always empty. Release 0.5.0 requires the field.
+    /// This is always empty, and is sent only because release 0.5.0 requires the field.
     #[serde(default)]
     pub settings: serde_json::Map<String, serde_json::Value>,
 }
 
+/// What a node can say about itself without waiting for its disk.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Standing {
     /// A digest of each setting that has to be equal on all nodes.
     pub digests: BTreeMap<String, String>,
+    /// Whether its mount holds ordinary files too.
     pub has_files: bool,
     #[serde(rename = "successor")]
     pub restart: Restart,
@@ -43,6 +46,7 @@ pub enum Restart {
     Announced,
 }
 
+/// How much room a node's disk has for ordinary files.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct Room {
     /// The tree may grow to this size before the node's disk is down to its reserve.

@@ -1,7 +1,9 @@
-//! Builds the write path, starts it and pauses it for a restart.
+//! Builds the *write path*, starts it, and pauses it for a restart.
 //!
-//! Nothing here depends on the mesh, the mount or the configuration file, so the simulation builds its nodes with the
-//! same code.
+//! The write path, in the crate `commit`, takes a transaction from SQLite through the Raft log to the *store*, which holds
+//! the databases' files. A starting node calls [`open_store`], [`Wiring::build`] and [`write_service`], then starts Raft,
+//! and finally calls [`begin_to_serve`]. Nothing here depends on real network connections, the mount or the configuration
+//! file, so the simulation in the tests builds its nodes with the same code.
 
 use std::io;
 use std::path::Path;
@@ -21,13 +23,14 @@ use litefs_py_raft::links::Links;
 use litefs_py_raft::{StagedDirectory, StagedFiles};
 use litefs_py_store::{self as store, Recovered, Store, StoreError};
 
-/// The directory of staged files, in the data directory.
+/// The subdirectory for staged files, which hold the transactions that are too large for an entry of the log.
 const STAGED: &str = "staged";
 
 /// How long applications may take to finish their current write transaction when the daemon stops.
 pub const WRITERS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a daemon waits for verdicts before a restart. The next daemon can learn them too.
+/// How long a daemon waits before a restart to learn whether its last transactions are committed. The next daemon can learn
+/// that too.
 const VERDICTS_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Opens the store. If `has_inherited_mount`, applications still have databases open, and these are opened as the
@@ -46,12 +49,14 @@ pub fn open_store(
             Err(why) => end_mount(&why),
         }
     }
-    // The counters of an output gate do not outlive a reboot.
+    // A reboot removes the files beside the socket that the node shares with the applications' supervisors. So if there are
+    // any, the machine has kept running.
     let has_kept_running = !find_counters(socket).is_empty();
     let start = if has_kept_running { store::Start::Remount } else { store::Start::Afresh };
     Store::start(data_dir, now, start)
 }
 
+/// Opens the directory of staged files.
 pub fn open_staged(data_dir: &Path) -> io::Result<Arc<dyn StagedFiles>> {
     Ok(Arc::new(StagedDirectory::open(&data_dir.join(STAGED))?))
 }
@@ -61,9 +66,12 @@ pub struct Wiring<'a> {
     pub data_dir: &'a Path,
     /// The API's socket.
     pub socket: &'a Path,
+    /// The number of this start of the node.
     pub boot: Boot,
     pub settings: Settings,
+    /// The Raft group, to which transactions are proposed.
     pub group: SharedGroup,
+    /// The connections to the other nodes, for the content of large files.
     pub links: Arc<dyn Links>,
 }
 
@@ -91,8 +99,8 @@ impl Wiring<'_> {
     }
 }
 
-/// Creates the arbiter, and the service that answers other nodes. It is called once, after inherited databases were
-/// resumed and before Raft starts.
+/// Creates the arbiter, which hands out the write locks while this node leads, and the service that answers other nodes. It
+/// is called once, after inherited databases were resumed and before Raft starts.
 pub fn write_service(databases: &Arc<AllDatabases>) -> Service {
     Service {
         group: Arc::clone(&databases.shared().group),

@@ -1,5 +1,8 @@
-//! The node's part in a loan of the witness's vote: the room that it needs, what the partner has to get besides the log,
-//! and the report.
+//! The node's part in borrowing a witness's vote.
+//!
+//! A *witness* is the third voter of a cluster of two nodes, and stores no data. If one node fails, the other borrows the
+//! vote and works alone, which is a *loan*. The crate `raft` manages the loan. This file tells it whether the disk has
+//! room and whether the vote can be returned, and describes the witness for the status.
 
 use std::io;
 use std::path::Path;
@@ -11,14 +14,15 @@ use litefs_py_files::content_reserve_bytes;
 use litefs_py_members::{LateFiles, Peers};
 use litefs_py_raft::{CheckRoom, RaftNode, WitnessReport};
 
+/// Starts the task that borrows and returns the vote.
 pub fn start(parts: &Parts) {
     let raft = Arc::clone(&parts.raft);
     let files = Arc::clone(&parts.files);
     parts.tasks.spawn(async move { raft.manage_loan(|| share(&files)).await });
 }
 
-/// Rule 101: a node whose disk is full must not borrow the vote, and so lock the healthy one out. A disk that is merely
-/// unfit still borrows, because the alternative is that nobody writes.
+/// Returns the check that Raft makes before it borrows. A node whose disk is full must not take the vote, and so lock the
+/// healthy one out. One whose disk is merely low on space or slow still borrows, because otherwise nobody would write.
 pub fn check_room(data_dir: &Path) -> CheckRoom {
     let data_dir = data_dir.to_owned();
     Arc::new(move || {
@@ -34,7 +38,8 @@ pub fn check_room(data_dir: &Path) -> CheckRoom {
     })
 }
 
-/// Gives the partner the blocks that it lacks. The proxy is stopped, so this needs the partner itself.
+/// Makes sure that blocks of large files which were sent during the loan are sent again before they are committed, because
+/// they may be on this node only. Returns whether that has succeeded.
 async fn share(files: &LateFiles) -> bool {
     match files.get() {
         Some(files) => files.retention.outdate_sent_blocks().await.is_ok(),
@@ -42,7 +47,7 @@ async fn share(files: &LateFiles) -> bool {
     }
 }
 
-/// `safety` adds what the members say about copies.
+/// Describes the witness, if the cluster has one. The module `safety` corrects `has_one_copy` from the members' reports.
 pub fn status(raft: &RaftNode, peers: &Peers) -> Option<WitnessStatus> {
     let WitnessReport { address, votes, is_reachable, holder, problem, warning } =
         raft.witness()?;

@@ -4,40 +4,60 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The wait is compared with the time that has passed, over periods of this length.
+/// The time spent waiting for commits is compared with the elapsed time, over periods of this length.
 const PERIOD: Duration = Duration::from_secs(5);
+/// A period in which the application waited for at least this share of the time leads to a note in the status.
 const PERCENT_MIN: u128 = 50;
 
 /// The note outlasts the burst, because people look only after they have noticed the delay.
 const NOTE_TIME: Duration = Duration::from_mins(15);
 
+/// Measures which share of its time an application waits for commits, so that the status can suggest write-behind.
 #[derive(Clone, Copy, Default)]
 pub struct CommitWait {
-    /// The beginning of the present period, with the total wait until then.
-    period: Option<(Instant, Duration)>,
-    /// The end of the last period that was mostly waiting, with that share in percent.
-    last_high: Option<(Instant, u128)>,
+    /// The current period. `None` before the first measurement.
+    period: Option<PeriodStart>,
+    /// The last period that was mostly spent waiting.
+    last_high: Option<HighWait>,
+}
+
+/// The beginning of a period of measurement.
+#[derive(Clone, Copy)]
+struct PeriodStart {
+    began: Instant,
+    /// The application's total wait until then.
+    total: Duration,
+}
+
+/// A period that was mostly spent waiting for commits.
+#[derive(Clone, Copy)]
+struct HighWait {
+    ended: Instant,
+    percent: u128,
 }
 
 impl CommitWait {
-    /// `total` gives the application's wait since the node's start. It is called once in each period.
+    /// Ends the current period if it is over. `total` returns the application's wait since the node's start, and is called
+    /// once in each period.
     pub fn measure(&mut self, now: Instant, total: impl FnOnce() -> Duration) {
-        if self.period.is_some_and(|(began, _)| now - began < PERIOD) {
+        if self.period.is_some_and(|period| now - period.began < PERIOD) {
             return;
         }
         let total = total();
-        if let Some((began, before)) = self.period.replace((now, total)) {
+        if let Some(PeriodStart { began, total: before }) = self.period.replace(PeriodStart { began: now, total }) {
             let percent =
                 100 * total.saturating_sub(before).as_millis() / (now - began).as_millis();
             if percent >= PERCENT_MIN {
                 // Several databases may have waited at the same time.
-                self.last_high = Some((now, percent.min(100)));
+                self.last_high = Some(HighWait { ended: now, percent: percent.min(100) });
             }
         }
     }
 
+    /// Returns advice for the operator, if the application has recently waited much. `commits_behind` says whether it
+    /// runs with `--write-behind=all` already.
     pub fn note(&self, now: Instant, commits_behind: bool) -> Option<String> {
-        let (_, percent) = self.last_high.filter(|(at, _)| now - *at < NOTE_TIME)?;
+        let percent = self.last_high.filter(|high| now - high.ended < NOTE_TIME)?.percent;
         let advice = if commits_behind {
             "only commits in WAL mode with synchronous=NORMAL overlap, so check its settings"
         } else {

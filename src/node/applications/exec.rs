@@ -1,7 +1,13 @@
-//! Carries the connection of `litefs-py app exec` to the watchdog of the instance, which runs the command.
+//! Carries the connection of `litefs-py app exec` to the machine on which an application runs.
 //!
-//! Rule 164: a node opens it only for a ticket, or for another node. Only the watchdog of an added application has the
-//! socket, so a machine that runs no definitions runs no commands either.
+//! There, the *watchdog*, a process that supervises the running instance, listens on a Unix socket and runs the command.
+//! The request names the instance by its *epoch*, the number of the grant that lets that machine run the application.
+//!
+//! # Rules
+//!
+//! - **Only root runs commands.** A node opens such a connection only for a ticket in its data directory, which
+//!   `ApplicationService` checks, or for another node. Only an application that was added with `litefs-py app add` has
+//!   the socket, so no other one takes commands. Without it, whoever has the API's token runs code as root.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -18,13 +24,15 @@ use litefs_py_base::ShortPath;
 use litefs_py_base::applications::{ApplicationError, EXEC_SOCKET, INSTALLATIONS_DIRECTORY};
 use litefs_py_mesh::{Connection, Purpose};
 
-/// The first frame begins with this. That of a client's tunnel begins with the length of a name, which is never 0.
+/// The prefix of the first frame, which distinguishes this connection from a client's tunnel. The first frame of a
+/// tunnel begins with the length of a name, which is never 0.
 pub const MARK: &[u8] = &[0];
 
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Result<T> = std::result::Result<T, ApplicationError>;
 
+/// Connects to the watchdog on this machine, if this node still has the grant of `epoch`.
 async fn open_here(leader: &Leader, name: &str, epoch: u64) -> Result<UnixStream> {
     let me = leader.peers.me();
     if leader.applications().holder_in(name, epoch) != Some(me) {
@@ -42,6 +50,7 @@ async fn open_here(leader: &Leader, name: &str, epoch: u64) -> Result<UnixStream
     })
 }
 
+/// Connects to the watchdog of the instance of `epoch`, on whichever machine that runs.
 pub async fn open(leader: &Leader, name: &str, epoch: u64) -> Result<Box<dyn ByteStream>> {
     let holder = leader.applications().holder_in(name, epoch);
     let Some(holder) = holder.filter(|holder| *holder != leader.peers.me()) else {
@@ -62,7 +71,8 @@ pub async fn open(leader: &Leader, name: &str, epoch: u64) -> Result<Box<dyn Byt
     Ok(Box::new(connection.into_stream()))
 }
 
-/// Serves another node. `request` is the first frame without its mark.
+/// Serves another node's [`open`], until the connection ends. `request` is the first frame without [`MARK`]. Returns
+/// `None` after any failure.
 pub async fn serve(leader: &Leader, request: &[u8], mut connection: Connection) -> Option<()> {
     let (name, epoch): (String, u64) = serde_json::from_slice(request).ok()?;
     let opened = open_here(leader, &name, epoch).await;

@@ -1,4 +1,17 @@
-//! The guards on this machine: their reports go to the leader, and the node prepares the directory for each new epoch.
+//! Handles the reports of the guards on this machine.
+//!
+//! A *guard* is the process that supervises one application. It may run an *instance* of it only while this node has a
+//! *grant* from the Raft leader. The grant's number is its *epoch*, and the guard's regular reports renew its lease.
+//! [`Guards::report`] takes each report through these steps:
+//!
+//! 1. It records the report, and refuses a second guard of the same application.
+//! 2. If the instance has stopped, it commits the instance's last writes to a quorum before the grant is released.
+//! 3. It adds what only the node knows, such as its lag, and sends the report to the leader.
+//! 4. Before a new grant, the leader demands a *fence*: no file handle that is open in the application's directory may
+//!    write again. The node fences them, and sends the report once more.
+//! 5. With a new grant, it lets the instance start only when the directory is up to date and free of old locks.
+//!
+//! The last report of each guard also tells where its instance listens, and which problems the guard has found.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -54,29 +67,40 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 type Result<T> = std::result::Result<T, ApplicationError>;
 
-/// Prepares a directory for an epoch. The error says what is in the way.
+/// The work that prepares an application's directory for an epoch. The error says what is in the way.
 type Preparation = Shared<BoxFuture<'static, std::result::Result<(), String>>>;
 
-/// The guard of one application.
+/// A value that is valid for one epoch of an application.
+struct ForEpoch<T> {
+    epoch: u64,
+    value: T,
+}
+
+/// What this node knows of the local guard of one application.
 struct LocalGuard {
-    heard: Instant,
+    reported_at: Instant,
+    last: GuardReport,
     last: GuardReport,
     commit_wait: CommitWait,
     /// The requests that other nodes have forwarded to its instance.
     requests: Arc<OpenRequests>,
+    /// Tracks the forwarded clients whose connections were dropped, for a note in the status.
     dropped_clients: Arc<DroppedClients>,
     /// Reports are handled one at a time, so that a late one never fences an instance that a later one has let start.
     turn: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// How a forwarded client gets to an instance on this machine.
+/// What a tunnel needs in order to connect a forwarded client to an instance on this machine.
 pub struct InstancePort {
     pub address: SocketAddr,
+    /// How the client's own address can be used as the source of the connection, if at all.
     pub sources: Option<ClientSources>,
     pub dropped_clients: Arc<DroppedClients>,
+    /// Counts this connection among the instance's open requests.
     pub exchange: Exchange,
 }
 
+/// The state of all guards on this machine. It exists once the mount is up.
 pub struct Guards {
     me: NodeId,
     /// The name of this node.
@@ -88,20 +112,23 @@ pub struct Guards {
     tasks: Tasks,
     files: Arc<Files>,
     pub write_behind: WriteBehind,
-    /// The first entry of the log after this node's mount was made, if this daemon made it. The files of an instance
-    /// from before then are dead.
+    /// The index of the first log entry after this daemon created the mount, or 0 if it resumed an earlier daemon's mount.
+    /// An epoch is a log index too, so an instance of a lower epoch has its files open on a mount that is gone.
     first_index_of_mount: u64,
+    /// The guards, by the names of their applications.
     by_name: Mutex<HashMap<String, LocalGuard>>,
-    /// For each application, the last epoch that began here.
-    preparations: Mutex<HashMap<String, (u64, Preparation)>>,
+    /// For each application, the preparation of the last epoch that began here.
+    preparations: Mutex<HashMap<String, ForEpoch<Preparation>>>,
     /// For each application, the last epoch whose guard was told to end it.
     ending_epochs: Mutex<HashMap<String, u64>>,
-    /// For each application, the last restart that was requested, with its epoch.
-    restarts: Mutex<HashMap<String, (u64, u32)>>,
+    /// For each application, the random id of the last restart that an operator requested.
+    restarts: Mutex<HashMap<String, ForEpoch<u32>>>,
+    /// The node is stopping, so each guard is told to end its instance.
     is_mount_ending: AtomicBool,
 }
 
 impl Guards {
+    /// `is_new_mount` is false if this daemon has resumed the mount of the previous one.
     pub fn new(parts: &Parts, leader: &Arc<Leader>, files: Arc<Files>, is_new_mount: bool) -> Self {
         let applied = parts.databases.applied().borrow().index;
         let first_index_of_mount = if is_new_mount { applied + 1 } else { 0 };
@@ -143,16 +170,16 @@ impl Guards {
         }
     }
 
-    /// An application that this node still holds. The grant of a dead guard expires. Without a quorum, no guard gets an
-    /// answer and no grant can be released, so there is nothing to wait for.
+    /// Returns an application whose grant this node still has. If its guard is dead, the grant expires. Returns `None`
+    /// without a quorum, because no guard gets an answer then and no grant can be released.
     fn awaited(&self) -> Option<String> {
         let all = self.leader.applications();
         let (name, _) = all.all().find(|(_, one)| one.grant_on(self.me).is_some())?;
         self.membership.reaches_majority().then(|| name.clone())
     }
 
-    /// Rule 60: where the instance of this epoch listens, if it runs here and is ready. So no client reaches an
-    /// instance of another epoch. The connection counts among the open requests from now on.
+    /// Returns where the instance of `epoch` listens, if it runs here and is ready. `port` is an index into its ports. The
+    /// epoch is checked so that no client reaches an instance of another one.
     pub fn address_of(&self, name: &str, epoch: u64, port: usize) -> Option<InstancePort> {
         let all = self.leader.applications();
         all.get(name).filter(|application| !application.is_ending_on(self.me))?;
@@ -172,8 +199,8 @@ impl Guards {
         })
     }
 
-    /// Waits until this node shows all that was committed in an application's directory before the call. A client then
-    /// finds what it has written through the instance of another machine.
+    /// Waits until readers on this node see all that was committed in an application's directory before the call. A client
+    /// then finds what it has written through the instance of another machine.
     pub async fn barrier(&self, name: &str) -> Result<()> {
         let all = self.leader.applications();
         let application =
@@ -192,15 +219,16 @@ impl Guards {
             .map_err(|_| unavailable("this node is behind its leader"))?
     }
 
+    /// Puts a new restart id into the answers to the guard, which then restarts the instance of `epoch`.
     pub fn request_restart(&self, name: &str, epoch: u64) {
-        self.restarts.lock().insert(name.to_owned(), (epoch, rand::random()));
+        self.restarts.lock().insert(name.to_owned(), ForEpoch { epoch, value: rand::random() });
     }
 
     fn requested_restart(&self, name: &str, epoch: u64) -> Option<u32> {
-        self.restarts.lock().get(name).filter(|(of, _)| *of == epoch).map(|(_, restart)| *restart)
+        self.restarts.lock().get(name).filter(|restart| restart.epoch == epoch).map(|restart| restart.value)
     }
 
-    /// Whether an instance is ready that was started after the last request.
+    /// Whether an instance is ready that was started after the last [`Self::request_restart`].
     pub fn has_restarted(&self, name: &str, epoch: u64) -> bool {
         let requested = self.requested_restart(name, epoch);
         self.by_name.lock().get(name).is_some_and(|LocalGuard { last, .. }| {
@@ -209,17 +237,18 @@ impl Guards {
         })
     }
 
+    /// The port that the application's guard has last reported.
     pub fn port_of(&self, name: &str) -> Option<u16> {
         self.by_name.lock().get(name)?.last.port
     }
 
-    /// Each text begins with the name of its application and a colon.
+    /// The problems that the guards have recently reported. Each text begins with the name of its application and a colon.
     pub fn problems(&self) -> Vec<SafetyProblem> {
         let guards = self.by_name.lock();
         let node = &self.name;
         let mut found = Vec::new();
-        for (name, LocalGuard { heard, last, .. }) in &*guards {
-            if heard.elapsed() >= WARNING_AGE_MAX {
+        for (name, LocalGuard { reported_at, last, .. }) in &*guards {
+            if reported_at.elapsed() >= WARNING_AGE_MAX {
                 continue;
             }
             let mut add = |kind, what: String| {
@@ -246,7 +275,7 @@ impl Guards {
         found
     }
 
-    /// By the names of the applications.
+    /// What the guards have recently found out about their applications, by name, with this node's own notes added.
     pub fn findings(&self) -> BTreeMap<String, GuardFindings> {
         let guards = self.by_name.lock();
         let recent = guards.iter().filter(|(_, guard)| guard.heard.elapsed() < WARNING_AGE_MAX);
@@ -263,6 +292,7 @@ impl Guards {
         recent.filter_map(findings).collect()
     }
 
+    /// Handles one report of a guard, and returns whether and in which epoch it may run the application.
     pub async fn report(&self, name: &str, from_guard: GuardReport) -> Result<GuardAnswer> {
         let turn = self.admit(name, &from_guard).await?;
         let turn = Arc::new(turn.lock_owned().await);
@@ -280,8 +310,8 @@ impl Guards {
         answer
     }
 
-    /// Rule 78: on a slow disk or a stuck mount, an instance may never finish stopping. So it has only the rest of its
-    /// lease for that.
+    /// Refuses to renew the lease of an instance that was told to end, while the disk or the mount hangs. Such an instance
+    /// may never finish stopping, so it gets only the rest of its lease for that.
     fn check_disk(&self, name: &str, instance: &InstanceReport) -> Result<()> {
         let InstanceReport::Running { epoch, .. } = instance else { return Ok(()) };
         let is_ending = self.ending_epochs.lock().get(name) == Some(epoch);
@@ -293,6 +323,8 @@ impl Guards {
         Ok(())
     }
 
+    /// Records a report, and returns the lock that serializes this application's reports. If another guard process has
+    /// reported before, this waits to see whether that one is dead, and fails if it is not.
     async fn admit(&self, name: &str, report: &GuardReport) -> Result<Arc<tokio::sync::Mutex<()>>> {
         let other_heard = |all: &HashMap<String, LocalGuard>| {
             all.get(name).filter(|known| known.last.guard != report.guard).map(|known| known.heard)
@@ -330,6 +362,7 @@ impl Guards {
         Ok(turn)
     }
 
+    /// Sends a report to the leader, and fences the directory as often as the leader demands that.
     async fn pass_on(
         &self,
         name: &str,
@@ -351,7 +384,7 @@ impl Guards {
     fn complete(&self, name: &str, report: &GuardReport) -> Result<Report> {
         let GuardReport { options, version, instance, is_leaving, is_cut_off, .. } = report.clone();
         let is_new = self.leader.applications().get(name).is_none_or(|it| it.options != options);
-        if let Some(preferred) = options.preferred.as_deref().filter(|_| is_new) {
+        if is_new && let Some(preferred) = options.preferred.as_deref() {
             self.leader.member(preferred)?;
         }
         if report.every_machine {
@@ -391,6 +424,8 @@ impl Guards {
         })
     }
 
+    /// If the report says that the instance has stopped, waits until a quorum has its last writes. The leader releases the
+    /// grant on this report, and the next instance must find them.
     async fn publish_before_release(&self, report: &Report) -> Result<()> {
         let all = self.leader.applications();
         let Some(application) = all.get(&report.name) else { return Ok(()) };
@@ -410,8 +445,9 @@ impl Guards {
         self.write_behind.settle_epoch(grant.epoch).await
     }
 
-    /// Fences the handles in the application's directory, so that no earlier instance overwrites what a later one wrote
-    /// (Rule 54). Returns `None` if this node does not have the application's state as of this index.
+    /// Fences the handles in the application's directory, so that no earlier instance overwrites what a later one writes.
+    /// `index` is the log entry that last changed the application, as the leader saw it. Returns `None` if the application
+    /// has changed again since.
     async fn fence(
         &self,
         name: &str,
@@ -437,8 +473,9 @@ impl Guards {
         Ok(Some(Fenced { index, first: first.map_err(|error| unavailable(&error))? }))
     }
 
-    /// Rule 56: an instance starts only when this node shows all that its predecessors have committed, or it would read
-    /// old data.
+    /// Completes the leader's answer for the guard. It orders the end of an instance that has lost its files or its commits.
+    /// It also holds a new instance back until this node shows all that the earlier ones have committed, because that
+    /// instance would otherwise read old data.
     async fn prepare(
         &self,
         report: &Report,
@@ -480,12 +517,14 @@ impl Guards {
         answer
     }
 
+    /// Returns the preparation of the directory for `epoch`, which waits for earlier commits and frees old locks.
+    ///
     /// All reports of an epoch share one preparation. A report can still be on its way when the instance starts, and a
     /// second preparation would free the locks that the instance has taken.
     fn preparation(&self, report: &Report, epoch: u64) -> Preparation {
         let mut all = self.preparations.lock();
-        if let Some((_, begun)) = all.get(&report.name).filter(|(of, _)| *of == epoch) {
-            return begun.clone();
+        if let Some(begun) = all.get(&report.name).filter(|begun| begun.epoch == epoch) {
+            return begun.value.clone();
         }
         let files = Arc::clone(&self.files);
         let databases = Arc::clone(&self.databases);
@@ -500,7 +539,7 @@ impl Guards {
             files.epochs.begin_epoch(&directory).await.map_err(|error| error.to_string())
         };
         let preparation = prepare.boxed().shared();
-        all.insert(report.name.clone(), (epoch, preparation.clone()));
+        all.insert(report.name.clone(), ForEpoch { epoch, value: preparation.clone() });
         preparation
     }
 

@@ -1,4 +1,8 @@
-//! Reads an application's log from this machine's journal, or from the file that `litefs-py dev` keeps in its place.
+//! Reads an application's log for `litefs-py app logs` and the web page.
+//!
+//! Each machine has its own log, so [`read_log`] asks the node on the machine in question. That node runs journalctl(1)
+//! for the systemd units of the application and of its guard, the process that supervises it. A node of `litefs-py dev`
+//! has no journal, and reads a [`LogFile`] instead. Clients page through a log with cursors, in either direction.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -17,6 +21,7 @@ use litefs_py_base::applications::{
     is_valid_name,
 };
 
+/// How long journalctl may take.
 pub const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One entry in the JSON format of journalctl(1).
@@ -34,7 +39,7 @@ struct Entry {
     dropped_count: Option<Message>,
 }
 
-/// A message with control characters, or one that is not UTF-8, is an array of bytes.
+/// The value of a field of the journal. One with control characters, or that is not UTF-8, is an array of bytes.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum Message {
@@ -71,7 +76,8 @@ impl Entry {
     }
 }
 
-/// The units come from a file that only root can write, so a client of the API cannot choose whose journal it reads.
+/// Reads the application's log on this machine. The names of its units come from a file that only root can write, so a
+/// client of the API cannot choose whose journal it reads.
 pub async fn read(name: &str, request: &LogRequest) -> Result<ApplicationLog, ApplicationError> {
     if !is_valid_name(name) {
         return Err(ApplicationError::Unknown(name.to_owned()));
@@ -110,6 +116,7 @@ pub async fn read(name: &str, request: &LogRequest) -> Result<ApplicationLog, Ap
     Ok(log)
 }
 
+/// The cursor at which reading begins, if the request has one.
 fn start_of(request: &LogRequest) -> Option<&String> {
     request.before.as_ref().or(request.after.as_ref())
 }
@@ -118,6 +125,7 @@ fn is_backwards(request: &LogRequest) -> bool {
     request.before.is_some() || request.after.is_none()
 }
 
+/// Runs journalctl, and collects its entries until the answer is full.
 async fn collect(mut command: Command, request: &LogRequest) -> std::io::Result<ApplicationLog> {
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = command.env_remove("NOTIFY_SOCKET").kill_on_drop(true).spawn()?;

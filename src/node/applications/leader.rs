@@ -1,4 +1,13 @@
-//! The leader's side: it gives the [`Scheduler`] a clock, and commits what that decides.
+//! Brings requests about applications to the Raft leader, and decides them while this node leads.
+//!
+//! The leader chooses the machine that runs an application by giving its node a *grant*, whose number is the *epoch*. A
+//! *guard*, the process that supervises the application on one machine, renews the grant's lease with each report. A
+//! *standby* is a machine whose guard could take over. An *operation* is an update, a rollback or a restore in several
+//! steps, and its *worker* is the process that carries it out, also under a lease.
+//!
+//! The decisions are those of the [`Scheduler`], a state machine without I/O. [`Coordinator`] gives it the time and
+//! commits its changes to the Raft log. The methods `send_*` run on any node and find the leader, where the methods
+//! `handle_*` do the work. [`Coordinator::run`] is the timer that lets the leases of silent guards expire.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,15 +57,17 @@ const REPORT_RETRY_TIME: Duration = Duration::from_secs(1);
 /// ([`NodeGroup::quorum_age_max`]), because every pause between two of them would otherwise restart the leases.
 const QUORUM_AGE_MAX: Duration = Duration::from_secs(1);
 
-/// Rule 58: a new leader counts from its election, so that it gives away no grant that its predecessor has just
-/// renewed. It begins by at most this much before it can hear the guards.
+/// A new leader counts all leases from its election, so that it gives away no grant that its predecessor has just
+/// renewed. That count begins at most this long before its scheduler starts and can take reports.
 const HEAD_START_MAX: Duration = Duration::from_secs(1);
 
-/// A report leads to a few changes at most, unless other guards keep coming first.
+/// How often one request may go through the scheduler. It leads to a few changes at most, unless those of other guards
+/// keep coming first.
 const ROUNDS_MAX: usize = 16;
 
 type Result<T> = std::result::Result<T, ApplicationError>;
 
+/// Forwards requests about applications to the leader, and runs the [`Scheduler`] while this node leads.
 pub struct Leader {
     pub(super) peers: Peers,
     pub(super) membership: Arc<Membership>,
@@ -64,12 +75,26 @@ pub struct Leader {
     group: Arc<NodeGroup>,
     databases: Arc<AllDatabases>,
     pub health: Arc<HealthView>,
+    /// The origin of the scheduler's clock. Its times are durations since this instant.
     started: Instant,
     quorum_age_max: Duration,
-    /// The last term for which this node was elected, and when.
-    elected: Mutex<Option<(u64, Duration)>>,
-    /// The scheduler, with the term that it belongs to.
-    scheduler: Mutex<Option<(u64, Scheduler)>>,
+    /// When this node was last elected, by the scheduler's clock.
+    elected: Mutex<Option<ForTerm<Duration>>>,
+    /// The scheduler of the last term that this node led. Each term begins with a new one.
+    scheduler: Mutex<Option<ForTerm<Scheduler>>>,
+}
+
+/// A value that is valid for one Raft term.
+struct ForTerm<T> {
+    term: u64,
+    value: T,
+}
+
+/// A result of the scheduler, with the term and the state in which it was computed.
+struct Decided<T> {
+    term: u64,
+    all: Arc<Applications>,
+    result: T,
 }
 
 fn refused(what: &str, conflict: &Conflict) -> ApplicationError {
@@ -118,21 +143,25 @@ impl Leader {
         self.ask::<GuardCall, _, _>(report, REPORT_RETRY_TIME, || self.hear(report)).await
     }
 
+    /// Asks the leader to move, stop, start or forget an application.
     pub async fn ask_to_act(&self, act: &Act) -> Result<Logged> {
         let here = || self.logged(self.act(&act.name, &act.action));
         self.ask::<ActCall, _, _>(act, REQUEST_TIMEOUT, here).await
     }
 
+    /// Asks the leader to move all applications off a node, or to let them return.
     pub async fn ask_to_drain(&self, drain: &Drain) -> Result<Logged> {
         let here = || self.logged(self.drain(drain.node, drain.is_drained));
         self.ask::<DrainCall, _, _>(drain, REQUEST_TIMEOUT, here).await
     }
 
+    /// Asks the leader to record a step of an operation.
     pub async fn ask_to_operate(&self, request: &Operate) -> Result<Logged> {
         self.ask::<OperateCall, _, _>(request, REQUEST_TIMEOUT, || self.operate(request)).await
     }
 
-    /// Has the leader answer a request, or `here` if this node leads. A frozen leader is not waited for once it is replaced.
+    /// Sends a request to the leader, or calls `here` if this node leads. While the leader is unavailable, the request is
+    /// repeated for `retry_time`. A frozen leader is not waited for once it is replaced.
     async fn ask<C: Call<Answer = Result<T>>, T, F: Future<Output = Result<T>>>(
         &self,
         request: &C::Request,
@@ -170,7 +199,7 @@ impl Leader {
         }
     }
 
-    /// Answers another node.
+    /// Answers a report, an action or a drain that another node has sent to this one as its leader.
     pub async fn answer(&self, request: &[u8]) -> std::result::Result<Bytes, HandlerError> {
         match Json::tag(request) {
             GuardCall::TAG => {
@@ -188,12 +217,14 @@ impl Leader {
         }
     }
 
+    /// Awaits a change, and returns a log index that includes it. The requesting node waits for that index.
     async fn logged(&self, change: impl Future<Output = Result<()>>) -> Result<Logged> {
         change.await?;
         Ok(Logged::Done { index: self.raft.state().applied().index })
     }
 
-    /// Runs until the node stops. A node without applications never wakes up for it.
+    /// Commits what the scheduler's timers demand, whenever this node leads. Runs until the node stops. A node without
+    /// applications never wakes up for it.
     pub async fn run(self: Arc<Self>) {
         let mut leadership = self.raft.leadership();
         while let Ok(term) = leadership.wait_for(|now| now.me_leading).await.map(|now| now.term) {
@@ -206,7 +237,7 @@ impl Leader {
                 }
                 scheduler.tick(now, all)
             });
-            if let Ok((term, _, changes)) = due {
+            if let Ok(Decided { term, result: changes, .. }) = due {
                 // The next tick proposes again whatever has failed.
                 join_all(changes.into_iter().map(|change| self.commit(term, change))).await;
             }
@@ -218,8 +249,8 @@ impl Leader {
     /// leader before it voted, so all those leases began before then.
     fn elected_at(&self, term: u64) -> Duration {
         let mut elected = self.elected.lock();
-        elected.take_if(|(of, _)| *of != term);
-        elected.get_or_insert_with(|| (term, self.started.elapsed())).1
+        elected.take_if(|known| known.term != term);
+        elected.get_or_insert_with(|| ForTerm { term, value: self.started.elapsed() }).value
     }
 
     /// The term that this node leads, once it has applied everything that earlier leaders committed.
@@ -229,23 +260,24 @@ impl Leader {
         leads.then_some(leadership.term).ok_or_else(leader_has_changed)
     }
 
-    /// Runs one decision of this term's scheduler. Returns the term and the state on which it was made, too.
+    /// Calls `decide` with this term's scheduler, the time and the applications. Fails unless this node leads.
     fn decide<T>(
         &self,
         decide: impl FnOnce(&mut Scheduler, Duration, &Applications) -> T,
-    ) -> Result<(u64, Arc<Applications>, T)> {
+    ) -> Result<Decided<T>> {
         let mut kept = self.scheduler.lock();
         let term = self.term()?;
         let now = self.started.elapsed();
         let all = self.applications();
-        kept.take_if(|(of, _)| *of != term);
+        kept.take_if(|known| known.term != term);
         let began = || self.elected_at(term).clamp(now.saturating_sub(HEAD_START_MAX), now);
-        let (_, scheduler) = kept.get_or_insert_with(|| (term, Scheduler::new(began())));
-        let decided = decide(scheduler, now, &all);
-        Ok((term, all, decided))
+        let scheduler = kept.get_or_insert_with(|| ForTerm { term, value: Scheduler::new(began()) });
+        let result = decide(&mut scheduler.value, now, &all);
+        Ok(Decided { term, all, result })
     }
 
-    /// Returns when the application has changed, by this entry or by another one that came first.
+    /// Proposes a change, and returns when the application has changed, by this entry or by another one that came first. A
+    /// change names the index on which it is based, and has no effect if that is outdated.
     async fn commit(&self, term: u64, change: ApplicationChange) -> Result<()> {
         let change = change.at(signed_unix_ms());
         let is_settled = |all: &Applications| match &change {
@@ -259,8 +291,8 @@ impl Leader {
                 all.history(name).map_or(0, |history| history.index) != *base
             }
         };
-        // Rule 58: a later term may follow one in which another leader renewed the grant, which must not be given away
-        // then.
+        // The entry is appended only in the term of the decision. Before a later term, another leader may have renewed the
+        // grant, which must not be given away then.
         let submitted = self.raft.submit_change(term, Change::Application(change.clone()));
         submitted.await.map_err(|error| unavailable(&error))?;
         let settled = timeout(COMMIT_TIMEOUT, self.until(is_settled)).await;
@@ -268,11 +300,13 @@ impl Leader {
         Ok(())
     }
 
+    /// Decides on a guard's report, as the leader. After each committed change, the scheduler sees the report again, until
+    /// it has an answer.
     async fn hear(&self, report: &Report) -> Result<Heard> {
         // A new leader waits for its first entry, because a refusal would cost a distant guard another round trip.
         self.membership.until_leading().await;
         for _ in 0..ROUNDS_MAX {
-            let (term, all, decision) =
+            let Decided { term, all, result: decision } =
                 self.decide(|scheduler, now, all| scheduler.hear(now, all, report))?;
             let decision =
                 decision.map_err(|conflict| refused(&format!("run {}", report.name), &conflict))?;
@@ -292,6 +326,7 @@ impl Leader {
         Err(keeps_changing())
     }
 
+    /// The record by which root has allowed all machines to run the application's definition.
     fn approval(&self, name: &str) -> Option<Approval> {
         self.raft.state().approvals().get(name).cloned()
     }
@@ -305,13 +340,14 @@ impl Leader {
         let machine = self.peers.name_of(worker.node);
         let step = OperationStep::Request { worker: *worker, machine, action: action.clone() };
         for _ in 0..ROUNDS_MAX {
-            let (term, all, has_lease) =
+            let Decided { term, all, result: has_lease } =
                 self.decide(|scheduler, now, _| scheduler.hear_worker(now, name, *worker))?;
             if !has_lease {
                 return Err(refuse(OperationConflict::NotWorker));
             }
             if !all.check_step(name, &step, self.approval(name)).map_err(refuse)? {
-                // Rule 160: a renewal counts only if no other leader can have ended the lease.
+                // The step changes nothing, and only renews the worker's lease. That counts only if no other leader can have ended
+                // the lease.
                 return self.logged(self.confirm(term)).await;
             }
             let change = all.operation_change(name, step.clone()).at(signed_unix_ms());
@@ -327,19 +363,20 @@ impl Leader {
         Err(keeps_changing())
     }
 
-    /// Rule 57: a quorum confirms that no other leader had been elected when the report arrived. Otherwise a renewal
-    /// could keep an instance running beside its successor.
+    /// Confirms with a quorum that no other leader had been elected when the request arrived. Otherwise a renewal could keep
+    /// an instance running beside its successor.
     async fn confirm(&self, term: u64) -> Result<()> {
         let confirmed = self.raft.read_index(COMMIT_TIMEOUT).await;
         confirmed.map_err(|error| unavailable(&error))?;
         if self.term()? == term { Ok(()) } else { Err(leader_has_changed()) }
     }
 
+    /// Waits briefly for a standby that is about to be ready, so that a move is not refused for lack of one.
     async fn wait_for_standby(&self, name: &str, to: Option<&str>) -> Result<()> {
         let to = to.map(|to| self.member(to)).transpose()?;
         let deadline = Instant::now() + STANDBY_TIMEOUT;
         loop {
-            let (_, _, is_awaited) =
+            let Decided { result: is_awaited, .. } =
                 self.decide(|scheduler, now, all| scheduler.awaits_standby(now, all, name, to))?;
             if !is_awaited || Instant::now() >= deadline {
                 return Ok(());
@@ -348,6 +385,7 @@ impl Leader {
         }
     }
 
+    /// Carries out an operator's action, as the leader.
     async fn act(&self, name: &str, action: &ApplicationAction) -> Result<()> {
         if let ApplicationAction::Move { to } = action {
             self.wait_for_standby(name, to.as_deref()).await?;
@@ -356,7 +394,7 @@ impl Leader {
             self.abandon(name).await?;
         }
         for _ in 0..ROUNDS_MAX {
-            let (term, all, step) =
+            let Decided { term, all, result: step } =
                 self.decide(|scheduler, now, all| self.plan(scheduler, now, all, name, action))?;
             let Some(step) = step? else { return Ok(()) };
             let Some(application) = all.get(name) else { return Ok(()) };
@@ -367,9 +405,10 @@ impl Leader {
             };
             let mut changes = vec![change];
             if let Step::Move(planned) = step {
+                // The applications that are tied to this one move with it.
                 let followers =
                     self.decide(|scheduler, _, all| scheduler.followers(all, name, planned));
-                changes.extend(followers?.2);
+                changes.extend(followers?.result);
             }
             try_join_all(changes.into_iter().map(|change| self.commit(term, change))).await?;
             let all = self.applications();
@@ -394,16 +433,17 @@ impl Leader {
         Err(keeps_changing())
     }
 
-    /// A start ends an operation that cannot be taken back, and accepts the data as they are.
+    /// Ends an operation that cannot be undone, if there is one. By starting the application, the operator accepts the data
+    /// as they are.
     async fn abandon(&self, name: &str) -> Result<()> {
-        let (term, all, ()) = self.decide(|_, _, _| ())?;
+        let Decided { term, all, .. } = self.decide(|_, _, _| ())?;
         if all.check_step(name, &OperationStep::Abandon, self.approval(name)).is_ok() {
             self.commit(term, all.operation_change(name, OperationStep::Abandon)).await?;
         }
         Ok(())
     }
 
-    /// The step that carries out what an operator asks for. `None`: there is nothing to do.
+    /// Returns the step that carries out an operator's action, or `None` if there is nothing to do.
     fn plan(
         &self,
         scheduler: &Scheduler,
@@ -414,8 +454,8 @@ impl Leader {
     ) -> Result<Option<Step>> {
         let application =
             all.get(name).ok_or_else(|| ApplicationError::Unknown(name.to_owned()))?;
-        if let Some(operation) =
-            all.operation(name).filter(|_| !matches!(action, ApplicationAction::Move { .. }))
+        if let Some(operation) = all.operation(name)
+            && !matches!(action, ApplicationAction::Move { .. })
         {
             return Err(refused(
                 &format!("change {name}"),
@@ -441,8 +481,9 @@ impl Leader {
         })
     }
 
+    /// Marks a node as drained or not, as the leader. A drain is refused if one of the node's applications cannot move.
     async fn drain(&self, node: NodeId, is_drained: bool) -> Result<()> {
-        let (term, _, stuck) = self.decide(|scheduler, _, all| {
+        let Decided { term, result: stuck, .. } = self.decide(|scheduler, _, all| {
             let mut leaving = all.all().filter(|(_, one)| is_drained && one.holder() == Some(node));
             leaving.find_map(|(name, application)| {
                 let lacks_standby =
@@ -458,6 +499,7 @@ impl Leader {
         self.commit(term, ApplicationChange::Drain { node, is_drained }).await
     }
 
+    /// Finds a member of the cluster by its name.
     pub fn member(&self, name: &str) -> Result<NodeId> {
         self.peers.known().by_name(name).ok_or_else(|| {
             ApplicationError::Refused(format!(

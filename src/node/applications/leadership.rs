@@ -16,10 +16,11 @@ const COMMITS_MIN: u64 = 10;
 /// After a handover that failed, the leader waits this long before it looks again.
 const FAILURE_PAUSE: Duration = Duration::from_mins(1);
 
+/// The id of each voter's last committed transaction. The ids of a node count upwards until it restarts.
 type Sample = BTreeMap<NodeId, TransactionId>;
 
-/// The node that made two thirds of the commits between two samples. A smaller share could make the leadership
-/// alternate.
+/// Returns the node that made at least two thirds of the commits between two samples. With a smaller share, the
+/// leadership could alternate.
 fn busiest(before: &Sample, after: &Sample) -> Option<NodeId> {
     let commits = |(node, last): (&NodeId, &TransactionId)| {
         let first = before.get(node).filter(|first| first.boot == last.boot);
@@ -30,8 +31,10 @@ fn busiest(before: &Sample, after: &Sample) -> Option<NodeId> {
     (count >= COMMITS_MIN && count * 3 >= total * 2).then_some(node)
 }
 
-/// Runs until the node stops. A node has to be the busiest in two samples in a row, with the same application, so that a
-/// new application does not get the leadership for the commits of an earlier one.
+/// Samples the commits while this node leads, and hands the leadership over. Runs until the node stops.
+///
+/// A node has to be the busiest in two samples in a row, with the same application, so that a new application does not
+/// get the leadership for the commits of an earlier one.
 pub async fn follow_writes(leader: Arc<Leader>) {
     let mut sample = Sample::new();
     let mut last_busiest = None;

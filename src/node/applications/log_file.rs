@@ -1,4 +1,5 @@
-//! An application's log on a node of `litefs-py dev`, which has no journal.
+//! An application's log on a node of `litefs-py dev`, the local test cluster, which has no systemd journal. The
+//! supervisor of that cluster writes the log, and the node reads it for `litefs-py app logs`.
 //!
 //! Each line begins with its Unix time in microseconds and a space. The times grow, so they also serve as cursors. A
 //! full file replaces the previous one, which bounds the size of the log.
@@ -17,6 +18,7 @@ pub const DEV_APPLICATIONS_VARIABLE: &str = "LITEFS_PY_DEV_APPLICATIONS";
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
+/// The two files of one application's log.
 pub struct LogFile {
     current: PathBuf,
     previous: PathBuf,
@@ -27,7 +29,7 @@ impl LogFile {
         Self { current: directory.join("log"), previous: directory.join("log.old") }
     }
 
-    /// Appends the lines of `output` until it ends. Blocks.
+    /// Appends the lines of `output` until it ends. This call blocks.
     pub fn record(&self, mut output: impl BufRead) {
         let mut time_us = 0;
         loop {
@@ -52,7 +54,8 @@ impl LogFile {
         Ok(())
     }
 
-    /// Blocks.
+    /// Returns the lines after the request's cursor `after`, or else the last ones before its cursor `before`. This call
+    /// blocks.
     pub(super) fn read(&self, request: &LogRequest) -> io::Result<ApplicationLog> {
         let mut log = ApplicationLog { cursor: request.after.clone(), ..ApplicationLog::default() };
         let mut all: BTreeMap<i64, String> = BTreeMap::new();
@@ -71,12 +74,13 @@ impl LogFile {
         let time_of = |cursor: &Option<String>| cursor.as_ref()?.parse::<i64>().ok();
         let lines = if let Some(after_us) = time_of(&request.after) {
             let mut later = all.split_off(&after_us.saturating_add(1));
-            // The line of the cursor is gone, and perhaps some after it.
-            let gap_us =
-                later.keys().next().map(|first_us| first_us - 1).filter(|_| all.is_empty());
-            later.extend(
-                gap_us.filter(|gap_us| *gap_us > after_us).map(|us| (us, DROPPED.to_owned())),
-            );
+            // If the line of the cursor is gone, some after it may be gone too, and a marker says so.
+            if all.is_empty()
+                && let Some(gap_us) = later.keys().next().map(|first_us| first_us - 1)
+                && gap_us > after_us
+            {
+                later.insert(gap_us, DROPPED.to_owned());
+            }
             fitting(later.into_iter(), request.lines)
         } else {
             let end_us = time_of(&request.before).unwrap_or(i64::MAX);
@@ -95,7 +99,7 @@ impl LogFile {
     }
 }
 
-/// The first lines that fit into an answer, by their times.
+/// Takes lines until there are `count` of them, or until they fill an answer. The keys are their times.
 fn fitting(lines: impl Iterator<Item = (i64, String)>, count: usize) -> BTreeMap<i64, String> {
     let mut bytes = 0;
     let fits = |(_, text): &(i64, String)| {

@@ -11,15 +11,17 @@ use litefs_py_base::applications::{ApplicationError, ApplicationLog, LogRequest}
 use litefs_py_members::Peers;
 use litefs_py_mesh::{Call, calls};
 
+/// How much longer than its journalctl another node may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Result<T> = std::result::Result<T, ApplicationError>;
 
 calls! {
-    /// Send me these lines of an application's log on your machine.
+    /// Asks a node for lines of an application's log on its machine.
     pub LogCall = 91: Json<NamedLogRequest> => Json<Result<ApplicationLog>>;
 }
 
+/// A request for lines of the log of the application `name`.
 #[derive(Serialize, Deserialize)]
 pub struct NamedLogRequest {
     pub name: String,

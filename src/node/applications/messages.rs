@@ -1,4 +1,4 @@
-//! What nodes ask each other about applications, in JSON.
+//! The calls about applications that a node sends to the Raft leader, and their messages in JSON.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,16 +12,17 @@ use litefs_py_mesh::{Call, calls};
 pub const APPLICATIONS_METHOD: u8 = GuardCall::NUMBER;
 
 calls! {
-    /// This is what my guard reports.
+    /// Passes on the report of a guard, the process that supervises an application on the sender's machine.
     pub GuardCall = 87: Json<Report> as "Report" => Json<Result<Heard, ApplicationError>>;
-    /// Carry out an operator's request about an application.
+    /// Passes on an operator's action on an application.
     pub ActCall = 87: Json<Act> as "Act" => Json<Result<Logged, ApplicationError>>;
-    /// Move all applications away from a node, or let them return.
+    /// Moves all applications away from a node, or lets them return.
     pub DrainCall = 87: Json<Drain> as "Drain" => Json<Result<Logged, ApplicationError>>;
-    /// A process on my machine takes this step of an operation.
+    /// Passes on a step of an operation, such as an update, that a process on the sender's machine carries out.
     pub OperateCall = 105: Json<Operate> => Json<Result<Logged, ApplicationError>>;
 }
 
+/// One step of an operation on the application `name`, with the process that takes it.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Operate {
     pub name: String,
@@ -29,19 +30,21 @@ pub struct Operate {
     pub action: OperationAction,
 }
 
+/// An operator's request to move, stop, start or forget the application `name`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Act {
     pub name: String,
     pub action: ApplicationAction,
 }
 
+/// A request to keep all applications off a node, or to allow them there again.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Drain {
     pub node: NodeId,
     pub is_drained: bool,
 }
 
-/// The change is in the log, at this index or before.
+/// The leader's confirmation that a change is in the log, at this index or before.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Logged {
     Done { index: u64 },
@@ -50,13 +53,16 @@ pub enum Logged {
 /// The leader's answer to a guard's report.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Heard {
-    /// The node has to fence its handles in the state of this index, and report again.
+    /// The node has to revoke the write access of all handles that are open in the application's directory, and then send
+    /// the report again. `index` is the log entry that last changed the application.
     Fence {
         index: u64,
     },
+    /// The answer that the node passes on to its guard.
     Guard(GuardAnswer),
 }
 
+/// An error after which the request may be repeated.
 pub fn unavailable(why: &(impl ToString + ?Sized)) -> ApplicationError {
     ApplicationError::Unavailable(why.to_string())
 }

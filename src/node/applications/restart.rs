@@ -1,7 +1,8 @@
-//! Restarts an instance within its epoch, so it stays on its machine, and an interrupted command leaves nothing stopped.
+//! Restarts the instances of an application for `litefs-py app restart`.
 //!
-//! The node of its machine puts the request into its answers to the guard, which reports the last one that it has seen
-//! when it starts an instance.
+//! An instance keeps its grant, the right to run, and with it its epoch. So it stays on its machine, and an interrupted
+//! command leaves nothing stopped. The node of that machine puts a restart id into its answers to the guard that
+//! supervises the instance. The guard reports the last id that it has seen when it starts an instance.
 
 use std::time::Duration;
 
@@ -22,19 +23,22 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 type Result<T> = std::result::Result<T, ApplicationError>;
 
 calls! {
-    /// To the machine of an instance. It answers when the new instance is ready, or when the time has passed.
+    /// Asks the node of an instance to restart it. The answer comes when the new instance is ready, or after the timeout.
     pub RestartCall = 110: Json<RestartRequest> => Json<Result<()>>;
 }
 
+/// A request to restart the instance of one epoch.
 #[derive(Serialize, Deserialize)]
 pub struct RestartRequest {
     name: String,
     epoch: u64,
+    /// How long to wait for the new instance to be ready.
     time: Duration,
 }
 
 impl RestartRequest {
-    /// A request for each instance, with the node that has to carry it out.
+    /// Returns a request for each instance, with the node that has to carry it out. Fails if none runs, or during an
+    /// operation such as an update.
     pub fn for_instances(
         leader: &Leader,
         name: &str,
@@ -68,6 +72,7 @@ impl RestartRequest {
         answer.map_err(|error| unavailable(&error))?
     }
 
+    /// Restarts the instance on this machine, and waits until it is ready again.
     pub async fn carry_out(&self, leader: &Leader, guards: &Guards) -> Result<()> {
         let Self { name, epoch, time } = self;
         let deadline = Instant::now() + *time;

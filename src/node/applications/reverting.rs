@@ -1,6 +1,7 @@
-//! Rule 159: brings back the data of an operation whose command has died.
+//! Undoes an operation on an application, such as an update or a restore, whose command has died halfway.
 //!
-//! That writes through the mount, which the daemon must not do itself, so a child process does it.
+//! The application would otherwise stay stopped. Bringing its data back means writing through the mount, which the
+//! daemon must not do itself, so it runs `litefs-py app revert` as a child process.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -30,7 +31,7 @@ fn waiting(all: &Applications, me: NodeId) -> Vec<String> {
     all.operations().filter(is_waiting).map(|(name, _)| name.clone()).collect()
 }
 
-/// Runs until the node stops. `socket` is that of its API.
+/// Reverts each abandoned operation, until the node stops. `socket` is the path of the node's API.
 pub async fn revert_abandoned(leader: Arc<Leader>, socket: PathBuf) {
     let me = leader.peers.me();
     loop {

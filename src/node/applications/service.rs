@@ -1,4 +1,13 @@
-//! What the API and the other nodes can ask about applications.
+//! The entry point for all requests about applications, from the HTTP API and from other nodes.
+//!
+//! A *guard* is the process that supervises an application on one machine. It runs an *instance* while its node has a
+//! *grant* from the Raft leader, and the *epoch* is the number of that grant. An *operation* is an update, a rollback or
+//! a restore, which a *worker* process carries out in steps. An *approval* is root's permission for all machines to run
+//! an application. To *drain* a member is to move all applications and the leadership off it.
+//!
+//! Most requests of operators take the same way: the [`Coordinator`] sends them to the leader, this node waits until it
+//! has applied the resulting log entry, and then until the application has settled. The requests of guards go to
+//! [`Guards`]. The end of this file converts the replicated state into the types of the API.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -41,6 +50,7 @@ use litefs_py_mesh::{Connection, HandlerError, StreamHandler};
 
 type Result<T> = std::result::Result<T, ApplicationError>;
 
+/// Implements the API's trait for applications, and accepts the tunnels that other nodes open to local instances.
 pub struct ApplicationService {
     leader: Arc<Leader>,
     peers: Peers,
@@ -49,13 +59,14 @@ pub struct ApplicationService {
     approvals: Arc<ApprovalDesk>,
     spares: Arc<SpareConnections>,
     data_dir: PathBuf,
-    /// It is set when the mount is up.
+    /// The local guards. They are set when the mount is up, and their requests are refused until then.
     guards: OnceLock<Guards>,
 }
 
-/// Whether the application has reached a state that may last.
+/// Whether the application has reached a state that may last, so that a command need not wait any longer.
 fn is_settled(all: &Applications, name: &str) -> bool {
     let Some(application) = all.get(name) else { return true };
+    // Only an application that runs on every machine has these.
     if let Some(instances) = all.instance_statuses(name) {
         let is_moving = application.is_ending() || application.holder().is_none();
         let awaits_active = application.state() == ApplicationState::Running && is_moving;
@@ -69,7 +80,8 @@ fn is_settled(all: &Applications, name: &str) -> bool {
 }
 
 impl ApplicationService {
-    /// The leader's tasks begin at once, so that a new leader's clock starts when it is elected.
+    /// Creates the service and starts its background tasks. They begin before the mount is up, so that a new leader's clock
+    /// starts when it is elected.
     pub fn start(
         parts: &Parts,
         health: &Arc<HealthView>,
@@ -92,8 +104,8 @@ impl ApplicationService {
         })
     }
 
-    /// Admits guards from now on. `is_new_mount`: programs have lost the files that they had open under the last
-    /// daemon.
+    /// Begins to accept the reports of guards. If `is_new_mount`, programs have lost the files that they had open under the
+    /// previous daemon.
     pub fn admit_guards(&self, parts: &Parts, files: Arc<Files>, is_new_mount: bool) {
         self.guards.get_or_init(|| Guards::new(parts, &self.leader, files, is_new_mount));
         parts
@@ -101,7 +113,8 @@ impl ApplicationService {
             .spawn(revert_abandoned(Arc::clone(&self.leader), parts.config.api.socket.clone()));
     }
 
-    /// Has the instances on this machine stop and release their grants, because the mount is about to end.
+    /// Tells the instances on this machine to stop, and waits until their grants are released. It is called before the mount
+    /// ends.
     pub async fn hand_over(&self) {
         if let Some(guards) = self.guards.get() {
             guards.hand_over().await;
@@ -116,6 +129,7 @@ impl ApplicationService {
             .collect()
     }
 
+    /// The names of the drained members.
     pub fn drained(&self) -> Vec<String> {
         let all = self.leader.applications();
         let known = self.peers.known();
@@ -135,7 +149,7 @@ impl ApplicationService {
         self.guards.get().map_or_default(Guards::findings)
     }
 
-    /// Answers another node.
+    /// Answers a request that another node has sent to this one as its leader.
     pub async fn answer(&self, request: &[u8]) -> std::result::Result<Bytes, HandlerError> {
         self.leader.answer(request).await
     }
@@ -144,7 +158,7 @@ impl ApplicationService {
         request.carry_out(&self.leader, self.guards()?).await
     }
 
-    /// Answers another node.
+    /// Records a step of an operation that another node has sent to this one as its leader.
     pub async fn operate_as_leader(&self, request: &Operate) -> Result<Logged> {
         self.leader.operate(request).await
     }
@@ -163,13 +177,15 @@ impl ApplicationService {
         Ok(status::describe(all, (name, application), &self.peers.known(), self.port_of(name)))
     }
 
-    /// Returns when this node has applied what the leader did.
+    /// Waits until this node has applied the change that the leader has confirmed.
     async fn catch_up(&self, Logged::Done { index }: Logged, deadline: Instant) -> Result<()> {
         let mut applied = self.databases.applied();
         let reached = timeout_at(deadline, applied.wait_for(|entry| entry.index >= index)).await;
         reached.map(drop).map_err(|_| unavailable("this node is behind its leader"))
     }
 
+    /// Carries out an operator's action, and waits up to `time` for the application to settle. Returns its status, or `None`
+    /// if it was forgotten.
     async fn steer(
         &self,
         name: &str,
@@ -191,7 +207,8 @@ impl ApplicationService {
         Ok(self.describe(&all, name).ok())
     }
 
-    /// Fails unless root has issued this ticket. Access to the API is not enough to run code as root (Rule 80).
+    /// Fails unless root has issued this ticket, which is a file with a secret name in the data directory. Access to the API
+    /// must not be enough to run code as root.
     async fn require_root(&self, ticket: String, action: &str) -> Result<()> {
         let data_dir = self.data_dir.clone();
         let redeemed = tokio::task::spawn_blocking(move || RootTicket::redeem(&data_dir, &ticket));
@@ -203,6 +220,8 @@ impl ApplicationService {
         Err(ApplicationError::Refused(why))
     }
 
+    /// Records one step of an operation. A pause also waits until the application has stopped, so that the worker can change
+    /// its data.
     async fn take_step(
         &self,
         name: &str,
@@ -255,6 +274,7 @@ impl ApplicationService {
         Ok(self.list())
     }
 
+    /// Moves the Raft leadership to another voter, if `node` has it.
     async fn take_leadership_from(&self, node: NodeId, time: Duration) -> Result<()> {
         let others = self.peers.voters_except(node);
         if self.membership.leader().ok() != Some(node) || others.is_empty() {

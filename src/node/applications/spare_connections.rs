@@ -26,11 +26,19 @@ const REFILL_INTERVAL: Duration = Duration::from_secs(30);
 const REFILL_DELAY: Duration = Duration::from_millis(20);
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// A pool of idle connections to the machines that run applications, so that a client does not wait for a TLS handshake.
 #[derive(Default)]
 pub struct SpareConnections {
     /// The connections to each node, oldest first.
-    all: Mutex<BTreeMap<NodeId, VecDeque<(Instant, Connection)>>>,
+    all: Mutex<BTreeMap<NodeId, VecDeque<Spare>>>,
+    /// Wakes the task that refills the pool.
     taken: Notify,
+}
+
+/// An idle connection in the pool.
+struct Spare {
+    opened: Instant,
+    connection: Connection,
 }
 
 /// The other nodes that run an application for which this node has a guard.
@@ -46,19 +54,19 @@ fn holders(leader: &Leader) -> BTreeSet<NodeId> {
 }
 
 impl SpareConnections {
-    /// The other side may have closed it.
+    /// Takes the oldest idle connection to `node`. The other side may have closed it.
     pub fn take(&self, node: NodeId) -> Option<Connection> {
         self.taken.notify_one();
-        self.all.lock().get_mut(&node)?.pop_front().map(|(_, connection)| connection)
+        self.all.lock().get_mut(&node)?.pop_front().map(|spare| spare.connection)
     }
 
-    /// Runs until the node stops.
+    /// Keeps the pool filled, until the node stops.
     pub async fn run(self: Arc<Self>, leader: Arc<Leader>) {
         let mut applications = leader.watch_applications();
         loop {
             let holders = holders(&leader);
             self.all.lock().retain(|node, spares| {
-                spares.retain(|(opened, _)| opened.elapsed() < SPARE_TIME);
+                spares.retain(|spare| spare.opened.elapsed() < SPARE_TIME);
                 holders.contains(node)
             });
             join_all(holders.iter().map(|node| self.refill(&leader, *node))).await;
@@ -75,7 +83,7 @@ impl SpareConnections {
         for _ in (0..missing).take_while(|_| leader.peers.is_up(node)) {
             let dialled = timeout(DIAL_TIMEOUT, leader.peers.connect(node, Purpose::Application));
             let Ok(Ok(connection)) = dialled.await else { return };
-            self.all.lock().entry(node).or_default().push_back((Instant::now(), connection));
+            self.all.lock().entry(node).or_default().push_back(Spare { opened: Instant::now(), connection });
         }
     }
 }

@@ -8,9 +8,12 @@ use litefs_py_base::releases::{OperationStatus, Release, ReleaseHistory};
 use litefs_py_logic::cluster::applications::{Application, Applications, Goal, Operation};
 use litefs_py_members::Known;
 
+/// Converts an application's replicated state into its status. `proven_on` and `machines` stay empty, because the module
+/// `safety` fills them from the members' reports.
 pub fn describe(
     all: &Applications,
-    (name, application): (&str, &Application),
+    name: &str,
+    application: &Application,
     members: &Known,
     port: Option<u16>,
 ) -> ApplicationStatus {

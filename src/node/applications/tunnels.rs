@@ -1,7 +1,18 @@
-//! Carries a client's connection through the mesh, to the machine that runs the application.
+//! Carries a client's TCP connection to the machine that runs the application, over the TLS connections between nodes.
 //!
-//! The first frame names the application and the epoch, followed by [`Wishes`] and the client's address. The answer says that the instance has
-//! accepted the connection. From then on, the bytes are those of [`relay`].
+//! A client may connect to any machine. If the application runs elsewhere, the *guard* that supervises it on that machine
+//! asks its node to [`open`] a tunnel. The *holder*, which is the node with the grant to run the application, accepts it
+//! in [`serve`]. The *epoch* is the number of that grant. If the holder cannot be reached, a third node passes the tunnel
+//! on, which is a *detour*.
+//!
+//! The first frame has the application's name, the epoch, the [`TunnelOptions`] and the client's address. The answer
+//! says that the instance has accepted the connection. From then on, the bytes are those of [`relay`].
+//!
+//! # Rules
+//!
+//! - **A tunnel belongs to one epoch.** It leads to that epoch's instance by one detour at most, and never to another
+//!   forwarder. When the epoch ends, it delivers the answers that are on their way, and is closed. Without it, clients
+//!   wait for a frozen machine, and two forwarders with different views send a connection in a circle.
 
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
@@ -36,9 +47,10 @@ const SPARE_TIMEOUT: Duration = Duration::from_millis(500);
 /// While the holder does not answer, one more node is asked for a detour at this interval.
 const DETOUR_DELAY: Duration = Duration::from_secs(1);
 
-/// The last answers of an instance that has ended may still be on their way.
+/// How long a tunnel stays open after its epoch, because the instance's last answers may still be on their way.
 const LINGER_TIME: Duration = Duration::from_secs(1);
 
+/// The answer to the first frame, once the instance has accepted the connection.
 const WISHES_MET: &[u8] = &[1];
 
 /// A tunnel takes two file descriptors, and all tunnels together get at most half of the node's.
@@ -50,10 +62,12 @@ static PLACES: LazyLock<Arc<Semaphore>> = LazyLock::new(|| {
 
 type Result<T> = std::result::Result<T, ApplicationError>;
 
+/// The options in the first frame of a tunnel.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct Wishes {
+    /// An index into the application's ports.
     port: usize,
-    /// It is always true. Release 0.5.0 reads it.
+    /// This is always true, and is sent only because release 0.5.0 reads it.
     has_chunks: bool,
     /// The sender cannot reach the holder, and asks the receiver to pass the tunnel on.
     is_detour: bool,
@@ -74,7 +88,7 @@ async fn dial(leader: &Leader, node: NodeId) -> Result<Connection> {
     connected.map_err(|error| unavailable(&error))
 }
 
-/// Returns the connection with the answer.
+/// Sends the first frame. If the instance accepts, returns the connection with the answer, which a detour passes back.
 async fn ask(
     mut connection: Connection,
     name: &str,
@@ -101,6 +115,8 @@ pub async fn open(
     let TunnelRequest { epoch, port, client } = request;
     let holder = holder(leader, name, epoch)?;
     let place = take_place()?;
+    // An attempt has two layers of errors. After an outer one, `select_ok` goes on waiting for the other attempts, while an
+    // inner one ends them all.
     let attempt = |node: NodeId, turn: u32| {
         async move {
             if turn > 0 {
@@ -125,6 +141,7 @@ pub async fn open(
     let known = leader.peers.known();
     let is_third =
         |node: &NodeId| ![holder, leader.peers.me()].contains(node) && leader.peers.is_up(*node);
+    // If the holder is known to be down, the first detour begins without a delay.
     let turns = u32::from(leader.peers.is_up(holder))..;
     for (node, turn) in known.members.keys().copied().filter(is_third).zip(turns) {
         attempts.push(attempt(node, turn));
@@ -135,8 +152,8 @@ pub async fn open(
     Ok(Tunnel { stream: Box::new(connection.into_stream()), place })
 }
 
-/// Serves a tunnel that another node has opened. Rule 60: it leads to the instance by one detour at most, never to
-/// another forwarder, and it ends with the epoch. So no connection goes in a circle, or waits for a frozen machine.
+/// Serves a connection that another node has opened, until it ends: a tunnel, a detour, or a connection of `app exec`.
+/// Returns `None` after any failure.
 pub async fn serve(leader: &Leader, guards: &Guards, mut connection: Connection) -> Option<()> {
     let request = timeout(SPARE_TIME * 2, connection.receiver.recv()).await.ok()?.ok()??;
     let _place = take_place().ok()?;
@@ -157,10 +174,12 @@ pub async fn serve(leader: &Leader, guards: &Guards, mut connection: Connection)
         return copy_bidirectional(&mut client, &mut instance).await.ok().map(drop);
     }
     let all = leader.applications();
+    // If the application runs on every machine, the client must find what it has written through another instance.
     if all.get(name).is_some_and(|it| it.instances.is_some() && !it.options.keep_running) {
         guards.barrier(name).await.ok()?;
     }
-    // The gate is taken first, because the node drops it when the epoch ends.
+    // The output gate holds the instance's answers back until a quorum has its writes. It is fetched first, because the
+    // node drops it when the epoch ends.
     let gate = guards.write_behind.gate(epoch);
     let port = guards.address_of(name, epoch, wishes.port)?;
     let connecting =

@@ -1,4 +1,12 @@
-//! Turns write-behind on for the applications whose guard has an output gate, and serves that gate.
+//! Turns write-behind on for an application, and answers its guard's requests to wait for a quorum.
+//!
+//! With *write-behind*, an application's changes return before a quorum has them. That is safe because of the *output
+//! gate* in its guard, the process that supervises it and forwards its clients. The gate holds each answer to a client
+//! until the changes before it are *settled*, which means committed on a quorum. Changes are numbered, and a *mark* is
+//! the number of the last one before an answer. All this state belongs to one *epoch*, which is one grant to run the
+//! application.
+//!
+//! [`CommitWait`] notices the applications that would gain from write-behind.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +24,7 @@ use litefs_py_mesh::output_gate::OutputGate;
 /// How long one request waits for a quorum. The guard then asks again.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Connects the guards' output gates to the pending changes of the write path.
 pub struct WriteBehind {
     pub databases: Arc<AllDatabases>,
     pub files: Arc<Files>,
@@ -26,7 +35,8 @@ impl WriteBehind {
         &self.databases.shared().pending
     }
 
-    /// Returns the id of the epoch's output gate, for its guard.
+    /// Creates the counters that the epoch's output gate shares with this node, and returns their id for the guard. Returns
+    /// `None` if that fails.
     pub fn offer_gate(&self, epoch: u64) -> Option<u32> {
         let failed = |error: &_| tracing::warn!(%error, "the counters of an output gate cannot be made beside api.socket");
         self.pending().open(epoch).inspect_err(failed).ok()?.gate_id()
@@ -37,7 +47,8 @@ impl WriteBehind {
         self.pending().of(epoch).map(|changes| changes as _)
     }
 
-    /// Rule 208: nothing returns early before the guard holds the application's answers.
+    /// Turns write-behind on or off according to a guard's report. It is on only while the guard confirms that it uses this
+    /// epoch's gate, because an answer could otherwise overtake the change that it reports.
     pub fn follow(&self, report: &GuardReport) {
         let changes = match report.instance {
             InstanceReport::Running { epoch, .. } if report.write_behind => {
@@ -48,17 +59,18 @@ impl WriteBehind {
         let gated =
             changes.filter(|it| it.gate_id().is_some_and(|id| Some(id) == report.output_gate));
         self.files.set_write_behind(&report.options.directory, gated.is_some());
-        if let Some(changes) = gated.filter(|_| report.commits_behind) {
+        if report.commits_behind && let Some(changes) = gated {
             changes.allow_commits();
         }
     }
 
-    /// Rule 205: whether the instance of this epoch has built on commits that are lost.
+    /// Whether the log has refused commits that had already returned to the instance of this epoch. That instance must end.
     pub fn has_lost_commits(&self, epoch: u64) -> bool {
         self.pending().of(epoch).is_some_and(|changes| changes.is_refused())
     }
 
-    /// Lets the last answers of an instance that has stopped pass the gate, also after its grant is released.
+    /// Waits until all changes of a stopped instance are settled or lost, so that its last answers can pass the gate also
+    /// after its grant is released.
     pub async fn settle_epoch(&self, epoch: u64) -> Result<(), ApplicationError> {
         let Some(changes) = self.pending().of(epoch) else { return Ok(()) };
         match timeout(SETTLE_TIMEOUT, changes.settle(changes.made())).await {
@@ -68,6 +80,8 @@ impl WriteBehind {
         }
     }
 
+    /// Waits until a quorum has the changes up to the request's mark. `Refused` means that they are lost, and `Unavailable`
+    /// that the guard should ask again.
     pub async fn settle(&self, request: SettleRequest) -> Result<Settled, ApplicationError> {
         let SettleRequest { epoch, output_gate, mark } = request;
         let lost = || ApplicationError::Refused(Unsettled::Lost.to_string());

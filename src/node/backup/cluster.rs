@@ -1,4 +1,18 @@
-//! The cluster as the backup's threads see it, while this node leads one term.
+//! What the backup's uploader threads see of the cluster, while this node leads one Raft term.
+//!
+//! [`BackupCluster`] implements the trait [`Cluster`] of the crate `backup`, and [`DatabaseReader`] reads one database
+//! for it. Their methods run on those threads, and block.
+//!
+//! Ordinary files are stored in the *tree*, an internal SQLite database, and the content of large ones in *blocks* beside
+//! it. Changes of files can enter the log as *records*, which are later *folded* into the tree. For a restore point that
+//! is consistent across databases, the uploader briefly pauses all commits. A *claim* is a random number that a leader
+//! puts into the log and then into the backup, by which a cluster recognises its own backup.
+//!
+//! # Rules
+//!
+//! - **Blocks before their tree.** The backup sends the blocks of a tree before that tree, and the leader keeps them
+//!   until they are sent: a read transaction of the tree holds them, until `list_blocks` has pinned them. Without it, a
+//!   file is removed during a long upload, and the stored tree names a block that never arrives.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -37,11 +51,12 @@ const SHOW_TIMEOUT: Duration = Duration::from_millis(20);
 const READ_TIMEOUT: Duration = Duration::from_millis(30);
 
 /// How long a pause waits for the transaction that folds the last records into the tree. Without them, a restored row
-/// could name a missing file (Rule 135).
+/// could name a missing file.
 const FOLD_TIMEOUT: Duration = Duration::from_millis(200);
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The node as the source of a backup, for one term of its leadership.
 #[derive(Clone)]
 pub struct LedCluster {
     name: String,
@@ -53,14 +68,28 @@ pub struct LedCluster {
     files: LateFiles,
     health: Arc<HealthView>,
     bookmarks: Bookmarks,
+    /// The term that this node leads, or 0 in the template from which [`Self::in_term`] makes copies.
     term: u64,
     runtime: Handle,
-    /// The time that a quorum agreed on, and when it was measured. Setting the system clock does not affect it.
-    time: Arc<Mutex<(i64, Instant)>>,
+    time: Arc<Mutex<AgreedTime>>,
+}
+
+/// The time that the clocks of a quorum agreed on. It advances monotonically, so setting the system clock does not affect
+/// it.
+#[derive(Clone, Copy)]
+struct AgreedTime {
+    unix_ms: i64,
+    measured: Instant,
+}
+
+impl AgreedTime {
+    fn new(unix_ms: i64) -> Self {
+        Self { unix_ms, measured: Instant::now() }
+    }
 }
 
 impl LedCluster {
-    /// The cluster before this node has led it.
+    /// Creates the template for [`Self::in_term`].
     pub fn new(parts: &Parts, health: &Arc<HealthView>, bookmarks: &Bookmarks) -> Self {
         Self {
             name: parts.config.cluster.clone(),
@@ -74,12 +103,13 @@ impl LedCluster {
             bookmarks: bookmarks.clone(),
             term: 0,
             runtime: Handle::current(),
-            time: Arc::new(Mutex::new((0, Instant::now()))),
+            time: Arc::new(Mutex::new(AgreedTime::new(0))),
         }
     }
 
+    /// Returns a copy for a term that this node leads.
     pub fn in_term(&self, term: u64) -> Arc<Self> {
-        let time = Arc::new(Mutex::new((signed_unix_ms(), Instant::now())));
+        let time = Arc::new(Mutex::new(AgreedTime::new(signed_unix_ms())));
         Arc::new(Self { term, time, ..self.clone() })
     }
 
@@ -87,7 +117,7 @@ impl LedCluster {
         self.files.get().ok_or_else(tree_is_busy)
     }
 
-    /// The cluster's state, and the first entry with records that its tree lacks.
+    /// Returns the replicated state, and the index of the first entry whose records are not folded into the tree yet.
     fn state(&self) -> (Arc<State>, Option<u64>) {
         if let Some(files) = self.files.get() {
             return files.first_unfolded(|| self.raft.state());
@@ -97,12 +127,14 @@ impl LedCluster {
         (state, index)
     }
 
-    /// The files, if their tree lacks records.
+    /// Returns the file system, if it has records to fold.
     fn files_with_records(&self) -> Option<&Arc<Files>> {
-        self.files.get().filter(|_| self.state().1.is_some())
+        let files = self.files.get()?;
+        let (_, unfolded_index) = self.state();
+        unfolded_index.is_some().then_some(files)
     }
 
-    /// Runs a task on the node's runtime, which may end before this thread does.
+    /// Runs a task on the node's runtime, and blocks until it ends. The runtime may end before this thread does.
     fn wait<T: Send + 'static>(
         &self,
         task: impl Future<Output = Result<T, PeerError>> + Send + 'static,
@@ -129,14 +161,17 @@ impl Cluster for LedCluster {
         matches!(self.wait(connect), Ok(Ok(Ok(_))))
     }
 
+    /// Holds new commits back, and returns when the databases and the tree are at one point of the log. The pause ends when
+    /// the result is dropped, or after [`READ_TIMEOUT`].
     fn pause(&self) -> Pause {
-        // Most records are folded before the pause, which is then short. If a fold fails, the moment lacks the tree.
+        // Most records are folded before the pause, which is then short. If a fold fails, the restore point lacks the tree.
         let _ = self.files_with_records().map(|files| files.fold());
         let this = self.clone();
         let (pause, dropped) = oneshot::channel::<()>();
         let (tell, drained) = oneshot::channel();
         self.runtime.spawn(async move {
-            // Rule 207: the moment has the commits that have returned here, and its fold must not wait for later ones.
+            // With write-behind, commits return before they are in the log. The restore point has to include those, and its fold
+            // must not wait for later ones.
             let shared = this.databases.shared();
             let _no_tail = shared.pending.suspend(None);
             let _either = shared.commit_pending(b"", FOLD_TIMEOUT).await;
@@ -173,10 +208,11 @@ impl Cluster for LedCluster {
     }
 
     fn now_ms(&self) -> i64 {
-        let (then_ms, then) = *self.time.lock();
-        then_ms + then.elapsed().as_millis() as i64
+        let time = *self.time.lock();
+        time.unix_ms + time.measured.elapsed().as_millis() as i64
     }
 
+    /// Adopts the time on which a quorum of the voters agrees. A witness, which votes but stores no data, counts as one.
     fn compare_clocks(&self) -> Result<(), BackupError> {
         let known = self.peers.known();
         let others = known.voters.iter().filter(|node| **node != self.peers.me());
@@ -189,7 +225,7 @@ impl Cluster for LedCluster {
         }
         let offset_ms = agreed_offset_ms(&others_ms, voters);
         *self.time.lock() =
-            (signed_unix_ms() + offset_ms.ok_or(BackupError::ClocksApart)?, Instant::now());
+            AgreedTime::new(signed_unix_ms() + offset_ms.ok_or(BackupError::ClocksApart)?);
         Ok(())
     }
 
@@ -230,8 +266,8 @@ impl Cluster for LedCluster {
         let rows = files.retention.block_rows(published_after).map_err(|_| tree_is_busy())?;
         let Some(BlockRows { blocks, last_number }) = rows else { return Ok(None) };
         let pin = self.blocks.pin(blocks.iter().map(|(_, block)| block.id).collect());
-        // Rule 68: the rows are newer than the state that is backed up, but none of its blocks can have expired yet,
-        // because its reader holds them. Otherwise the stored tree could name a block that never arrives.
+        // The rows are newer than the state that is backed up. But unless too much time has passed, none of that state's blocks
+        // can have expired, because its reader holds them.
         if since_boot().saturating_sub(read_at) > files.retention.expiry() / 2 {
             return Err(tree_is_busy());
         }
@@ -243,8 +279,8 @@ impl Cluster for LedCluster {
         match files.fetcher.fetch_block(block) {
             // The block expired before this node fetched it. The next attempt begins with a newer tree.
             Err(_) if !files.retention.has_block(block.id).unwrap_or(false) => Err(tree_is_busy()),
-            // Rule 119: a block that nobody provides must not keep all later files out of the backup. A leader that is
-            // cut off leaves the block to its successor.
+            // A block that nobody provides is skipped, or it would keep all later files out of the backup. A leader that is cut
+            // off leaves the block to its successor.
             Err(error) if error.absence().is_some() && self.databases.shared().hears_majority() => {
                 Ok(None)
             }

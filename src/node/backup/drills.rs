@@ -1,5 +1,9 @@
-//! The leader orders drills on a schedule, and a follower does them. The leader does one itself if no follower sees the
-//! same target.
+//! Schedules and runs *drills*, the automatic test restores that prove the backup.
+//!
+//! The Raft leader uploads to each *target*, which is a bucket or a directory, and runs [`Drills::schedule`] for it. When
+//! a drill is due, the leader orders a follower to do it, and polls that node until it has ended. It does the drill
+//! itself if no follower sees the same target. A node recognises the target by its *catalog*, the index of the backup,
+//! which must have the *claim*, a random number, that the leader has written there.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
@@ -38,13 +42,21 @@ enum DrillError {
     OtherCatalog { url: String },
 }
 
+/// Orders drills while this node leads, and runs those that it is ordered to.
 pub struct Drills {
     peers: Peers,
     raft: Arc<RaftNode>,
+    /// The directory into which databases are restored.
     scratch: PathBuf,
     settings: watch::Receiver<BackupSettings>,
-    /// This node's last drill of each target, with the id of its order.
-    last: Mutex<HashMap<String, (u64, Stage)>>,
+    /// This node's last drill of each target, by the target's URL.
+    last: Mutex<HashMap<String, LastDrill>>,
+}
+
+/// A drill that this node runs, or has run.
+struct LastDrill {
+    order_id: u64,
+    stage: Stage,
 }
 
 impl Drills {
@@ -62,7 +74,7 @@ impl Drills {
         })
     }
 
-    /// Runs on the leader, for as long as it sends to this target.
+    /// Orders the drills of one target, and records their results. Runs on the leader, for as long as it uploads there.
     pub async fn schedule(self: &Arc<Self>, url: &str, uploader: &Uploader, cluster: &dyn Cluster) {
         // The time is kept here, because the catalog cannot record a drill while the target is unreachable.
         let mut ordered: Option<Instant> = None;
@@ -93,7 +105,8 @@ impl Drills {
         }
     }
 
-    /// The drill that is to begin now.
+    /// Returns the drill that is due now, if any. All databases are tested at `drill_interval` and after a failure, and the
+    /// changed ones at `drill_changed_interval`.
     fn due(
         &self,
         url: &str,
@@ -116,7 +129,7 @@ impl Drills {
         };
         let Some(last) = &progress.drill else { return order(None) };
         if last.failure.is_some() {
-            return order(None).filter(|_| age(last.ended_ms) >= retry_delay(settings));
+            return if age(last.ended_ms) >= retry_delay(settings) { order(None) } else { None };
         }
         if progress.proven_ms.is_none_or(|ms| age(ms) >= settings.drill_interval) {
             return order(None);
@@ -133,7 +146,8 @@ impl Drills {
         if changed.is_empty() { None } else { order(Some(changed)) }
     }
 
-    /// Asks one node after the other, until one has done the drill.
+    /// Asks the other nodes in random order, and then this one, until one has done the drill. Returns that node and its
+    /// findings.
     async fn order(self: &Arc<Self>, order: &DrillOrder) -> (NodeId, Findings) {
         let me = self.peers.me();
         let mut nodes = self.peers.others();
@@ -164,11 +178,12 @@ impl Drills {
         (me, Findings { failure, ..Findings::default() })
     }
 
-    /// Begins the drill on this node, or says how far it is. It waits for one that an earlier leader has ordered.
+    /// Begins the drill on this node, or returns how far it is. While a drill from an earlier leader still runs, the new one
+    /// is reported as running too, and begins at a later call.
     pub fn stage(self: &Arc<Self>, order: &DrillOrder) -> Stage {
         let mut last = self.last.lock();
-        if let Some((id, stage)) = last.get(&order.url)
-            && (*id == order.id || matches!(stage, Stage::Running))
+        if let Some(LastDrill { order_id, stage }) = last.get(&order.url)
+            && (*order_id == order.id || matches!(stage, Stage::Running))
         {
             return stage.clone();
         }
@@ -177,24 +192,26 @@ impl Drills {
         let Some(target) = target else {
             return Stage::Impossible("its backup.targets lack this target".into());
         };
-        let me = Arc::clone(self);
+        let this = Arc::clone(self);
         let ordered = order.clone();
         let drill = panics::watch(move || {
-            let stage = me.run(&target, &ordered).map_or_else(Stage::impossible, Stage::Ended);
-            me.last.lock().insert(ordered.url, (ordered.id, stage));
+            let stage = this.run(&target, &ordered).map_or_else(Stage::impossible, Stage::Ended);
+            this.last.lock().insert(ordered.url, LastDrill { order_id: ordered.id, stage });
         });
         let thread = std::thread::Builder::new().name("drill".into()).spawn(drill);
         let stage = thread.map_or_else(Stage::impossible, |_| Stage::Running);
-        last.insert(order.url.clone(), (order.id, stage.clone()));
+        last.insert(order.url.clone(), LastDrill { order_id: order.id, stage: stage.clone() });
         stage
     }
 
+    /// Restores the ordered databases into the scratch directory, and checks them. This call blocks.
     fn run(&self, target: &BackupTarget, order: &DrillOrder) -> Result<Findings, DrillError> {
         let target = Target::open(target)?;
         let catalog = Catalog::read(&target)?;
         if catalog.summary.claim != order.claim {
             return Err(DrillError::OtherCatalog { url: order.url.clone() });
         }
+        // This node's own position of a database, if the backup has the same database and not an earlier one of that name.
         let position_of = |name: &DatabaseName| {
             let own = *self.raft.state().database(name)?;
             let line = catalog.live_line(name).filter(|line| !line.is_stale)?;
@@ -205,6 +222,7 @@ impl Drills {
     }
 }
 
+/// The shortest time between two drills.
 fn retry_delay(settings: &BackupSettings) -> Duration {
     let intervals = [settings.drill_interval, settings.drill_changed_interval];
     intervals.into_iter().filter(|interval| !interval.is_zero()).fold(RETRY_DELAY, Duration::min)

@@ -1,4 +1,4 @@
-//! What nodes ask each other about the backup, in JSON.
+//! The calls between nodes about the backup, and their messages in JSON.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,11 +15,11 @@ use litefs_py_mesh::{Call, CallError, calls};
 pub const BACKUP_METHOD: u8 = StatusCall::NUMBER;
 
 calls! {
-    /// To the leader: how far is each target, and which claim does it have?
+    /// Asks the leader how far each target is.
     pub StatusCall = 82: Json<()> as "Status" => Json<Vec<Report>>;
-    /// To the leader: send what is new, and answer when it is there.
+    /// Asks the leader to upload what is new. The answer comes when the targets have it.
     pub NowCall = 82: Json<Now> as "Now" => Json<Result<Vec<BackupStatus>, BackupRefusal>>;
-    /// Begin this drill, or say how far it is.
+    /// Asks a node to begin a drill, which is a test restore, or to say how far that is.
     pub DrillCall = 82: Json<DrillOrder> as "Drill" => Json<Stage>;
 }
 
@@ -29,22 +29,28 @@ pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// A target as the leader reports it to a follower. No node reads the claim, but release 0.5.0 expects a pair.
 pub type Report = (BackupStatus, Option<Claim>);
 
+/// A request to bring the backup up to date now.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Now {
+    /// Whether to upload also to a target that belongs to another cluster or history.
     pub takes_over: bool,
     pub timeout: Duration,
+    /// Whether one target is enough for an answer.
     pub any_target: bool,
+    /// The name of a restore point to give or to forget afterwards.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub point: Option<Naming>,
 }
 
+/// The leader's order to run a test restore from the target at `url`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrillOrder {
+    /// A random number, by which a node tells a poll from a new order.
     pub id: u64,
     pub url: String,
-    /// What the leader has written into the catalog.
+    /// The random number that the leader has written into the target's catalog. It proves that both see the same target.
     pub claim: Claim,
-    /// `None`: all databases.
+    /// The databases to restore, or `None` for all.
     pub only: Option<BTreeSet<DatabaseName>>,
 }
 

@@ -13,6 +13,7 @@ use litefs_py_store::{Database, PageSet, PageWatch, Reading, StoreError};
 const ATTEMPTS: u32 = 100;
 const RETRY_DELAY: Duration = Duration::from_millis(1);
 
+/// Reads one database for the backup, and tracks which of its pages change between two reads.
 pub struct Reader {
     databases: Arc<AllDatabases>,
     store: Arc<Database>,
@@ -37,6 +38,7 @@ impl Reader {
     }
 }
 
+/// Returns the storage of a database, unless that is missing, empty or damaged.
 fn store_of(databases: &AllDatabases, name: &DatabaseName) -> Option<Arc<Database>> {
     let database =
         databases.find(name).filter(|found| !found.state().is_lost() && found.store().pages() > 0);
@@ -72,10 +74,11 @@ impl Watch for Reader {
     }
 }
 
+/// A read transaction, which shows one version of the database.
 struct Transaction<'a> {
     reader: &'a Reader,
     reading: Reading<'a>,
-    /// Rule 68: the blocks of this state stay until the backup has listed and pinned them.
+    /// Keeps the blocks of this version of the tree, until the backup has listed and pinned them.
     _hold: Option<Hold>,
 }
 
@@ -90,7 +93,7 @@ impl Image for Transaction<'_> {
         }
     }
 
-    /// Rule 13: a corrupt page is repaired, and never backed up.
+    /// Reads a page. A corrupt one is queued for repair, and is never backed up.
     fn page(&self, pgno: u32, page: &mut Vec<u8>) -> Result<(), BackupError> {
         if self.reading.page(pgno, page)? {
             return Ok(());

@@ -4,7 +4,8 @@ use litefs_py_backup::{Target, read_block};
 use litefs_py_blocks::{Block, BlockError, Content};
 use litefs_py_config::BackupTarget;
 
-/// Returns `None` if every target has answered and none has an intact copy. This call blocks.
+/// Reads a block of a large file from the backup, for when no node can provide it. Returns `None` if every target has
+/// answered and none has an intact copy. This call blocks.
 pub fn read_from_any(
     targets: &[BackupTarget],
     block: &Block,

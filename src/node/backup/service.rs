@@ -1,4 +1,12 @@
-//! Starts and stops the uploaders with the leadership and the settings, and answers questions about them.
+//! Runs the backup while this node is the Raft leader, and reports its progress on every node.
+//!
+//! The leader runs one [`Uploader`] thread for each *target*, which is a bucket or a directory, and schedules the test
+//! restores (*drills*). [`Backups::run`] restarts the uploaders whenever the leadership or the list of targets changes.
+//! A follower polls the leader instead, so that its status has the same figures. [`Backups::back_up_now`] serves
+//! `litefs-py backup now`.
+//!
+//! A *line* is the backed-up history of one database. An uploader that stops hands its lines over, so that the next
+//! leader can continue them.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -36,14 +44,16 @@ const REPORT_DELAY_MAX: Duration = Duration::from_secs(5);
 /// How long a new target may take for its check. The API gives up after ten seconds.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// The time for a change of a name, however long the backup before it has taken.
+/// The least time that naming a restore point may take, however long the upload before it has taken.
 const NAMING_TIMEOUT_MIN: Duration = Duration::from_secs(4);
 
+/// The backup service of a node.
 pub struct Backups {
     peers: Peers,
     membership: Arc<Membership>,
     group: Arc<NodeGroup>,
     databases: Arc<AllDatabases>,
+    /// The template of what the uploaders see of the cluster.
     cluster: LedCluster,
     /// The directory for files on their way to or from a target.
     scratch: PathBuf,
@@ -53,9 +63,16 @@ pub struct Backups {
     uploaders: watch::Sender<Vec<(BackupTarget, Arc<Uploader>)>>,
     /// The progress of the uploaders that were stopped last, and may still be handing their lines over.
     stopped: Mutex<Vec<watch::Receiver<Progress>>>,
-    /// On a follower: the leader's last report on each of this node's targets, and since when reports have been
-    /// missing.
-    heard: Mutex<Vec<(BackupStatus, Option<Instant>)>>,
+    /// On a follower, what the leader has last reported on each of this node's targets.
+    leader_reports: Mutex<Vec<LeaderReport>>,
+}
+
+/// A follower's copy of the status of one target.
+#[derive(Clone, Default)]
+struct LeaderReport {
+    status: BackupStatus,
+    /// Since when the leader has not reported on the target. `None` if the last poll succeeded.
+    missing_since: Option<Instant>,
 }
 
 impl Backups {
@@ -66,7 +83,7 @@ impl Backups {
         let _ = std::fs::remove_dir_all(&scratch);
         let drills = Drills::new(parts, scratch.clone(), settings.subscribe());
         let current = settings.subscribe();
-        // It is set once.
+        // The backup is the last resort for a block that no node has. This cannot fail, because nothing else sets the hook.
         let _ = parts.blocks.backup.set(Box::new(move |block| {
             let targets = current.borrow().targets.clone();
             read_from_any(&targets, block)
@@ -82,10 +99,11 @@ impl Backups {
             drills,
             uploaders: watch::Sender::default(),
             stopped: Mutex::default(),
-            heard: Mutex::default(),
+            leader_reports: Mutex::default(),
         })
     }
 
+    /// Applies changed settings.
     pub fn set(&self, settings: &BackupSettings) {
         if self.settings.send_replace(settings.clone()) != *settings {
             for (_, uploader) in self.uploaders.borrow().iter() {
@@ -94,7 +112,7 @@ impl Backups {
         }
     }
 
-    /// Runs until the node stops.
+    /// Uploads while this node leads, and polls the leader otherwise. Runs until the node stops.
     pub async fn run(self: Arc<Self>) {
         let mut settings = self.settings.subscribe();
         let mut leadership = self.group.leadership();
@@ -139,6 +157,7 @@ impl Backups {
         let _ = tokio::time::timeout(HANDOVER_TIMEOUT, join_all(ends)).await;
     }
 
+    /// Starts an uploader for each target, and schedules the drills until this future is dropped.
     async fn lead(&self, targets: &[BackupTarget], term: u64) {
         /// Ends the uploaders however this task ends.
         struct Leading<'a>(&'a Backups);
@@ -150,7 +169,7 @@ impl Backups {
 
         let cluster = self.cluster.in_term(term);
         let _leading = Leading(self);
-        self.heard.lock().clear();
+        self.leader_reports.lock().clear();
         let uploaders = {
             // Held until the uploaders are listed, so that they miss no change.
             let settings = self.settings.borrow();
@@ -175,9 +194,10 @@ impl Backups {
         .await;
     }
 
+    /// Polls the leader for the status of the targets, until this future is dropped.
     async fn follow(&self, targets: &[BackupTarget], leader: Option<NodeId>) {
         if targets.is_empty() {
-            return self.heard.lock().clear();
+            return self.leader_reports.lock().clear();
         }
         loop {
             let reports = match leader.filter(|id| *id != self.peers.me()) {
@@ -186,35 +206,36 @@ impl Backups {
                     .map_err(PeerError::Call),
                 None => Err(PeerError::NoLeader),
             };
-            self.hear(targets, reports.as_deref());
+            self.record_reports(targets, reports.as_deref());
             tokio::time::sleep(STATUS_INTERVAL).await;
         }
     }
 
-    fn hear(&self, targets: &[BackupTarget], reports: Result<&[Report], &PeerError>) {
-        let mut heard = self.heard.lock();
+    /// Stores the result of a poll. A target without a report keeps its last status, with the reason as its failure.
+    fn record_reports(&self, targets: &[BackupTarget], reports: Result<&[Report], &PeerError>) {
+        let mut known = self.leader_reports.lock();
         let one = |BackupTarget { url, .. }: &BackupTarget| {
             let why = match reports.map(|all| all.iter().find(|(status, _)| status.url == *url)) {
-                Ok(Some((status, _))) => return (status.clone(), None),
+                Ok(Some((status, _))) => return LeaderReport { status: status.clone(), missing_since: None },
                 Ok(None) => {
                     "the leader does not have this target; litefs-py config set gives it to all nodes"
                         .to_owned()
                 }
                 Err(why) => format!("the leader cannot be asked: {why}"),
             };
-            let (last, since) =
-                heard.iter().find(|(status, _)| status.url == *url).cloned().unwrap_or_default();
-            (
-                BackupStatus { url: url.clone(), failure: Some(why), ..last },
-                since.or(Some(Instant::now())),
-            )
+            let last = known.iter().find(|last| last.status.url == *url).cloned().unwrap_or_default();
+            LeaderReport {
+                status: BackupStatus { url: url.clone(), failure: Some(why), ..last.status },
+                missing_since: last.missing_since.or(Some(Instant::now())),
+            }
         };
-        *heard = targets.iter().map(one).collect();
+        *known = targets.iter().map(one).collect();
     }
 
-    /// The state of each target. One that has not reported yet is behind, and has no time.
+    /// Returns the status of each target. One without any report yet counts as 1 ms behind, so that it does not look current.
     pub fn status(&self) -> Vec<BackupStatus> {
-        let heard = self.heard.lock().clone().into_iter().map(|(last, since)| {
+        let from_leader = self.leader_reports.lock().clone().into_iter().map(|report| {
+            let LeaderReport { status: last, missing_since: since } = report;
             let is_new = since.is_some_and(|since| since.elapsed() < REPORT_DELAY_MAX);
             BackupStatus {
                 behind_ms: last.behind_ms + elapsed_ms(since).max(since.is_some().into()),
@@ -223,7 +244,7 @@ impl Backups {
             }
         });
         let known: Vec<_> =
-            self.reports().into_iter().map(|(status, _)| status).chain(heard).collect();
+            self.reports().into_iter().map(|(status, _)| status).chain(from_leader).collect();
         let one = |BackupTarget { url, .. }: &BackupTarget| {
             let status = known.iter().find(|status| status.url == *url).cloned();
             status.unwrap_or(BackupStatus { url: url.clone(), behind_ms: 1, ..Default::default() })
@@ -231,6 +252,7 @@ impl Backups {
         self.settings.borrow().targets.iter().map(one).collect()
     }
 
+    /// The status of this node's own uploaders. There are none on a follower.
     fn reports(&self) -> Vec<Report> {
         let one = |(target, uploader): &(BackupTarget, Arc<Uploader>)| {
             let Progress {
@@ -265,8 +287,8 @@ impl Backups {
         self.uploaders.borrow().iter().map(one).collect()
     }
 
-    /// Returns when every target has all that was committed before the call.
-    pub async fn now(
+    /// Asks the leader to upload at once, and returns when the targets have all that was committed before the call.
+    pub async fn back_up_now(
         &self,
         request: BackupRequest,
         timeout: Duration,
@@ -282,6 +304,8 @@ impl Backups {
         answer.map_err(|why| BackupRefusal::Unavailable(why.to_string()))?
     }
 
+    /// Does the work of [`Self::back_up_now`] on the leader, and then gives or forgets the name of a restore point if the
+    /// request has one.
     pub async fn now_as_leader(
         &self,
         request: BackupRequest,
@@ -304,6 +328,7 @@ impl Backups {
             let started =
                 uploaders.wait_for(|all| all.iter().map(|(target, _)| target).eq(&targets));
             let asked = Some(Instant::now());
+            // Begins a round of one uploader, and waits until the target has `index`, or until that round has failed.
             let hurry = |(target, uploader): &(BackupTarget, Arc<Uploader>)| {
                 let url = target.url.clone();
                 let mut progress = uploader.hurry(request.take_over);
@@ -343,8 +368,8 @@ impl Backups {
         Ok(targets)
     }
 
-    /// A name is given in all of these targets, and forgotten in those that have it. No failure here is one to retry blindly,
-    /// because some targets may have the name by then.
+    /// Gives the name of a restore point in all of these targets, or forgets it in those that have it. No failure here may be
+    /// retried blindly, because some targets may have the name by then.
     async fn change_name(
         &self,
         naming: &Naming,
@@ -387,7 +412,7 @@ impl Backups {
         Ok(())
     }
 
-    /// Answers another node.
+    /// Answers another node's call about the backup.
     pub async fn answer(&self, request: &[u8]) -> Result<Bytes, HandlerError> {
         match Json::tag(request) {
             StatusCall::TAG => {

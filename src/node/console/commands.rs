@@ -27,6 +27,7 @@ const FINDINGS_AGE_MAX: Duration = Duration::from_secs(5);
 /// This is a little shorter than the API's timeout.
 const DOCTOR_TIMEOUT: Duration = Duration::from_secs(9);
 
+/// Why a child process has no result.
 #[derive(Debug, thiserror::Error)]
 enum RunError {
     #[error("cannot run litefs-py: {0}")]
@@ -46,13 +47,21 @@ impl From<RunError> for Unavailable {
     }
 }
 
+/// Runs the child processes, and remembers the doctor's last findings and the last restore.
 pub struct Commands {
-    /// The option that names this node.
+    /// The option `--api`, which points a child at this node.
     api: String,
     tasks: Tasks,
-    /// Held while the doctor runs.
-    findings: Mutex<Option<(Instant, Vec<Check>)>>,
+    /// The cached findings. The lock is held while the doctor runs.
+    findings: Mutex<Option<Findings>>,
+    /// The last restore, which may still be running. Only one runs at a time.
     restore: watch::Sender<Option<RestoreStatus>>,
+}
+
+/// The result of one run of `litefs-py doctor`.
+struct Findings {
+    at: Instant,
+    checks: Vec<Check>,
 }
 
 impl Commands {
@@ -63,8 +72,8 @@ impl Commands {
 
     pub async fn doctor(&self) -> Result<Vec<Check>, Unavailable> {
         let mut findings = self.findings.lock().await;
-        if let Some((_, checks)) =
-            findings.as_ref().filter(|(at, _)| at.elapsed() < FINDINGS_AGE_MAX)
+        if let Some(Findings { at, checks }) = findings.as_ref()
+            && at.elapsed() < FINDINGS_AGE_MAX
         {
             return Ok(checks.clone());
         }
@@ -73,10 +82,12 @@ impl Commands {
             Ok(checks) => checks?,
             Err(_) => return Err(RunError::DoctorTimeout.into()),
         };
-        *findings = Some((Instant::now(), checks.clone()));
+        *findings = Some(Findings { at: Instant::now(), checks: checks.clone() });
         Ok(checks)
     }
 
+    /// Begins a restore, and waits up to `within` for its end. After that it continues in the background, and
+    /// [`Self::last_restore`] has its outcome. Fails if another one is running.
     pub async fn restore(
         &self,
         request: RestoreRequest,
@@ -155,7 +166,7 @@ impl Commands {
     }
 }
 
-/// Keeps the advice that a client of the API can follow. It has the field `skip_damaged`, and no options.
+/// Adapts a command's advice to a client of the API, which has the field `skip_damaged` but no command-line options.
 fn for_client(error: CommandError) -> CommandError {
     let advice = error.advice.unwrap_or_default().replace("--skip-damaged", "skip_damaged");
     let steps: Vec<_> = advice.split_terminator("; ").filter(|it| !it.contains("--")).collect();

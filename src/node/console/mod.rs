@@ -1,4 +1,7 @@
-//! What the API offers on top of either engine ([`Console`]).
+//! Implements [`Console`], the part of the HTTP API that is the same whichever engine replicates the databases.
+//!
+//! It has the stream of events, the members' reports, the history of incidents, and the actions of the web page. Most
+//! methods only pass the request to one of the node's services. [`commands`] runs those that need a child process.
 
 mod commands;
 
@@ -23,8 +26,10 @@ use litefs_py_base::console::{
 use litefs_py_base::engine::{BoxedFuture, StopCheck, Unavailable};
 use litefs_py_members::Peers;
 
+/// How long a read from a backup target may take.
 const TARGET_TIMEOUT: Duration = Duration::from_mins(1);
 
+/// The node's implementation of [`Console`].
 pub struct NodeConsole {
     engine: Arc<dyn Engine>,
     events: Arc<EventSource>,
@@ -36,7 +41,8 @@ pub struct NodeConsole {
 }
 
 impl NodeConsole {
-    /// From now on the other nodes get this one's report and condition, and its problems become incidents.
+    /// Creates the console. It also starts the two tasks that need the engine: one measures this node's health for the other
+    /// members, and one records problems as incidents.
     pub fn new(engine: Arc<dyn Engine>, parts: &Parts, services: &Services) -> Arc<Self> {
         let Services { events, exchange, incidents, .. } = services;
         exchange.own.start(parts, &engine);
@@ -52,7 +58,7 @@ impl NodeConsole {
         })
     }
 
-    /// Reads from one of this node's backup targets.
+    /// Calls `read` on a backup target that is a local directory. Only this node's configured targets are allowed.
     async fn read_target<T: Send + 'static>(
         &self,
         url: String,

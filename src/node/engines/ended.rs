@@ -2,6 +2,7 @@
 
 use crate::error::NodeError;
 
+/// Why an engine has stopped serving.
 pub enum Ended {
     /// The node was told to stop before its log was replayed: nothing was served yet.
     BeforeReplay,
@@ -11,6 +12,6 @@ pub enum Ended {
     Stopped(Result<(), NodeError>),
     /// The node was removed from its cluster. The text says how it found out.
     Removed(String),
-    /// The node's history differs from its leader's. The text says how to continue.
+    /// The node's log contradicts its leader's, so it must not go on. The text tells the operator how to continue.
     Halted(String),
 }

@@ -7,7 +7,7 @@ use futures::{StreamExt, stream};
 use litefs_py_base::console::{Event, EventBatch, EventData, EventStream, Incident};
 use litefs_py_members::History;
 
-/// The incidents that are open, and then each one that begins, changes or ends.
+/// Returns a stream of the incidents that are open, and then of each one that begins, changes or ends.
 pub fn follow(history: Arc<History>) -> EventStream {
     let news = history.news();
     let known = history.incidents();

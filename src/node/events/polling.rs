@@ -1,4 +1,8 @@
-//! Events that are not in the log. The node polls its engine, and reports what has changed.
+//! Produces events that are not in the Raft log, by polling the engine and comparing each result with the previous one.
+//!
+//! A client's subscription uses this for the node's health. With LiteFS as the engine, the log has no transactions, so it
+//! also uses this for the databases' *positions* (last transaction number and checksum), the leader and the members. Such
+//! events have no id, so a client cannot resume after one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +19,7 @@ use litefs_py_base::engine::MemberRole;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// This node's health now, and after each change.
+/// Returns a stream with this node's health now, and after each change.
 pub fn health(engine: Arc<dyn Engine>) -> EventStream {
     poll(
         move || Some(NodeHealth::of(engine.status())),
@@ -23,8 +27,8 @@ pub fn health(engine: Arc<dyn Engine>) -> EventStream {
     )
 }
 
-/// The state, and then what changes in it. One `position` may stand for several transactions. `missed`: the client has
-/// asked for earlier events.
+/// Returns a stream with the cluster's state, and then with its changes. One event may stand for several transactions.
+/// `missed` is true if the client has asked for earlier events, which it cannot get.
 pub fn changes(engine: Arc<dyn Engine>, filter: EventFilter, missed: bool) -> EventStream {
     let wanted = filter.clone();
     let report = move |before: Option<&ClusterState>, now: &ClusterState| {
@@ -61,6 +65,7 @@ fn poll<T: PartialEq + Send + 'static>(
     reported.chain(later).map(batch).boxed()
 }
 
+/// Reads the state, with the databases that pass the filter. Returns `None` if the engine cannot list them now.
 fn state_of(engine: &dyn Engine, filter: &EventFilter) -> Option<ClusterState> {
     let databases =
         engine.databases().ok()?.into_iter().filter(|one| filter.has_database(&one.name));
@@ -85,6 +90,7 @@ fn state_of(engine: &dyn Engine, filter: &EventFilter) -> Option<ClusterState> {
     })
 }
 
+/// Returns the events that lead from one state to the next.
 fn differences(before: &ClusterState, now: &ClusterState) -> Vec<EventData> {
     let mut all = Vec::new();
     if now.term != before.term {

@@ -1,4 +1,8 @@
-//! Stands between Raft and the databases, and notes in the backlog what each entry did.
+//! Derives events from the entries of the Raft log, as they are applied.
+//!
+//! Raft applies its log to a [`Replica`], which is the node's databases. [`Recorder`] wraps that replica and passes every
+//! call on. On the way, it adds what each entry did, its [`Fact`]s, to the *backlog*, the list of the newest events from
+//! which subscribers and webhooks read. It also broadcasts each change of the applications, for the history of incidents.
 
 use std::io;
 use std::path::PathBuf;
@@ -25,6 +29,7 @@ pub struct ApplicationsChange {
     pub after: Arc<Applications>,
 }
 
+/// A [`Replica`] that records events, and leaves everything else to the databases.
 pub struct Recorder {
     databases: Arc<dyn Replica>,
     /// The file of the backlog.
@@ -47,6 +52,7 @@ impl Recorder {
     }
 }
 
+/// The fact that the cluster has these members now.
 fn members(membership: &Membership) -> Fact {
     let members = membership.members.iter().map(|(id, member)| EventMember {
         name: member.name.clone(),
@@ -63,7 +69,7 @@ impl Replica for Recorder {
         self.databases.begins(state)
     }
 
-    /// The backlog comes first: subscribers wake up when the databases have the entry.
+    /// Records the entry's events before it passes the entry on, because subscribers wake up when the databases have it.
     fn applied(&self, applied: Applied) {
         let facts = match &applied {
             Applied { command: Some(command), effect: Some(effect), .. } => {
@@ -90,7 +96,7 @@ impl Replica for Recorder {
         self.databases.applied(applied);
     }
 
-    /// The next start replays the log only from here on, so the file has to have the events before.
+    /// Also saves the backlog, because the next start replays the log only from `up_to` on.
     fn make_durable(&self, up_to: EntryId) -> io::Result<()> {
         self.databases.make_durable(up_to)?;
         let records = self.backlog.lock().all();
@@ -100,6 +106,7 @@ impl Replica for Recorder {
         Ok(())
     }
 
+    /// Empties the backlog, because this node never sees the entries that the snapshot replaces.
     fn install_snapshot(
         &self,
         state: &State,

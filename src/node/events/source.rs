@@ -1,4 +1,9 @@
-//! Reads the log's events from this node's backlog, or from another node's if this one has a gap.
+//! Reads the cluster's events for subscribers and webhooks.
+//!
+//! Events come from the entries of the Raft log, and an event's id is the index of its entry. Each node keeps the newest
+//! ones in its *backlog*, in a compact form that [`EventSource::event_of`] converts for clients. A node that has received
+//! a snapshot has a gap in its backlog, and asks the other nodes. If nobody has the events, the client gets the current
+//! [state](EventSource::state) instead. A *position* is a database's last transaction number with its checksum.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,13 +34,13 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a member that does not answer is waited for, if no other one has the events.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long the history may take to learn of a new leader.
+/// How long the history of leaders may take to learn the name of a new one.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(1);
 
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 calls! {
-    /// Send me the events after this id, which is big-endian.
+    /// Asks a node for the events after this id, which is big-endian. The answer is `None` if its backlog lacks them.
     pub EventsCall = 83: Raw<[u8; 8]> => Postcard<Option<Records>>;
 }
 
@@ -46,6 +51,7 @@ pub enum Missed {
     Events,
 }
 
+/// Gives access to the events of the log, wherever they still exist.
 pub struct EventSource {
     pub(super) engine: EngineKind,
     peers: Peers,
@@ -74,7 +80,7 @@ impl EventSource {
         self.recorder.backlog.lock().until()
     }
 
-    /// The present state as an event.
+    /// Returns the current databases, leader, members and applications as one event.
     pub fn state(&self, filter: &EventFilter, missed: Missed) -> EventBatch {
         let state = self.raft.state();
         let known = self.peers.known();
@@ -104,8 +110,8 @@ impl EventSource {
         EventBatch { events: vec![Event { id, data }], cursor: id }
     }
 
-    /// The id after which a client at this position of a database continues. `None` if the position is too old, or
-    /// never existed.
+    /// Returns the id after which a client continues that has seen this position of a database. Returns `None` if the position
+    /// is too old, or never existed.
     pub async fn id_of(&self, name: &DatabaseName, position: Position) -> Option<u64> {
         let find = || {
             let state = self.raft.state();
@@ -122,8 +128,8 @@ impl EventSource {
         find()
     }
 
-    /// Waits until the log has entries after an id, and returns their events. `None`: no node has these, or the id is
-    /// from another history.
+    /// Waits until the log has entries after `id`, and returns their events. Returns `None` if no node has these, or if the id
+    /// is beyond all that is committed, and so from another cluster's history.
     pub async fn records_after(&self, id: u64) -> Option<Records> {
         let databases = &self.databases;
         while id > databases.applied().borrow().index {
@@ -141,11 +147,12 @@ impl EventSource {
         Some(records)
     }
 
+    /// Returns the events after `id` from this node's backlog, or `None` if that does not reach back so far.
     pub fn own_records_after(&self, id: u64) -> Option<Records> {
         self.recorder.backlog.lock().records_after(id, BATCH_EVENTS_MAX)
     }
 
-    /// A node lacks the events of the entries that a snapshot has replaced.
+    /// Asks the other nodes for the events after `id`, until one has them, all have denied it, or the time is up.
     async fn fetch_records_after(&self, id: u64) -> Option<Records> {
         let mut deadline = Instant::now() + MEMBER_TIMEOUT;
         let mut unanswered = self.peers.others();
@@ -174,6 +181,7 @@ impl EventSource {
         None
     }
 
+    /// Converts an item of the backlog into the event that clients get.
     pub async fn event_of(&self, record: Record) -> Event {
         let data = match record.fact {
             Fact::Position { database, incarnation, position } => {
@@ -202,14 +210,13 @@ impl EventSource {
         ApplicationPlace { application: name, state, node, epoch }
     }
 
-    /// The log does not name its leaders.
+    /// Finds the name of a term's leader in the history of leaders, because the log does not name them.
     fn leader_of(&self, term: u64) -> Option<String> {
         let history = self.leaders.history.changes();
         history.into_iter().find(|change| change.term == term).map(|change| change.leader)
     }
 
-    /// Rule 18: waits until a new reader on this node sees what the event reports, so that a read after the event is
-    /// not stale.
+    /// Waits until a new reader on this node sees what the event reports, so that a read after the event is not stale.
     pub async fn until_shown(&self, event: &Event) {
         let positions = match &event.data {
             EventData::State(state) => state.databases.as_slice(),

@@ -1,7 +1,10 @@
-//! One client's stream of events.
+//! Builds the stream of events for one client of `GET /events`, or for one webhook.
 //!
-//! The client pulls: nothing is queued for it, so a slow one costs no memory and delays no writer. If it falls behind
-//! all backlogs, it gets the state in place of the events.
+//! The stream merges three sources: the changes in the Raft log, this node's health, and the *incidents*, which are the
+//! cluster's history of problems and failovers.
+//!
+//! The client pulls: nothing is queued for it, so a slow one costs no memory and delays no writer. Each node keeps only
+//! the newest events. A client that falls behind those of all nodes gets the current state in place of what it missed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +20,7 @@ use litefs_py_config::EngineKind;
 /// The pause between two batches of a client that keeps up. Without it, each COMMIT would wake every client.
 const BATCH_INTERVAL: Duration = Duration::from_millis(10);
 
+/// Returns the events from `start` on that pass the filter.
 pub async fn subscribe(
     source: &Arc<EventSource>,
     engine: &Arc<dyn Engine>,
@@ -37,6 +41,7 @@ pub async fn subscribe(
     stream::select(changes, others).boxed()
 }
 
+/// Returns the events of the log. The stream begins with the current state, unless it can resume where the client left off.
 async fn from_log(source: Arc<EventSource>, start: EventStart, filter: EventFilter) -> EventStream {
     let cursor = match &start {
         EventStart::Now => None,
@@ -51,16 +56,18 @@ async fn from_log(source: Arc<EventSource>, start: EventStart, filter: EventFilt
     stream::unfold(subscription, next).boxed()
 }
 
+/// A client's place in the events of the log.
 struct Subscription {
     source: Arc<EventSource>,
     filter: EventFilter,
     /// The client has everything up to this id.
     cursor: u64,
-    /// The state that it begins with, until that is sent.
+    /// The state with which the stream begins, until that is sent.
     first: Option<EventBatch>,
 }
 
 impl Subscription {
+    /// Waits for the next batch, and until readers on this node see what it reports.
     async fn next(&mut self) -> EventBatch {
         let batch = match self.first.take() {
             Some(state) => state,

@@ -1,8 +1,9 @@
-//! Delivers events to the webhooks, while this node leads.
+//! Posts the cluster's events, such as commits and changes of the leader, to the configured webhooks while this node leads.
 //!
-//! Each webhook is a subscriber with at most one request in flight. Its cursor advances only when it has acknowledged
-//! that request, and a new leader continues at the cursor. So an event may be delivered twice, but never before the
-//! preceding one.
+//! An event's id is the index of its entry in the Raft log. A webhook's *cursor* is the id up to which it has acknowledged
+//! all events. Each webhook has at most one request in flight, and its cursor advances only after that request has
+//! succeeded. The leader stores the cursors in the log, and a new leader continues at them. So an event may be delivered
+//! twice, but never before the preceding one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,22 +39,33 @@ const STORE_INTERVAL: Duration = Duration::from_secs(1);
 /// cluster would never come to rest otherwise.
 const IDLE_ENTRIES_MAX: u64 = 100;
 
+/// The service that delivers to all webhooks.
 pub struct Webhooks {
     /// The name of the cluster.
     cluster: String,
     group: Arc<NodeGroup>,
     source: Arc<EventSource>,
     bookmarks: Bookmarks,
-    /// Each webhook, with the last event id at the time when this node learned of it. A new webhook begins there.
-    settings: watch::Sender<Vec<(WebhookSettings, u64)>>,
+    /// The configured webhooks.
+    settings: watch::Sender<Vec<Configured>>,
     /// The cursors that this node has moved as the leader, until they are stored.
     moved: Mutex<Cursors>,
     /// The progress of each webhook by URL, while this node leads.
     progress: Mutex<BTreeMap<String, Progress>>,
 }
 
+/// A webhook in the configuration.
+#[derive(Clone, PartialEq)]
+struct Configured {
+    settings: WebhookSettings,
+    /// The last event id at the time when this node learned of the webhook. One without a cursor begins there.
+    first_id: u64,
+}
+
+/// How the delivery to one webhook is going.
 #[derive(Default)]
 struct Progress {
+    /// Since when the current step has been tried. `None` if there is nothing to deliver.
     trying_since: Option<Instant>,
     failure: Option<String>,
 }
@@ -73,11 +85,15 @@ impl Webhooks {
         webhooks
     }
 
+    /// Replaces the list of webhooks.
     pub fn set(&self, all: &[WebhookSettings]) {
         self.settings.send_modify(|known| {
             let with_first_id = |settings: &WebhookSettings| {
-                let before = known.iter().find(|(before, _)| before.url == settings.url);
-                (settings.clone(), before.map_or_else(|| self.source.last_id(), |(_, id)| *id))
+                let before = known.iter().find(|before| before.settings.url == settings.url);
+                Configured {
+                    settings: settings.clone(),
+                    first_id: before.map_or_else(|| self.source.last_id(), |before| before.first_id),
+                }
             };
             *known = all.iter().map(with_first_id).collect();
         });
@@ -92,7 +108,8 @@ impl Webhooks {
         self.progress.lock().iter().map(one).collect()
     }
 
-    /// Runs until the node stops.
+    /// Delivers while this node leads, and begins again whenever the settings or the leadership change. Runs until the node
+    /// stops.
     pub async fn run(self: Arc<Self>, engine: Arc<dyn Engine>) {
         let mut settings = self.settings.subscribe();
         let mut leadership = self.group.leadership();
@@ -105,7 +122,7 @@ impl Webhooks {
                 self.moved.lock().clear();
             }
             let deliveries =
-                all.iter().map(|(webhook, id)| self.deliver(&engine, webhook, now.term, *id));
+                all.iter().map(|one| self.deliver(&engine, &one.settings, now.term, one.first_id));
             let lead = join(join_all(deliveries), self.store_cursors(now.term));
             let goes_on = tokio::select! {
                 _ = lead, if now.ready && !all.is_empty() => false,
@@ -118,7 +135,7 @@ impl Webhooks {
         }
     }
 
-    /// `new`: its cursor, if it has none yet.
+    /// Delivers events to one webhook, until this future is dropped. `new` is its cursor if it has none yet.
     async fn deliver(
         &self,
         engine: &Arc<dyn Engine>,
@@ -155,7 +172,7 @@ impl Webhooks {
         self.bookmarks.move_cursors(term, [(url.to_owned(), new)].into()).await.map(|()| new)
     }
 
-    /// Runs for as long as this node leads.
+    /// Writes the cursors that have moved into the log, at intervals, for as long as this node leads.
     async fn store_cursors(&self, term: u64) {
         loop {
             tokio::time::sleep(STORE_INTERVAL).await;
@@ -172,6 +189,7 @@ impl Webhooks {
         url: &str,
         step: impl Fn() -> F,
     ) -> T {
+        // Updates the progress, and returns whether the previous attempt had failed.
         let note = |trying_since, failure| {
             let before =
                 self.progress.lock().insert(url.to_owned(), Progress { trying_since, failure });
@@ -212,7 +230,7 @@ enum PostError {
     Task(#[from] tokio::task::JoinError),
 }
 
-/// Returns how many events from `first` on were acknowledged.
+/// Sends one request with events from index `first` on, and returns how many the webhook has acknowledged.
 async fn post(webhook: Webhook, events: Arc<[Event]>, first: usize) -> Result<usize, PostError> {
     let posted =
         tokio::task::spawn_blocking(move || webhook.post(events.get(first..).unwrap_or_default()))

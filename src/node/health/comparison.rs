@@ -16,7 +16,7 @@ use litefs_py_mesh::{Call, calls};
 use litefs_py_raft::RaftNode;
 
 calls! {
-    /// Send me the positions of all your databases.
+    /// Asks a node for the last transaction number and the checksum of each of its databases.
     pub PositionsCall = 93: Postcard<()> => Postcard<Positions>;
 }
 
@@ -24,6 +24,8 @@ calls! {
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Compares a member's data with this node's, whenever the member answers. Otherwise two nodes with different rows would
+/// both look healthy.
 pub struct Comparison {
     peers: Peers,
     raft: Arc<RaftNode>,
@@ -35,10 +37,13 @@ impl Comparison {
         Self { peers: parts.peers.clone(), raft: Arc::clone(&parts.raft), view: Arc::clone(view) }
     }
 
+    /// Answers a [`PositionsCall`].
     pub fn positions(&self) -> Positions {
         Positions::of(&self.raft.state())
     }
 
+    /// Compares a member's digest of its databases with this node's digest at the same log entry, and logs when a difference
+    /// appears or ends. Nothing changes if this node has no digest for that entry.
     pub(super) async fn compare(&self, node: NodeId, theirs: Fingerprint) {
         let mut applied = self.raft.applied();
         let reached =
@@ -58,6 +63,7 @@ impl Comparison {
         }
     }
 
+    /// Finds out which databases differ. The list stays empty if the member does not answer.
     async fn describe(&self, node: NodeId) -> DataDifference {
         let theirs = PositionsCall::call(&self.peers, node, &(), ANSWER_TIMEOUT).await;
         let databases = theirs.map_or_default(|theirs| self.positions().differences(&theirs));

@@ -16,7 +16,7 @@ use litefs_py_base::engine::{ProblemKind, SafetyLevel, SafetyProblem};
 /// The variable that gives the node the path of that file.
 const PATH_VARIABLE: &str = "LITEFS_PY_CONTAINER_PROBLEMS";
 
-/// The list of problems, as `serve` writes it.
+/// The list of problems, as `serve` writes it. The node reads it through `/proc`.
 pub struct ContainerProblems(File);
 
 impl ContainerProblems {

@@ -1,5 +1,10 @@
-//! Measures the disk of the data directory, and the mount. The syncs of the Raft log do that on a busy node, and a probe
-//! that writes nothing does it on an idle one. Reading the result never waits for the disk.
+//! Watches the disk of the data directory and the FUSE mount for faults.
+//!
+//! A node has a *fault*, and is called *unfit*, if its disk is slow, fails or lacks room, or if its mount does not answer.
+//! The cluster then moves applications and the leadership away from it. On a busy node, the syncs of the Raft log show
+//! how fast the disk is. An idle one runs a probe that writes nothing. Reading the result never waits for the disk.
+//!
+//! [`Traffic`] tells a disk that other programs keep busy from one that is failing.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -29,28 +34,30 @@ const MOUNT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const BUSY_SYNC_TIME_MAX: Duration = Duration::from_mins(2);
 const TRAFFIC_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A node makes new files all the time, such as when it opens a database.
+/// The number of inodes that have to be free. A node makes new files all the time, such as when it opens a database.
 const RESERVE_INODES: u64 = 32;
 
-/// What a node with LiteFS needs for its log and its databases. A small disk needs less.
+/// The free space that a node with LiteFS needs for its log and its databases. On a small disk, less is demanded.
 const LITEFS_RESERVE_BYTES: u64 = 128 << 20;
 
 /// `O_DIRECT` needs an address and a length that are multiples of the disk's sector (open(2)).
 #[repr(align(4096))]
 struct Sector([u8; 4096]);
 
-/// How far a node goes to learn its condition.
+/// How thoroughly a node checks itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effort {
     /// It does only what is cheap, or overdue.
     Routine,
-    /// It does what the stop of another node would demand of it (Rule 113).
+    /// It does what it would have to do if another node stopped, such as writing to its disk.
     Exercise,
 }
 
+/// The state of this node's disk and mount, which background tasks keep up to date.
 pub struct DiskWatch {
     /// A file of the data directory that is not empty.
     path: PathBuf,
+    /// The free space below which the disk has a fault.
     reserve_bytes: u64,
     raft: Arc<RaftNode>,
     probe_timer: SyncTimer,
@@ -59,10 +66,15 @@ pub struct DiskWatch {
     /// The error or the lack of room that the last probe found.
     fault: Mutex<Option<String>>,
     is_mount_stuck: AtomicBool,
-    /// Other programs are transferring much data.
+    /// Whether other programs are transferring much data.
     is_busy: AtomicBool,
-    /// Whether this node was unfit when that was last checked, and since when.
-    last_check: Mutex<(bool, Instant)>,
+    last_check: Mutex<FaultState>,
+}
+
+/// Whether the node had a fault when that was last checked, and since when that has been so.
+struct FaultState {
+    has_fault: bool,
+    since: Instant,
 }
 
 impl DiskWatch {
@@ -80,12 +92,12 @@ impl DiskWatch {
             fault: Mutex::default(),
             is_mount_stuck: AtomicBool::new(false),
             is_busy: AtomicBool::new(false),
-            last_check: Mutex::new((false, Instant::now())),
+            last_check: Mutex::new(FaultState { has_fault: false, since: Instant::now() }),
         }
     }
 
-    /// Rule 122: a disk that is slow only because other programs keep it busy has no fault, because moving the
-    /// applications would not help.
+    /// Returns the disk's sync time and its fault. A disk that is slow only because other programs keep it busy has no fault,
+    /// because moving the applications would not help.
     pub fn condition(&self) -> DiskCondition {
         let mut condition = self.measured();
         let is_excused = condition.is_slow()
@@ -97,7 +109,8 @@ impl DiskWatch {
         condition
     }
 
-    /// Programs use the disk through the mount, so a stuck mount counts as a fault of the disk.
+    /// Returns the condition, whatever causes a slowness. Programs use the disk through the mount, so a stuck mount counts as
+    /// a fault of the disk.
     fn measured(&self) -> DiskCondition {
         let latency = self.probe_timer.latency().max(self.raft.sync_timer().latency());
         let sync_ms = u64::try_from(latency.as_millis()).unwrap_or(u64::MAX);
@@ -113,24 +126,25 @@ impl DiskWatch {
         condition
     }
 
-    /// This node's fault, and for how long it has had one, or has had none. [`super::Handover`] asks twice a second.
+    /// Returns this node's fault, and for how long it has had one, or has had none. That time is measured between calls, and
+    /// [`super::Handover`] calls twice a second.
     pub fn steady_fault(&self) -> (Option<String>, Duration) {
         let mut last = self.last_check.lock();
         let fault = self.condition().fault;
-        if last.0 != fault.is_some() {
-            *last = (fault.is_some(), Instant::now());
+        if last.has_fault != fault.is_some() {
+            *last = FaultState { has_fault: fault.is_some(), since: Instant::now() };
         }
-        (fault, last.1.elapsed())
+        (fault, last.since.elapsed())
     }
 
     /// The fault, if it is one that makes programs and threads wait.
     pub fn blocking_fault(&self) -> Option<String> {
         let disk = self.measured();
         let blocks = disk.is_slow() || self.is_mount_stuck.load(Ordering::Relaxed);
-        disk.fault.filter(|_| blocks)
+        if blocks { disk.fault } else { None }
     }
 
-    /// Runs until the node stops.
+    /// Marks the mount as stuck while two polls in a row find the same request waiting. Runs until the node stops.
     pub async fn watch_mount(self: Arc<Self>, mount: MountWatch) {
         let mut last = None;
         loop {
@@ -141,7 +155,7 @@ impl DiskWatch {
         }
     }
 
-    /// Runs until the node stops. It is apart from [`Self::run`], which waits for the disk.
+    /// Samples the disk's traffic until the node stops. This is a task of its own, because [`Self::run`] waits for the disk.
     pub(super) async fn watch_traffic(self: Arc<Self>) {
         let mut traffic = Traffic::of(&self.path);
         loop {
@@ -150,7 +164,7 @@ impl DiskWatch {
         }
     }
 
-    /// Runs until the node stops.
+    /// Probes the disk at intervals, until the node stops.
     pub(super) async fn run(self: Arc<Self>) {
         loop {
             self.inspect(Effort::Routine).await;
@@ -172,6 +186,7 @@ impl DiskWatch {
         let _ = tokio::task::spawn_blocking(inspect).await;
     }
 
+    /// Probes the disk, and describes a lack of space or inodes. An error means that the disk fails. This call blocks.
     fn find_fault(&self, must_write: &mut bool) -> io::Result<Option<String>> {
         if self.raft.sync_timer().idle() > PROBE_INTERVAL {
             self.probe_timer.measure(|| probe(&self.path))?;
@@ -202,8 +217,8 @@ fn write_and_remove(path: &Path) -> io::Result<()> {
     written.and(std::fs::remove_file(path))
 }
 
-/// The read reaches the device, and so does the sync on ext4 and XFS. The empty write changes nothing, but waits while the
-/// file system is frozen (`file_start_write` in `vfs_write`, `fs/read_write.c`).
+/// Exercises the disk without changing it. The read reaches the device, and so does the sync on ext4 and XFS. The empty
+/// write waits while the file system is frozen (`file_start_write` in `vfs_write`, `fs/read_write.c`).
 fn probe(path: &Path) -> io::Result<()> {
     let open = |flags| OpenOptions::new().read(true).write(true).custom_flags(flags).open(path);
     let read = |file: File| file.read_at(&mut Sector([0; 4096]).0, 0).map(|_| file);

@@ -1,4 +1,15 @@
-//! Follows the other members' health, and acts on what they say.
+//! Follows the health of the other members, and acts on it.
+//!
+//! [`HealthExchange`] runs one long poll for each member. A response has a *stamp*, which is a hash of the member's
+//! health. The next request carries that stamp, and the member holds it until its health changes or [`HOLD_TIME`] has
+//! passed. Each response has these effects:
+//!
+//! - It goes into the [`HealthView`], from which the rest of the node reads.
+//! - It tells the *arbiter*, the part of the leader that hands out the databases' write locks, how long to keep the
+//!   member's locks if it disappears. A member whose disk has stalled loses them at once.
+//! - [`Comparison`] checks that the member has the same data as this node.
+//!
+//! For `litefs-py member can-stop`, [`HealthExchange::check_stop`] asks all members for a fresh self-test instead.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -34,12 +45,13 @@ const MEMBERS_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause before a member is asked again that has not answered.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A member whose answer takes longer, apart from holding the question or exercising, is silent.
+/// A member counts as silent if its response takes longer, apart from the time for a long poll or a self-test.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a restart waits for the other nodes to acknowledge its announcement.
 const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_millis(100);
 
+/// Polls the members' health. It also holds this node's own, with which the calls of the others are answered.
 pub struct HealthExchange {
     peers: Peers,
     raft: Arc<RaftNode>,
@@ -50,48 +62,51 @@ pub struct HealthExchange {
     pub comparison: Comparison,
 }
 
-/// What a member has answered.
-struct Heard {
+/// The outcome of one request for a member's health.
+struct HealthSample {
     member: MemberHealth,
     message: Message,
-    /// Both are `None` without an answer.
+    /// The stamp for the next long poll. `None` if the member has not answered.
     stamp: Option<u64>,
+    /// The member's last log entry, with a digest of its databases. `None` if the member has not answered.
     data: Option<Fingerprint>,
 }
 
 impl Heard {
-    fn nothing(why: NoCondition) -> Self {
+    fn unanswered(why: NoCondition) -> Self {
         let member = MemberHealth::unknown(why);
         Self { member, message: Message::default(), stamp: None, data: None }
     }
 
-    /// `last` has the health that the answer leaves out if it is unchanged.
-    fn of(answer: Answer, took: Duration, last: Option<Self>) -> Self {
+    /// `took` is the duration of the call. A response leaves an unchanged health out, which then comes from `last`.
+    fn from_response(response: Answer, took: Duration, last: Option<Self>) -> Self {
         let last =
             last.map(|last| Health { message: last.message, condition: last.member.condition });
-        let round_trip = took.saturating_sub(Duration::from_millis(answer.held_ms));
-        // An answer that has waited, such as for this process, does not tell the present health or time.
-        let health = answer.health.or(last).filter(|_| round_trip < ANSWER_TIMEOUT);
-        let Some(Health { message, condition }) = health else {
-            return Self::nothing(NoCondition::NoAnswer);
+        let round_trip = took.saturating_sub(Duration::from_millis(response.held_ms));
+        // A response that was delayed, such as by a pause of this process, does not tell the current health or time.
+        if round_trip >= ANSWER_TIMEOUT {
+            return Self::unanswered(NoCondition::NoAnswer);
+        }
+        let Some(Health { message, condition }) = response.health.or(last) else {
+            return Self::unanswered(NoCondition::NoAnswer);
         };
         let mut disk = message.standing.as_ref().map(|standing| standing.disk.clone());
         if let Some(disk) = &mut disk {
-            disk.sync_ms = answer.sync_ms;
+            disk.sync_ms = response.sync_ms;
         }
         let member = MemberHealth {
             condition,
             disk,
             round_trip: Some(round_trip),
-            clock: Some(Clock::at(answer.unix_ms)),
-            witness_clock: answer.witness_unix_ms.map(Clock::at),
+            clock: Some(Clock::at(response.unix_ms)),
+            witness_clock: response.witness_unix_ms.map(Clock::at),
         };
-        Self { member, message, stamp: Some(answer.stamp), data: Some(answer.data) }
+        Self { member, message, stamp: Some(response.stamp), data: Some(response.data) }
     }
 }
 
 impl HealthExchange {
-    /// Follows each member until this node stops.
+    /// Starts a task for each member, also for those that join later. The tasks run until this node stops.
     pub fn start(
         parts: &Parts,
         view: &Arc<HealthView>,
@@ -121,6 +136,7 @@ impl HealthExchange {
         exchange
     }
 
+    /// Polls one member whenever it is connected, and forgets its health each time the connection changes.
     async fn follow(self: Arc<Self>, node: NodeId) {
         let mut events = self.peers.events();
         loop {
@@ -129,7 +145,7 @@ impl HealthExchange {
                 () = connection_change(&mut events, node) => {}
                 () = self.follow_connection(node), if self.peers.is_up(node) => {}
             }
-            // Rule 76: an answer holds only for its connection, because the member may come back with an empty disk.
+            // A response holds only for its connection, because the member may come back with an empty disk.
             self.view.note(node, MemberHealth::unknown(NoCondition::NoAnswer), None);
         }
     }
@@ -138,18 +154,19 @@ impl HealthExchange {
         let mut last: Option<Heard> = None;
         loop {
             let stamp = last.as_ref().and_then(|last| last.stamp);
-            let heard = self.ask(node, stamp.map_or(Question::Now, Question::Change), last).await;
-            self.hear(node, &heard).await;
-            if heard.stamp.is_none() {
+            let sample = self.ask(node, stamp.map_or(Question::Now, Question::Change), last).await;
+            self.apply_sample(node, &sample).await;
+            if sample.stamp.is_none() {
                 sleep(POLL_INTERVAL).await;
             }
-            last = Some(heard);
+            last = Some(sample);
         }
     }
 
+    /// Sends one request to a member, which may be this node.
     async fn ask(&self, node: NodeId, question: Question, last: Option<Heard>) -> Heard {
         if !self.peers.is_up(node) {
-            return Heard::nothing(NoCondition::Unreachable);
+            return Heard::unanswered(NoCondition::Unreachable);
         }
         let sent = Instant::now();
         let answer = if node == self.peers.me() {
@@ -159,26 +176,28 @@ impl HealthExchange {
             HealthCall::call(&self.peers, node, &question, held + ANSWER_TIMEOUT).await
         };
         match answer {
-            Ok(answer) => Heard::of(answer, sent.elapsed(), last),
-            Err(error) => Heard::nothing(error.into()),
+            Ok(response) => Heard::from_response(response, sent.elapsed(), last),
+            Err(error) => Heard::unanswered(error.into()),
         }
     }
 
-    async fn hear(&self, node: NodeId, heard: &Heard) {
-        self.view.note(node, heard.member.clone(), heard.message.standing.clone());
+    /// Records a sample, and acts on it.
+    async fn apply_sample(&self, node: NodeId, sample: &Heard) {
+        self.view.note(node, sample.member.clone(), sample.message.standing.clone());
         self.own.limit_files();
-        let is_stalled = heard.member.disk.as_ref().is_some_and(DiskCondition::is_stalled);
+        let is_stalled = sample.member.disk.as_ref().is_some_and(DiskCondition::is_stalled);
         if is_stalled && !self.view.disk.condition().is_slow() {
-            // It still answers, but it can finish no transaction, and so would never return its write locks.
+            // The member still answers, but it can finish no transaction, and so would never return its write locks.
             self.arbiter.node_lost(node);
         }
-        self.hear_message(node, &heard.message);
-        if let Some(data) = heard.data {
+        self.update_return_time(node, &sample.message);
+        if let Some(data) = sample.data {
             self.comparison.compare(node, data).await;
         }
     }
 
-    pub fn hear_message(&self, node: NodeId, message: &Message) {
+    /// Tells the arbiter how long to keep a node's write locks for its next daemon, if the present one ends.
+    pub fn update_return_time(&self, node: NodeId, message: &Message) {
         if let Some(standing) = &message.standing {
             let return_time = match standing.restart {
                 Restart::Impossible => Duration::ZERO,
@@ -189,7 +208,7 @@ impl HealthExchange {
         }
     }
 
-    /// Asks the others to keep this node's write locks for the next daemon.
+    /// Asks the others to keep this node's write locks for the next daemon. It is called just before a restart.
     pub async fn announce_restart(&self) {
         self.own.begin_restart();
         let message = self.own.message();
@@ -201,13 +220,14 @@ impl HealthExchange {
     /// Changes settings here, and the shared ones among them on all nodes.
     pub async fn change_everywhere(&self, patch: Value) -> Result<(), ChangeError> {
         self.settings.change(patch).await?;
-        // The next status tells where the change has failed.
+        // With fresh digests of the members' settings, the next status tells where the change has failed.
         self.ask_all(Question::Now).await;
         Ok(())
     }
 
-    /// Asks all members anew, so that a stop never relies on one that was just wiped or cannot write (Rules 76 and
-    /// 113). Returns `None` if there is no such member.
+    /// Decides whether the cluster can do without the member `name`. With `wipe`, that member will also lose its data. All
+    /// members test themselves first, so that a stop never relies on one that was just wiped or cannot write. Returns `None`
+    /// if there is no such member.
     pub async fn check_stop(
         &self,
         engine: &dyn Engine,
@@ -217,7 +237,7 @@ impl HealthExchange {
         let conditions = self.ask_all(Question::Exercise).await;
         let status = engine.status();
         let member = status.members.iter().find(|one| one.name.eq_ignore_ascii_case(name));
-        // Otherwise this node's lists of members and applications may be out of date.
+        // Unless this node is ready and the voters are stable, its lists of members and applications may be out of date.
         let doubt = match conditions.ready(&status.name) {
             Err(why) => Some(why),
             Ok(_) if self.raft.membership().borrow().joint => {
@@ -235,13 +255,14 @@ impl HealthExchange {
         })
     }
 
+    /// Sends a request to all members at once, this node included, and returns their health by name.
     async fn ask_all(&self, question: Question) -> Conditions {
         let ask = async |node: NodeId, name: String| {
-            let heard = self.ask(node, question, None).await;
+            let sample = self.ask(node, question, None).await;
             if node != self.peers.me() {
-                self.hear(node, &heard).await;
+                self.apply_sample(node, &sample).await;
             }
-            (name, heard.member)
+            (name, sample.member)
         };
         let known = self.peers.known();
         let asked: Vec<_> =

@@ -1,5 +1,5 @@
-//! Rule 78: a leader whose disk has a fault hands over to a voter whose disk has none, so that the cluster does not
-//! wait for a hung disk.
+//! Makes a Raft leader whose disk has a lasting fault hand over to a voter whose disk has none, so that the cluster does
+//! not wait for a hung disk. A node with such a fault is called *unfit*.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,6 +20,7 @@ const FAULT_TIME: Duration = Duration::from_secs(3);
 /// The pause after a handover that failed.
 const FAILURE_PAUSE: Duration = Duration::from_secs(10);
 
+/// The task that logs this node's faults, and gives up the leadership because of them.
 pub struct Handover {
     name: String,
     data_dir: PathBuf,
@@ -62,7 +63,10 @@ impl Handover {
                 let path = self.data_dir.display();
                 tracing::warn!(%path, "this node is unfit, because {fault}; fit nodes take over its work");
             }
-            let Some(to) = self.successor().filter(|_| self.membership.leads()) else { continue };
+            let Some(to) = self.successor() else { continue };
+            if !self.membership.leads() {
+                continue;
+            }
             let asked = format!("{}, because {fault}", self.name);
             let handed = self.leaders.hand_over(Some(to), Cause::Switchover, Some(asked)).await;
             if let Err(error) = handed {
@@ -72,15 +76,17 @@ impl Handover {
         }
     }
 
-    /// The best voter whose disk is known to have no fault.
+    /// Chooses a voter whose disk is known to have no fault. It prefers one that may run applications, then the one that lags
+    /// least, and then the nearest. Returns `None` if there is none, or if an election would hang.
     fn successor(&self) -> Option<NodeId> {
         let health = &self.health;
         let raft = self.raft.status();
         let state = self.raft.state();
-        // An election waits for the disks of a quorum, while this leader renews grants without any disk.
+        // An election waits for the disks of a quorum, while this leader keeps the applications running without any disk.
         let syncs_promptly = |node: NodeId| {
             self.peers.is_up(node) && health.disk_of(node).is_none_or(|disk| !disk.is_slow())
         };
+        // With the vote of a witness, the other one of two nodes can be elected alone.
         let can_borrow = self.raft.witness().is_some_and(|witness| {
             witness.votes && witness.problem.is_none() && witness.holder != Some(self.peers.me())
         });

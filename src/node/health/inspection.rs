@@ -1,5 +1,8 @@
-//! Finds the problems of this node that need more than a look at its status: what is about to run out, what its next start
-//! would lack, and what its counters show.
+//! Looks for the problems of this node that its status does not show by itself: what is about to run out, what its next
+//! start would lack, and what its counters reveal.
+//!
+//! [`Inspector`] does that every few seconds. The node reports the findings to the other members as part of its health,
+//! and they appear in `litefs-py status` and in notifications. A *drill* is an automatic test restore of the backup.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,23 +32,24 @@ use litefs_py_supervision::failing_jobs;
 
 const INSPECT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What has happened once stays a problem for this time, which is long enough for a message.
+/// How long a single event, such as a damaged page, stays a problem. That is long enough for a notification.
 const AFTERMATH: Duration = Duration::from_mins(1);
 
 /// A disk is low with a tenth of its size above the node's reserve, or with this much if that is less.
 const DISK_MARGIN_BYTES_MAX: u64 = 4 << 30;
 
-/// How early the end of a certificate is reported that the cluster does not renew.
+/// How long before its expiry a certificate is reported, unless the cluster renews it.
 const CERTIFICATE_NOTICE: Duration = Duration::from_hours(30 * 24);
 
+/// A database whose WAL is larger is reported.
 const WAL_BYTES_MAX: u64 = 1_000_000_000;
 
 /// More elections than this within the period, each after a fault, are a problem.
 const ELECTIONS_MAX: usize = 5;
 const ELECTIONS_PERIOD: Duration = Duration::from_mins(15);
 
-/// Commits are slow if more than one in a hundred takes over a second, between so many inspections of the last minute. One
-/// election does not cause that.
+/// Commits are reported as slow if, in this many of the last minute's intervals between inspections, more than one in a
+/// hundred took over a second. One election does not cause that.
 const SLOW_INTERVALS_MIN: usize = 4;
 
 /// A webhook may be behind for this long.
@@ -54,14 +58,21 @@ const WEBHOOK_DELAY_MAX: Duration = Duration::from_mins(1);
 /// How old the last test restore that has passed may be, unless `backup.drill_interval` is over half of that.
 const PROOF_AGE_MAX: Duration = Duration::from_hours(48);
 
+/// Inspects this node at intervals, and keeps the findings.
 pub struct Inspector {
     config: Arc<RuntimeConfig>,
     certificates: Arc<Certificates>,
     raft: Arc<RaftNode>,
     scrubber: Scrubber,
-    /// The metrics of the last minute. With this lock, a disk that hangs blocks only one thread.
-    samples: Arc<tokio::sync::Mutex<VecDeque<(Instant, Metrics)>>>,
+    /// The metrics of the last minute, oldest first. With this lock, a disk that hangs blocks only one thread.
+    samples: Arc<tokio::sync::Mutex<VecDeque<MetricsSample>>>,
     found: Mutex<Vec<Problem>>,
+}
+
+/// The node's metrics at one inspection.
+struct MetricsSample {
+    at: Instant,
+    metrics: Metrics,
 }
 
 impl Inspector {
@@ -72,7 +83,7 @@ impl Inspector {
             raft: Arc::clone(&parts.raft),
             scrubber: scrubber.clone(),
             // The counters begin at zero.
-            samples: Arc::new(VecDeque::from([(Instant::now(), Metrics::default())]).into()),
+            samples: Arc::new(VecDeque::from([MetricsSample { at: Instant::now(), metrics: Metrics::default() }]).into()),
             found: Mutex::default(),
         })
     }
@@ -82,7 +93,7 @@ impl Inspector {
         self.found.lock().clone()
     }
 
-    /// Runs until the node stops.
+    /// Inspects at intervals, until the node stops.
     pub async fn run(self: Arc<Self>, engine: Arc<dyn Engine>) {
         loop {
             self.inspect(Arc::clone(&engine)).await;
@@ -90,22 +101,25 @@ impl Inspector {
         }
     }
 
+    /// Takes a sample of the metrics, and replaces the findings.
     pub async fn inspect(self: &Arc<Self>, engine: Arc<dyn Engine>) {
         let mut samples = Arc::clone(&self.samples).lock_owned().await;
         let set_aside = engine.diverged().await.map_or(0, |all| all.len());
         let this = Arc::clone(self);
         let inspect = move || {
-            samples.push_back((Instant::now(), engine.metrics()));
-            while samples.get(1).is_some_and(|(at, _)| at.elapsed() > AFTERMATH) {
+            samples.push_back(MetricsSample { at: Instant::now(), metrics: engine.metrics() });
+            while samples.get(1).is_some_and(|sample| sample.at.elapsed() > AFTERMATH) {
                 samples.pop_front();
             }
-            let samples: Vec<_> = samples.iter().map(|(_, metrics)| metrics).collect();
+            let samples: Vec<_> = samples.iter().map(|sample| &sample.metrics).collect();
             *this.found.lock() = this.find(&*engine, &samples, set_aside);
         };
         // It fails only when the node stops.
         let _ = tokio::task::spawn_blocking(inspect).await;
     }
 
+    /// Runs all checks. `set_aside` counts the sets of databases that the node has moved away instead of overwriting them. This
+    /// call blocks.
     fn find(&self, engine: &dyn Engine, samples: &[&Metrics], set_aside: usize) -> Vec<Problem> {
         let (config, status, now_ms) = (self.config.running(), engine.status(), signed_unix_ms());
         let name = &status.name;
@@ -117,7 +131,7 @@ impl Inspector {
             add(Kind::JobFailing, what);
         }
         if let Some(disk) = samples.last().and_then(|it| it.machine.disk).filter(|it| is_low(*it)) {
-            // A number that keeps changing would be news for the other members each time.
+            // The text has the threshold and not the free space, which would change this node's health at each inspection.
             add(Kind::DiskLow, format!("its disk has less than {} free", size(low_bytes(disk))));
         }
         if let Some(limit) = exhausted_descriptors() {
@@ -138,7 +152,7 @@ impl Inspector {
         }
         if let Some(database) = self.scrubber.damaged_database() {
             add(Kind::PagesDamaged, format!("a damaged page of {database} could not be repaired"));
-        } else if samples.first().map(|it| it.rotten) < samples.last().map(|it| it.rotten) {
+        } else if let [first, .., last] = samples && first.rotten < last.rotten {
             add(Kind::PagesDamaged, "its disk has changed pages of a database".to_owned());
         }
         let is_slow =
@@ -166,9 +180,9 @@ impl Inspector {
         found
     }
 
-    /// The certificates that the node uses, which need not be those in its files.
+    /// Reports the certificates that the node uses, which need not be those in its files, if they expire soon or have expired.
     fn expiring_certificates(&self, name: &str) -> impl Iterator<Item = Problem> {
-        // The node renews its own when a third of the time is left.
+        // If the cluster has its own CA, the node renews its certificate when a third of the time is left.
         let is_renewed = self.raft.state().registry().authority().is_some();
         let own_notice =
             if is_renewed { self.certificates.validity() / 6 } else { CERTIFICATE_NOTICE };
@@ -195,6 +209,7 @@ fn age(time_ms: i64, now_ms: i64) -> Duration {
     Duration::from_millis(now_ms.abs_diff(time_ms))
 }
 
+/// The free space below which a disk is low.
 fn low_bytes(disk: Disk) -> u64 {
     reserve_on(disk.bytes, RESERVE_BYTES) + (disk.bytes / 10).min(DISK_MARGIN_BYTES_MAX)
 }
@@ -203,7 +218,8 @@ fn is_low(disk: Disk) -> bool {
     disk.free < low_bytes(disk)
 }
 
-/// The limit of this process, if most of it is used. At the limit, even the directory cannot be opened.
+/// Returns this process's limit of file descriptors, if over 80% of it is used. At the limit, even the directory that lists
+/// them cannot be opened.
 fn exhausted_descriptors() -> Option<u64> {
     let limit = getrlimit(Resource::Nofile).current?;
     let open = match std::fs::read_dir("/proc/self/fd") {
@@ -233,7 +249,7 @@ fn failing_webhooks(status: &Status) -> impl Iterator<Item = Problem> {
     })
 }
 
-/// It ends when a leader has stayed for a minute.
+/// Reports too many elections after faults. The problem ends when a leader has stayed for a minute.
 fn unstable_leader(changes: &[LeaderChange], now_ms: i64) -> Option<Problem> {
     let ages = changes.iter().filter(|it| it.cause.is_fault()).map(|it| age(it.since_ms, now_ms));
     let ages: Vec<_> = ages.filter(|age| *age < ELECTIONS_PERIOD).collect();
@@ -243,7 +259,7 @@ fn unstable_leader(changes: &[LeaderChange], now_ms: i64) -> Option<Problem> {
     })
 }
 
-/// A test restore that hangs reports no failure.
+/// Reports a backup target that has not passed a test restore for too long. One that hangs reports no failure by itself.
 fn unproven(target: &BackupStatus, interval: Duration, now_ms: i64) -> Option<Problem> {
     let age_max = interval.saturating_mul(2).max(PROOF_AGE_MAX);
     (target.drill_failure.is_none() && age(target.proven_ms?, now_ms) > age_max).then(|| {

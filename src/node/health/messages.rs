@@ -1,4 +1,8 @@
-//! What nodes tell each other about their health, in JSON.
+//! The messages in which nodes tell each other about their health, in JSON.
+//!
+//! Each node long-polls each other one with a [`HealthCall`]. A member's [`Health`] has two halves: the [`NodeInfo`], which
+//! it knows without waiting for its disk, and the [`Condition`], which it has to measure. The *stamp* is a hash of both,
+//! with which a poll says what it knows already. The *tree* is the internal database that stores the ordinary files.
 
 use std::hash::{DefaultHasher, Hasher};
 use std::time::Duration;
@@ -11,39 +15,45 @@ use litefs_py_logic::cluster::Fingerprint;
 use litefs_py_mesh::calls;
 
 calls! {
-    /// How are you?
+    /// Asks a node for its health.
     pub HealthCall = 92: Json<Question> => Json<Answer>;
 }
 
-/// A node whose health does not change answers after this time, which shows that it is not silent.
+/// How long a node holds a long poll while its health does not change. It then answers, to show that it is alive.
 pub const HOLD_TIME: Duration = Duration::from_secs(4);
 
-/// A smaller change of a node's room is no news.
+/// The stamp counts a node's capacity in steps of this size, so that small changes do not end a long poll.
 const ROOM_STEP_BYTES: u64 = 256 << 10;
 
+/// When and how thoroughly a node is to answer with its health.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Question {
+    /// Answer at once.
     Now,
-    /// Hold the question until your health no longer has this stamp.
+    /// Answer when the health no longer has this stamp, or after [`HOLD_TIME`].
     Change(u64),
-    /// First catch up, write to your disk, have the witness write, and read the backup's targets.
+    /// Run a self-test first: catch up with the log, write to the disk, make the witness write, and read the backup's targets.
     Exercise,
 }
 
-/// The fields beside `health` change all the time, so each answer has them.
+/// The response to a [`HealthCall`]. The fields beside `health` change all the time, so each response has them.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Answer {
-    /// `None`: it has not changed.
+    /// `None` if the health still has the stamp of the request.
     pub health: Option<Health>,
     pub stamp: u64,
     /// How long the node has taken to answer.
     pub held_ms: u64,
+    /// How long a sync of its disk takes.
     pub sync_ms: u64,
+    /// The time by its clock, and by that of a witness that votes.
     pub unix_ms: i64,
     pub witness_unix_ms: Option<i64>,
+    /// Its last log entry, with a digest of its databases at that entry.
     pub data: Fingerprint,
 }
 
+/// The part of a node's health that is sent only when it has changed.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Health {
     pub message: Message,
@@ -51,7 +61,8 @@ pub struct Health {
 }
 
 impl Health {
-    /// A hash of all that is worth sending. Only the node that has made it compares it.
+    /// Hashes the health, without the figures that change all the time. Only the node that has made a stamp compares it, so the
+    /// hash need not be stable between releases.
     pub fn stamp(&self) -> u64 {
         let mut health = self.clone();
         if let Some(Standing { room, disk, .. }) = &mut health.message.standing {

@@ -1,10 +1,19 @@
-//! The members' health. The scheduler of the applications, the choice of a leader, the backup's time, `status`, `can-stop`
-//! and the web page all rest on the one [`HealthView`].
+//! Measures this node's health, and follows that of the other members.
 //!
-//! [`own`] measures this node and its backup [`targets`], collects its problems ([`inspection`]), and answers the others. [`exchange`] follows their health,
-//! which they send when it changes, and [`comparison`] compares their data with this node's. [`handover`] moves the
-//! leadership off a faulty [`disk`], and [`reader`] lets the API answer meanwhile, so that one hung disk does not stall
-//! the cluster (Rule 78, route-around). `safety` derives the verdicts.
+//! The placement of applications, the choice of a leader, the backup's clock, `status`, `can-stop` and the web page all
+//! rest on the one [`HealthView`]. The module `safety` derives the cluster's safety from it.
+//!
+//! - [`OwnHealth`] measures this node, and answers the others. It draws on [`disk`], [`capacity`], the backup's
+//!   [`targets`], and the problems that [`inspection`] and [`container`] find.
+//! - [`HealthExchange`] long-polls each other member with the [`messages`], and compares its data with this node's.
+//! - [`Handover`] moves the leadership off a faulty disk, and [`StateReader`] lets the API answer while that disk hangs.
+//! - [`reports`] fetches the details for `GET /nodes`.
+//!
+//! # Rules
+//!
+//! - **Work leaves a faulty machine only for a sound one.** Applications and the leadership leave a machine whose disk or
+//!   mount has a lasting fault, but only for a machine that is known to have none. Without it, an application stays on a
+//!   hung disk while two sound machines stand by, or circles through machines that are all slow.
 
 mod comparison;
 mod container;

@@ -1,4 +1,11 @@
-//! Measures this node's health, and tells it to the members that ask.
+//! Measures this node's health every second, and answers the members that ask for it.
+//!
+//! The health has two halves. The [`NodeInfo`] is known without waiting for the disk. The [`Condition`] has to be
+//! measured: whether the node is ready, which content of large files (*blocks*) it lacks, and the problems that its parts
+//! report. Before another node may stop, this one is asked for a *self-test*, which checks more thoroughly.
+//!
+//! The node also derives from all members' free space how large the *tree* may grow, which is the internal database that
+//! stores the ordinary files. A *witness* is a third machine without data, which lets one of two nodes continue alone.
 
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, Weak};
@@ -36,13 +43,14 @@ use litefs_py_raft::RaftNode;
 const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How often a question that is held looks for a change.
+/// How often a long poll looks for a change of the health.
 const CHANGE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The steps of an exercise run side by side, with these limits.
+/// The steps of a self-test run concurrently, with these timeouts.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 const STEP_TIMEOUT: Duration = Duration::from_secs(4);
 
+/// Collects this node's health from all its parts.
 pub struct OwnHealth {
     peers: Peers,
     raft: Arc<RaftNode>,
@@ -55,11 +63,13 @@ pub struct OwnHealth {
     targets: Arc<TargetWatch>,
     inspector: Arc<Inspector>,
     notifier: Arc<Notifier>,
-    /// The other nodes can ask before there is an engine.
+    /// The engine, which is set by [`Self::start`]. The other nodes can ask before that.
     engine: OnceLock<Weak<dyn Engine>>,
+    /// Whether a next daemon can resume this one's mount, and whether that is about to happen.
     restart: Mutex<Restart>,
     /// With this lock, a disk that hangs blocks one thread instead of one for each measurement.
     meter: Arc<tokio::sync::Mutex<RoomMeter>>,
+    /// The result of the last measurement of the free space.
     room: Mutex<Option<Room>>,
 }
 
@@ -92,7 +102,7 @@ impl OwnHealth {
         })
     }
 
-    /// Measures this node until it stops.
+    /// Starts the tasks that measure this node until it stops.
     pub fn start(self: &Arc<Self>, parts: &Parts, engine: &Arc<dyn Engine>) {
         self.engine.get_or_init(|| Arc::downgrade(engine));
         parts.tasks.spawn(Arc::clone(&self.targets).run());
@@ -122,6 +132,8 @@ impl OwnHealth {
         *self.restart.lock() = Restart::Announced;
     }
 
+    /// Answers a request for this node's health. A long poll is held until the stamp, a hash of the health, differs from the
+    /// one in the request.
     pub async fn answer(self: &Arc<Self>, question: Question) -> Answer {
         let began = Instant::now();
         let seen = if let Question::Change(stamp) = question { Some(stamp) } else { None };
@@ -145,7 +157,7 @@ impl OwnHealth {
         }
     }
 
-    /// It never waits for the disk.
+    /// Returns the half of the health that never waits for the disk.
     pub fn message(&self) -> Message {
         let config = self.config.running();
         let standing = Standing {
@@ -158,15 +170,15 @@ impl OwnHealth {
         Message { standing: Some(standing), ..Message::default() }
     }
 
-    /// The condition as it was last measured, or as it is after an exercise.
-    async fn condition(self: &Arc<Self>, exercises: bool) -> Result<Condition, NoCondition> {
-        if !exercises {
+    /// Returns the condition as it was last measured, or as it is after a self-test.
+    async fn condition(self: &Arc<Self>, runs_self_test: bool) -> Result<Condition, NoCondition> {
+        if !runs_self_test {
             return self.view.of(self.peers.me()).condition;
         }
-        // Rule 113: the node does now what it will have to do when another one has stopped, so that a full disk shows
-        // before the stop.
+        // The node does now what it will have to do when another one has stopped, so that a full disk shows before the stop. Two
+        // timeouts need no handling: a slow disk is a fault anyway, and a slow inspection leaves its last findings in place.
         let engine = self.engine().ok_or(NoCondition::NoAnswer)?;
-        let (barrier, witness, targets, _slow_disk_has_a_fault, _last_findings_count) = tokio::join!(
+        let (barrier, witness, targets, _disk, _inspection) = tokio::join!(
             engine.barrier(BARRIER_TIMEOUT),
             timeout(STEP_TIMEOUT, self.raft.refresh_witness()),
             timeout(STEP_TIMEOUT, self.targets.inspect(Effort::Exercise)),
@@ -176,12 +188,13 @@ impl OwnHealth {
         let mut condition = self.measure().await?;
         condition.not_ready = condition.not_ready.or(barrier.err().map(|why| why.to_string()));
         condition.backup_obstacle = targets.unwrap_or_else(|_| Some(NO_ANSWER.to_owned()));
-        if let Some(status) = condition.witness.as_mut().filter(|_| witness.is_err()) {
+        if witness.is_err() && let Some(status) = &mut condition.witness {
             status.problem = Some("the witness does not answer".to_owned());
         }
         Ok(condition)
     }
 
+    /// Measures the free space and the condition on a thread that may block, and gives up after a timeout.
     async fn measure(self: &Arc<Self>) -> Result<Condition, NoCondition> {
         let this = Arc::clone(self);
         let measured = async move {
@@ -201,8 +214,11 @@ impl OwnHealth {
         let joining = || "it began without a log, and may not vote yet".to_owned();
         let not_ready = (status.stuck.or(status.not_ready.into_iter().next()))
             .or_else(|| (!self.raft.may_vote()).then(joining));
-        // A tree of another history cannot be read, and the other members have to learn why.
-        let files = self.files.get().filter(|_| !self.databases.has_other_history());
+        // If this node's files contradict its log, the tree cannot be read. The other members still have to learn why.
+        let files = match self.files.get() {
+            Some(files) if !self.databases.has_other_history() => Some(files),
+            _ => None,
+        };
         let blocks = match files {
             Some(files) => files.fetcher.count_blocks().map_err(NoCondition::failed)?,
             None => BlockStatus::default(),
@@ -223,6 +239,7 @@ impl OwnHealth {
                 problems.push(SafetyProblem::new(ProblemKind::ApplicationNotAdded, &name, text));
             }
         }
+        // This file says that the machine has taken its turn in a rolling upgrade.
         let claim = UpgradeClaim::read(&self.data_dir).map_err(NoCondition::failed)?;
         let mut data_differences = self.view.own_data_differences();
         let differences = status.data_differences.into_iter();
@@ -241,6 +258,7 @@ impl OwnHealth {
         })
     }
 
+    /// Returns `None` if the file system does not report its size.
     fn measure_room(&self, meter: &mut RoomMeter) -> Option<Room> {
         // The size comes first, so that what is applied in between counts as used twice rather than never.
         let tree = self.databases.find(&DatabaseName::of_tree());
@@ -253,6 +271,7 @@ impl OwnHealth {
         Some(meter.measure(Disk { bytes, free }, tree_bytes))
     }
 
+    /// Sets the size limit of the tree from the members' last reports, so that files fill no member's disk.
     pub(super) fn limit_files(&self) {
         let Some(files) = self.files.get() else { return };
         let known = self.peers.known();

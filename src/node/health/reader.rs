@@ -13,9 +13,10 @@ use litefs_py_store::off_worker;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Runs reads on other threads, and abandons them if the disk hangs.
 pub struct StateReader {
     runtime: Handle,
-    /// Lives while a thread that was left behind still waits. No further thread is started meanwhile.
+    /// This can be upgraded while an abandoned thread still waits. No further thread is started while the fault lasts.
     abandoned: Mutex<Weak<()>>,
 }
 
@@ -24,7 +25,7 @@ impl StateReader {
         Self { runtime, abandoned: Mutex::default() }
     }
 
-    /// Waits for `read` until `fault` names a reason why it may never end.
+    /// Runs `read` on another thread, and blocks until it ends, or until `fault` returns a reason why it may never end.
     pub fn read<T: Send + 'static>(
         &self,
         fault: impl Fn() -> Option<String>,

@@ -15,7 +15,7 @@ use litefs_py_members::Peers;
 use litefs_py_mesh::{Call, calls};
 
 calls! {
-    /// Send me your report for `/nodes`.
+    /// Asks a node for its report for `/nodes`.
     pub ReportCall = 85: Postcard<()> => Json<NodeReport>;
 }
 
@@ -24,6 +24,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most locked databases that a report lists. A report has to fit into one message.
 const LOCKED_MAX: usize = 1000;
 
+/// Fetches the reports of all members, this node included. A member without one gets an error text.
 pub async fn collect_reports(peers: &Peers, own: &OwnHealth) -> Vec<ReportedNode> {
     let ask = async |node: NodeId| {
         if node == peers.me() {
@@ -66,6 +67,7 @@ pub async fn own_report(own: &OwnHealth) -> Result<NodeReport, NoCondition> {
     report.await.map_err(NoCondition::failed)
 }
 
+/// Keeps the databases whose write lock is held or wanted, with the most contended ones first.
 fn locked(mut databases: Vec<DatabaseStatus>) -> Vec<DatabaseStatus> {
     databases.retain(|one| one.write_lock.is_some() || one.writer.is_some() || one.waiting > 0);
     databases.sort_by_key(|one| Reverse((one.waiting, one.writer.is_some())));

@@ -1,11 +1,15 @@
-//! How large the tree may grow, so that files never fill the disks of the cluster (Rule 52).
+//! Computes how large the *tree* may grow, which is the internal database that stores the mount's ordinary files.
+//!
+//! Each node keeps a *reserve* of free space on its disk, and reports the size at which the tree would reach it. The limit
+//! is derived from the reports of all members. Otherwise an upload through the node with the largest disk would fill the
+//! others, and the cluster could not even delete it.
 
 use crate::standing::Room;
 use litefs_py_base::QuorumSet;
 use litefs_py_base::engine::Disk;
 use litefs_py_files::{SizeLimit, content_reserve_bytes};
 
-/// Follows the room on this node's disk.
+/// Derives this node's [`Capacity`] from the free space on its disk.
 #[derive(Default)]
 pub struct RoomMeter {
     /// The size that the tree had when the disk last had a quarter more than its reserve.
@@ -13,13 +17,17 @@ pub struct RoomMeter {
 }
 
 impl RoomMeter {
-    /// If something other than files takes the reserve, the tree may still grow by an eighth of it. Otherwise a full disk
-    /// of a standby would fail every write of an application (do-no-harm).
+    /// Returns the size to which the tree may grow on this disk.
+    ///
+    /// If something other than files takes the reserve, the tree may still grow by an eighth of it, as long as a quarter stays
+    /// free. Otherwise a full disk on a standby would fail every write of an application that would work without the cluster
+    /// (do-no-harm).
     pub fn measure(&mut self, disk: Disk, tree_bytes: u64) -> Room {
         let reserve_bytes = content_reserve_bytes(disk.bytes);
         if disk.free >= reserve_bytes + reserve_bytes / 4 {
             self.tree_bytes_with_room = Some(tree_bytes);
         }
+        // The size of the tree that would leave this many bytes free.
         let leaving = |free_bytes| (tree_bytes + disk.free).saturating_sub(free_bytes);
         let grown = self.tree_bytes_with_room.map_or(0, |bytes| bytes + reserve_bytes / 8);
         Room {
@@ -29,6 +37,7 @@ impl RoomMeter {
     }
 }
 
+/// What [`size_limit`] needs to know of one member.
 pub struct MemberRoom {
     pub name: String,
     pub is_voter: bool,
@@ -37,9 +46,11 @@ pub struct MemberRoom {
     pub room: Option<Room>,
 }
 
-/// The tree has to fit on every node that works. One that is down, or whose disk something else has filled, does not
-/// stop the files of all others, as long as a majority has room. A witness that votes is part of that majority, and needs
-/// no room.
+/// Returns the limit, with the node that causes it, or `None` if too few members have reported.
+///
+/// The tree has to fit on every node that works. One that is down, or whose disk something else has filled, does not stop
+/// the files of all others, as long as a majority has room. A witness that votes is part of that majority, and needs no
+/// room, because it stores no data.
 pub fn size_limit(members: &[MemberRoom], witness_votes: bool) -> Option<SizeLimit> {
     let limit = |member: &MemberRoom| {
         member.room.map(|room| SizeLimit { bytes: room.tree_bytes_max, node: member.name.clone() })
@@ -75,7 +86,7 @@ mod tests {
         size_limit(&members.map(member), VOTERS == 2).unwrap().bytes
     }
 
-    /// Rule 52, do-no-harm: files must not fill the disk, but another program's data must not stop them.
+    /// Files must not fill the disk, but another program's data must not stop them.
     #[test]
     fn only_a_reserve_that_something_else_has_taken_leaves_the_files_some_room() {
         let limit_mib = |steps: &[(u64, u64)]| {
@@ -92,7 +103,7 @@ mod tests {
         assert_eq!(limit_mib(&[(300, 100)]), 0, "the cause is unknown");
     }
 
-    /// Rule 52: an upload through the node with the largest disk must not fill the others.
+    /// An upload through the node with the largest disk must not fill the others.
     #[test]
     fn the_smallest_disk_that_works_is_the_limit_and_a_majority_always_has_room() {
         assert_eq!(limit([(500, true, false), (400, true, false), (300, true, false)]), 300);
@@ -101,7 +112,7 @@ mod tests {
         assert_eq!(limit([(500, true, false), (7, true, true), (0, true, true)]), 7);
     }
 
-    /// Rule 52, route-around: the witness counts toward the quorum, so a full partner does not stop the files.
+    /// The witness counts toward the quorum, so a full partner does not stop the files.
     #[test]
     fn one_node_with_room_is_enough_beside_a_witness() {
         assert_eq!(limit([(500, true, false), (300, true, false)]), 300);

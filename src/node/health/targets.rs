@@ -1,8 +1,8 @@
-//! Rule 113: finds out whether this node could continue the backup, before it has to. Otherwise a stop of the leader
-//! could end the backup.
+//! Finds out whether this node could continue the backup, before it has to. Only the leader uploads, so a stop of the
+//! leader could otherwise end the backup.
 //!
-//! Requests can cost money. So a follower reads its targets until that has succeeded once, and again for each exercise.
-//! In between, it reads only their credentials and keys.
+//! Requests to a target, which is a bucket or a directory, can cost money. So a follower reads its targets until that has
+//! succeeded once, and again for each self-test. In between, it reads only the local files with credentials and keys.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +21,7 @@ const INSPECT_INTERVAL: Duration = Duration::from_secs(2);
 /// The obstacle until the targets have answered.
 pub const NO_ANSWER: &str = "its targets have not answered";
 
+/// Checks at intervals whether this node can use the backup's targets.
 pub struct TargetWatch {
     config: Arc<RuntimeConfig>,
     membership: Arc<Membership>,
@@ -44,7 +45,7 @@ impl TargetWatch {
         self.obstacle.lock().clone()
     }
 
-    /// Runs until the node stops.
+    /// Inspects at intervals, until the node stops.
     pub async fn run(self: Arc<Self>) {
         loop {
             self.inspect(Effort::Routine).await;

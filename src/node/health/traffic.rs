@@ -17,19 +17,22 @@ const WINDOW: Duration = Duration::from_secs(4);
 /// The kernel counts in this unit on every device (`Documentation/block/stat.rst`).
 const SECTOR_BYTES: u64 = 512;
 
+/// Tells a disk that is busy with the work of other programs from one that is failing, by how much it transfers.
 pub struct Traffic {
     /// The statistics of the whole device. There are none for a file system such as tmpfs or ZFS.
     statistics: Option<PathBuf>,
-    /// The oldest comes first.
+    /// The samples of the last [`WINDOW`], oldest first.
     samples: VecDeque<Sample>,
 }
 
+/// The bytes transferred so far by the whole device, and by this process.
 struct Sample {
     at: Instant,
     device_bytes: u64,
     own_bytes: u64,
 }
 
+/// Finds the sysfs file with the statistics of the block device that holds `path`.
 fn statistics_of(path: &Path) -> Option<PathBuf> {
     let by_number = |device: u64| {
         let name = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
@@ -47,7 +50,8 @@ fn statistics_of(path: &Path) -> Option<PathBuf> {
     Some(whole.join("stat"))
 }
 
-/// The third field has the sectors that were read, and the seventh those that were written.
+/// Reads how many bytes a device has transferred. The third field of its statistics has the sectors that were read, and the
+/// seventh those that were written.
 fn device_bytes(statistics: &Path) -> Option<u64> {
     let text = fs::read_to_string(statistics).ok()?;
     let sectors = |field: usize| text.split_whitespace().nth(field)?.parse::<u64>().ok();
@@ -55,7 +59,7 @@ fn device_bytes(statistics: &Path) -> Option<u64> {
 }
 
 impl Traffic {
-    pub fn of(path: &Path) -> Self {
+    pub fn for_path(path: &Path) -> Self {
         Self { statistics: statistics_of(path), samples: VecDeque::new() }
     }
 

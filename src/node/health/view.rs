@@ -1,4 +1,8 @@
-//! What this node knows of each member's health, its own included.
+//! Stores what this node knows of each member's health, its own included.
+//!
+//! The tasks that measure this node and poll the others write to the [`HealthView`]. The status, the placement of
+//! applications and the choice of a leader read from it, and never wait for a disk or the network. It also tells which
+//! members differ from the others in their data or in their settings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,6 +22,7 @@ use litefs_py_raft::RaftNode;
 /// An older report is not used. A silent member is given up sooner, so this matters only if this node has been paused.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(10);
 
+/// The last known health of all members.
 pub struct HealthView {
     peers: Peers,
     raft: Arc<RaftNode>,
@@ -26,18 +31,20 @@ pub struct HealthView {
     members: Mutex<BTreeMap<NodeId, Member>>,
 }
 
+/// What is known of one member.
 #[derive(Default)]
 struct Member {
-    /// It holds only for the present connection, because the member may come back with an empty disk (Rule 76).
+    /// The last health, with the time of its arrival. It holds only for the present connection, because the member may come
+    /// back with an empty disk.
     health: Option<(MemberHealth, Instant)>,
-    /// The last one is kept while the member is away.
+    /// The last information that the member has sent. It is kept while the member is away.
     standing: Option<Standing>,
-    /// How its data differed from this node's at the last comparison. That is kept too, or a broken connection would
-    /// hide it (Rule 112).
+    /// How its data differed from this node's at the last comparison. That is kept too, or a broken connection would hide it.
     difference: Option<DataDifference>,
 }
 
 impl HealthView {
+    /// Creates the view, and starts to watch this node's disk.
     pub fn start(parts: &Parts) -> Arc<Self> {
         let disk = Arc::new(DiskWatch::new(parts));
         parts.tasks.spawn(Arc::clone(&disk).run());
@@ -50,6 +57,7 @@ impl HealthView {
         })
     }
 
+    /// Records a member's health. Without a new `standing`, the previous one is kept.
     pub(super) fn note(&self, node: NodeId, health: MemberHealth, standing: Option<Standing>) {
         let mut members = self.members.lock();
         let member = members.entry(node).or_default();
@@ -57,14 +65,15 @@ impl HealthView {
         member.standing = standing.or(member.standing.take());
     }
 
-    /// Returns whether that is news.
+    /// Records the result of a comparison with a member. Returns true if a difference has just appeared or ended.
     pub(super) fn note_difference(&self, node: NodeId, found: Option<DataDifference>) -> bool {
         let mut members = self.members.lock();
         let known = &mut members.entry(node).or_default().difference;
         std::mem::replace(known, found).is_some() != known.is_some()
     }
 
-    pub fn of(&self, node: NodeId) -> MemberHealth {
+    /// Returns a member's health. It is unknown if the member is unreachable, or has not reported lately.
+    pub fn member(&self, node: NodeId) -> MemberHealth {
         if !self.peers.is_up(node) {
             return MemberHealth::unknown(NoCondition::Unreachable);
         }
@@ -79,11 +88,12 @@ impl HealthView {
         health
     }
 
-    /// Returns `None` if the member has not reported lately.
+    /// Returns the state of a member's disk, or `None` if the member has not reported lately.
     pub fn disk_of(&self, node: NodeId) -> Option<DiskCondition> {
         self.of(node).disk
     }
 
+    /// Returns the health of all members, by name.
     pub fn conditions(&self) -> Conditions {
         let known = self.peers.known();
         Conditions(known.members.iter().map(|(id, one)| (one.name.clone(), self.of(*id))).collect())
@@ -93,7 +103,7 @@ impl HealthView {
         self.members.lock().get(&node)?.standing.as_ref()?.room
     }
 
-    /// A difference between this node and another one.
+    /// Describes a difference in these databases between this node and another one.
     pub(super) fn difference_from(
         &self,
         node: NodeId,
@@ -103,8 +113,8 @@ impl HealthView {
         DataDifference::new(nodes, databases)
     }
 
-    /// The differences that this node has found itself. A member that has halted rather than follow another history
-    /// (Rule 103) answers no more.
+    /// The differences that this node has found itself. They include each member that has halted because its log contradicts
+    /// the leader's, since that one no longer answers.
     pub(super) fn own_data_differences(&self) -> Vec<DataDifference> {
         let halted = self.raft.halted_peers();
         let difference = |node: NodeId| {

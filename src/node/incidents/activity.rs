@@ -14,6 +14,9 @@ use litefs_py_supervision::Job;
 
 const STORE_INTERVAL: Duration = Duration::from_secs(5);
 
+/// Remembers when an application last ran on this machine. After a power cut of all machines, that is the only evidence of
+/// when its outage began.
+///
 /// The time is the modification time of an empty file, which is never synced. A node without applications writes nothing.
 pub struct Activity {
     path: PathBuf,
@@ -33,7 +36,8 @@ impl Activity {
         i64::try_from(last.duration_since(UNIX_EPOCH).ok()?.as_millis()).ok()
     }
 
-    /// After a start, the log still names this node as an application's machine. Only its guard knows whether that is so.
+    /// Notes whether an application runs here now. After a start, the log still names this node as an application's machine, so
+    /// its guard, the process that supervises it, has to confirm that.
     pub fn observe(&self, status: &Status) {
         let is_active = status.applications.iter().any(|application| {
             let steady_epoch = application.active_findings().and_then(|it| it.steady_epoch);
@@ -42,7 +46,7 @@ impl Activity {
         self.is_active.store(is_active, Ordering::Relaxed);
     }
 
-    /// Runs until the node stops. While this fails, an outage would be dated too early.
+    /// Updates the file at intervals, until the node stops. While this fails, an outage would be dated too early.
     pub async fn store(self: Arc<Self>) {
         let store = || async {
             if !self.is_active.load(Ordering::Relaxed) {

@@ -15,15 +15,16 @@ use litefs_py_mesh::{Call, CallError, calls};
 use litefs_py_supervision::Tasks;
 
 calls! {
-    /// Here are all incidents that I know of.
+    /// Sends all incidents that this node knows of. The receiver merges them into its own.
     pub IncidentsCall = 120: Json<Vec<Entry>> => Json<()>;
 }
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How often new members are looked for, and how soon a call that has failed is repeated.
-const INTERVAL: Duration = Duration::from_secs(1);
+const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Sends this node's incidents to each member, whenever they change and whenever that member connects.
 #[derive(Clone)]
 pub struct Exchange {
     pub peers: Peers,
@@ -31,14 +32,14 @@ pub struct Exchange {
 }
 
 impl Exchange {
-    /// Runs until the node stops.
+    /// Starts a task for each member, also for those that join later. Runs until the node stops.
     pub async fn run(self, tasks: Tasks) {
         let mut followed = BTreeSet::new();
         loop {
             for node in self.peers.others().into_iter().filter(|node| followed.insert(*node)) {
                 tasks.spawn(self.clone().keep_informed(node));
             }
-            sleep(INTERVAL).await;
+            sleep(EXCHANGE_INTERVAL).await;
         }
     }
 
@@ -52,12 +53,12 @@ impl Exchange {
                     _ = news.changed() => {}
                     () = connection_change(&mut connections, node) => {}
                 },
-                Err(_) => sleep(INTERVAL).await,
+                Err(_) => sleep(EXCHANGE_INTERVAL).await,
             }
         }
     }
 
-    /// Returns when the members that are connected have answered.
+    /// Sends the incidents now, and returns when the members that are connected have answered.
     pub async fn inform_all(&self) {
         join_all(self.peers.others().into_iter().map(|node| self.inform(node))).await;
     }

@@ -1,7 +1,8 @@
-//! Keeps the history of incidents, and tells people of them.
+//! Keeps the history of *incidents*, such as problems, failovers and restores, and notifies people of them.
 //!
-//! [`service`] notes what this node sees, [`exchange`] gives the history to the other nodes, and [`notifier`] sends the
-//! messages and the heartbeat. The decisions are those of the crate `events`.
+//! The history has to work without a quorum, so it is not in the Raft log. Each node has a copy, and the nodes merge them.
+//! [`IncidentService`] records what this node sees and sends the history to the others, and [`Notifier`] sends the
+//! notifications and the heartbeat. What counts as an incident, and when a message is due, is decided in the crate `events`.
 
 mod activity;
 mod exchange;

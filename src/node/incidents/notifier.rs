@@ -1,7 +1,12 @@
-//! Sends the messages that are due, and calls the heartbeat's URL.
+//! Notifies people of incidents, such as a lost member or a failover, and calls the heartbeat URL of an external monitor.
 //!
-//! That a message is on its way, or has arrived, is a part of the history, so the next node that speaks does not repeat it. Only a
-//! node that dies between the receiver's answer and the next exchange causes a second one.
+//! A *receiver* is a destination of messages in the setting `notify`, such as a URL or a command. Only one of the nodes
+//! that reach each other sends. That node has a [`Voice`], and is normally the leader. It calls [`Notifier::notify`] about
+//! once a second, and the crate `events` decides what is due.
+//!
+//! The replicated history of incidents also records that a message is on its way, or has arrived, so the next sender does
+//! not repeat it. Only a node that dies between the receiver's answer and the next exchange of the history causes a second
+//! message.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,19 +29,20 @@ use litefs_py_mesh::{Call, calls};
 use litefs_py_supervision::Tasks;
 
 calls! {
-    /// Send a test message to each of your receivers.
+    /// Asks a node to send a test message to each of its receivers.
     pub NotifyTestCall = 121: Json<()> => Json<Vec<TestDelivery>>;
 }
 
-/// The pause after a call. A monitor that expects one a minute is content even if the next one has to be repeated.
+/// The pause after a heartbeat. A monitor that expects one a minute is satisfied even if the next one has to be repeated.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The pause after a failure. ntfy.sh allows a request every 5 s.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// A little longer than a delivery may take.
+/// How long another node may take for its test messages, which is a little longer than a delivery may take.
 const TEST_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// Sends notifications and heartbeats, at most one at a time to each destination.
 pub struct Notifier {
     name: String,
     peers: Peers,
@@ -45,11 +51,11 @@ pub struct Notifier {
     tasks: Tasks,
     /// The names of the destinations that are being called, or whose pause has not ended.
     busy: Mutex<BTreeSet<String>>,
-    /// Why the last call of a destination has failed, by its name. Only the node that speaks tries again, and keeps these.
+    /// Why the last call of a destination has failed, by its name. Only the sending node retries, so only it keeps these.
     failures: Mutex<BTreeMap<String, String>>,
 }
 
-/// One request or command.
+/// One HTTP request or command that is to be carried out.
 #[derive(Clone)]
 enum Job {
     Message(Receiver, Arc<Message>),
@@ -57,6 +63,7 @@ enum Job {
 }
 
 impl Job {
+    /// The name of the destination, for people.
     fn destination(&self) -> String {
         match self {
             Self::Message(receiver, _) => receiver.channel().map_or_default(|it| it.to_string()),
@@ -64,7 +71,7 @@ impl Job {
         }
     }
 
-    /// A job for each destination of a configuration.
+    /// Returns a test delivery for each destination in the configuration.
     fn tests(config: &Config) -> Vec<Self> {
         let message = Arc::new(Message::test(&config.cluster, &config.node.name));
         let messages =
@@ -72,7 +79,7 @@ impl Job {
         messages.chain(config.heartbeat.clone().map(Self::Heartbeat)).collect()
     }
 
-    /// Returns why it has failed.
+    /// Carries the delivery out. Returns why it has failed, or `None` on success.
     async fn run(self) -> Option<String> {
         let done = tokio::task::spawn_blocking(move || match &self {
             Self::Message(receiver, message) => {
@@ -106,6 +113,7 @@ impl Notifier {
         config.notify.iter().filter_map(|receiver| Some(receiver.channel()?.id())).collect()
     }
 
+    /// Returns a problem for each destination whose last call has failed.
     pub fn problems(&self) -> Vec<SafetyProblem> {
         let problem = |(destination, why): (&String, &String)| {
             let text = format!("{destination} cannot be notified: {why}");
@@ -114,14 +122,14 @@ impl Notifier {
         self.failures.lock().iter().map(problem).collect()
     }
 
-    /// Begins what is due now, if this node speaks.
+    /// Begins the deliveries that are due now. `voice` is `None` if another node is the one that sends.
     pub fn notify(self: &Arc<Self>, status: &Status, voice: Option<Voice>, now_ms: i64) {
         let config = self.config.running();
         let is_set =
             |name: &String| Job::tests(&config).iter().any(|job| job.destination() == *name);
         self.failures.lock().retain(|name, _| voice.is_some() && is_set(name));
         let Some(voice) = voice else { return };
-        // A job notes what it has told before it leaves this set, so the history is read after the set.
+        // A delivery records its success before it leaves this set, so the history is read after the set.
         let busy = self.busy.lock().clone();
         self.history.update(|list| {
             for receiver in &config.notify {
@@ -135,8 +143,8 @@ impl Notifier {
                 list.merge(topics.iter().flat_map(|topic| topic.attempted(id, now_ms)));
                 let incidents = topics.iter().map(|topic| topic.summary(now_ms)).collect();
                 let job = Job::Message(receiver.clone(), Arc::new(Message::of(incidents, status)));
-                let told = topics.iter().flat_map(|topic| topic.delivered(id, now_ms)).collect();
-                self.begin(job, told, Duration::ZERO);
+                let on_success = topics.iter().flat_map(|topic| topic.delivered(id, now_ms)).collect();
+                self.begin(job, on_success, Duration::ZERO);
             }
             if let Some(url) = &config.heartbeat
                 && let name = url.to_string()
@@ -148,8 +156,9 @@ impl Notifier {
         });
     }
 
-    /// After a success, `told` goes into the history, and the destination has a pause.
-    fn begin(self: &Arc<Self>, job: Job, told: Vec<Entry>, pause: Duration) {
+    /// Runs a delivery in the background. If it succeeds, `on_success` is merged into the history, and the destination
+    /// stays busy for `pause`.
+    fn begin(self: &Arc<Self>, job: Job, on_success: Vec<Entry>, pause: Duration) {
         let destination = job.destination();
         self.busy.lock().insert(destination.clone());
         let this = Arc::clone(self);
@@ -161,14 +170,14 @@ impl Notifier {
                 sleep(RETRY_DELAY).await;
             } else {
                 this.failures.lock().remove(&destination);
-                this.history.update(|list| list.merge(told));
+                this.history.update(|list| list.merge(on_success));
                 sleep(pause).await;
             }
             this.busy.lock().remove(&destination);
         });
     }
 
-    /// Has every member send a test message, because any of them may have to send a real one.
+    /// Asks every member to send a test message, because any of them may have to send a real one.
     pub async fn test_all(&self) -> Vec<TestDelivery> {
         let ask = async |node: NodeId| {
             let failed = |why: String| {
@@ -193,6 +202,7 @@ impl Notifier {
         join_all(members.into_iter().map(ask)).await.concat()
     }
 
+    /// Sends a test message to each of this node's destinations.
     pub async fn test(&self) -> Vec<TestDelivery> {
         let one = async |job: Job| TestDelivery {
             node: self.name.clone(),

@@ -1,4 +1,9 @@
-//! Notes what this node sees in the history: problems, changes of applications, restores, and its own stop.
+//! Records *incidents* in the cluster's history: problems, failovers of applications, restores, and planned stops.
+//!
+//! The history has to work without a quorum, so it is not in the Raft log. Each node stores a copy, and [`IncidentGossip`]
+//! sends it to the others, which merge it into theirs. Every node records the changes of applications, as it applies them
+//! from the log. Problems are found by polling the status, but only one of the nodes that reach each other records them
+//! and sends notifications. That node has the [`Voice`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,9 +33,10 @@ use litefs_py_members::{History, Membership, Peers};
 /// How often the status is read, apart from the changes of connections.
 const OBSERVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a stop waits until the others and the disk have its note.
+/// How long a stopping node waits until the other nodes and its disk have the record of its stop.
 const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// Records incidents, and owns the parts that spread and report them.
 pub struct IncidentService {
     name: String,
     peers: Peers,
@@ -44,6 +50,7 @@ pub struct IncidentService {
 }
 
 impl IncidentService {
+    /// Starts the tasks that record changes of applications, send the history to the members, and save it to disk.
     pub fn start(
         parts: &Parts,
         health: &Arc<HealthView>,
@@ -77,7 +84,7 @@ impl IncidentService {
         service
     }
 
-    /// Runs until the node stops.
+    /// Polls the status, updates the incidents from it, and sends the notifications that are due. Runs until the node stops.
     pub async fn observe(self: Arc<Self>, engine: Arc<dyn Engine>) {
         let mut observer = Observer::default();
         let mut connections = self.peers.events();
@@ -110,8 +117,9 @@ impl IncidentService {
         }
     }
 
-    /// Rule 175: the leader speaks. Without a quorum, the first of the nodes that reach each other does, unless one of them
-    /// is ready, and so has a leader that speaks.
+    /// Decides whether this node is the one that records problems and notifies. With a quorum, that is the leader. Without one,
+    /// it is the node with the lowest id among those that reach each other, unless one of them is ready, and so has a leader.
+    /// Otherwise a node that is cut off would report its stale view.
     fn voice(&self, status: &Status) -> Option<Voice> {
         if status.quorum.ok {
             return self.membership.leads().then_some(Voice::Cluster);
@@ -123,6 +131,7 @@ impl IncidentService {
         (!self.peers.others().into_iter().any(defers_to)).then_some(Voice::Minority)
     }
 
+    /// Turns each applied change of the applications into incidents.
     async fn follow_applications(
         self: Arc<Self>,
         mut changes: Receiver<ApplicationsChange>,
@@ -132,7 +141,7 @@ impl IncidentService {
         loop {
             let ApplicationsChange { index, before, after } = match changes.recv().await {
                 Ok(change) => change,
-                // The other nodes note the same.
+                // The other nodes record the changes that this one has missed.
                 Err(RecvError::Lagged(_)) => continue,
                 Err(RecvError::Closed) => return,
             };
@@ -147,7 +156,7 @@ impl IncidentService {
             let receivers = self.notifier.receivers();
             self.history.update(|list| {
                 let incidents = instances.apply((&before, &after), &entry, list);
-                // An entry that is replayed has happened at another time.
+                // An entry that is replayed at a start has happened at another time, so it is not recorded.
                 if !databases.is_catching_up() {
                     list.merge(incidents.into_iter().map(|entry| entry.for_receivers(&receivers)));
                 }
@@ -155,7 +164,7 @@ impl IncidentService {
         }
     }
 
-    /// Notes that this node is stopped on purpose, so that nobody is told of its absence (Rule 177).
+    /// Records that this node is stopped on purpose, so that its absence causes no notification for a while.
     pub async fn announce_stop(&self) {
         self.stop_announced.store(true, Ordering::SeqCst);
         let text = format!("{} was stopped", self.name);
@@ -172,6 +181,7 @@ impl IncidentService {
         let _ = timeout(ANNOUNCEMENT_TIMEOUT, announced).await;
     }
 
+    /// Records a restore, with the command that undoes it as its next step.
     pub fn note_restore(&self, RestoreNote { path, text, undo }: RestoreNote) -> Incident {
         let incident = Incident::new(
             IncidentKind::Restore,
@@ -190,7 +200,7 @@ impl IncidentService {
     }
 }
 
-/// A stop ends when its node runs again, or is no longer a member.
+/// Ends the incident of each planned stop whose node runs again, or is no longer a member.
 fn end_stops(list: &mut List, status: &Status, voice: Option<Voice>, now_ms: i64) {
     let is_removed = |name: &String| {
         voice == Some(Voice::Cluster) && status.members.iter().all(|member| member.name != *name)

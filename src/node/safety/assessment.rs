@@ -1,4 +1,12 @@
-//! Derives the cluster's safety from a node's status and the members' conditions.
+//! Lists the cluster's problems, from this node's status and the *condition* that each member reports of itself.
+//!
+//! The cluster is *safe* if it would survive the loss of any one machine, and has a current backup. Each problem has a
+//! level, and the worst one is the cluster's. The engine calls [`complete`] for every status. There is one function for
+//! each area: the quorum, the files, the applications and the backup.
+//!
+//! *Blocks* hold the content of large files, and each member needs its own copy. A member is *unfit* if its disk or mount
+//! has a fault. A *witness* is a third voter without data. An application's *guard* is the process that supervises it on
+//! one machine, and a *standby* is a machine whose guard could take over. A *drained* machine runs no applications.
 
 use super::condition::{Conditions, NoCondition};
 use super::{clocks, witness};
@@ -14,15 +22,17 @@ use litefs_py_base::releases::{OperationPhase, ReleaseKind};
 use litefs_py_config::Config;
 use litefs_py_members::History;
 
+/// A backup target that is further behind is a problem.
 const BACKUP_BEHIND_MAX_MS: u64 = 60_000;
 
-/// Writes that have waited for a shorter time wait for an ordinary election.
+/// A quorum that has been missing for a shorter time may be an ordinary election, so the cluster is not failing yet.
 const ELECTION_MS_MAX: u64 = 3000;
 
 /// How long a node that has started may take to find a quorum.
 const START_SECONDS_MAX: u64 = 10;
 
-/// Completes a status that has only this node's own blocks and problems, and no verdict.
+/// Adds what the members report to a status that has only this node's own view: the guards' findings, the missing blocks,
+/// and the cluster's safety. The `history` of incidents tells which problems follow from planned work.
 pub fn complete(mut status: Status, conditions: &Conditions, history: &History) -> Status {
     witness::count_copies(&mut status, conditions);
     for application in &mut status.applications {
@@ -38,6 +48,7 @@ pub fn complete(mut status: Status, conditions: &Conditions, history: &History) 
     status
 }
 
+/// Collects the problems of all areas, those that the status has already, and those that the members report.
 pub fn assess(status: &Status, conditions: &Conditions) -> Safety {
     let areas = [quorum, files, applications, backup];
     let found = areas.iter().flat_map(|area| area(status, conditions));
@@ -49,7 +60,7 @@ pub fn assess(status: &Status, conditions: &Conditions) -> Safety {
     let mut problems: Vec<_> =
         status.safety.problems.iter().cloned().chain(found).chain(differences).collect();
     for problem in reported {
-        // Each member sees what is wrong on the mount.
+        // Each member sees what is wrong on the mount, and such a problem is listed only once.
         if problems.iter().all(|known| known.text != problem.text) {
             problems.push(problem);
         }
@@ -57,7 +68,7 @@ pub fn assess(status: &Status, conditions: &Conditions) -> Safety {
     Safety::new(problems)
 }
 
-/// The safety of a cluster with this engine, which has no backup of ours and takes no witness.
+/// Adapts the problems to the engine LiteFS, with which the node makes no backup and takes no witness.
 pub fn with_litefs(status: &Status, config: &Config) -> Safety {
     let adapt = |problem: Problem| match problem.kind {
         Kind::NoBackup => (!config.litefs.external_backup).then(|| {
@@ -77,7 +88,8 @@ pub fn with_litefs(status: &Status, config: &Config) -> Safety {
     Safety::new(status.safety.problems.iter().cloned().filter_map(adapt).collect())
 }
 
-/// Adds what each member lacks to this node's own count. A member also lacks the blocks that it has not heard of.
+/// Adds the bytes of blocks that each member lacks to this node's own count. A member also lacks the blocks that it has not
+/// heard of, and one whose condition is unknown lacks all.
 pub fn count_copies(status: &Status, conditions: &Conditions) -> BlockStatus {
     let held = |blocks: &BlockStatus| blocks.bytes.saturating_sub(blocks.missing_bytes);
     let bytes = conditions.most_bytes(|blocks| blocks.bytes).max(status.blocks.bytes);
@@ -100,6 +112,7 @@ pub fn count_copies(status: &Status, conditions: &Conditions) -> BlockStatus {
     all
 }
 
+/// Finds the problems of the Raft group: different data, no quorum, too few voters, and members that are not available.
 fn quorum(status: &Status, conditions: &Conditions) -> Vec<Problem> {
     let mut found: Vec<_> = status.data_differences.iter().map(DataDifference::problem).collect();
     found.extend(witness::assess(status, conditions));
@@ -133,8 +146,8 @@ fn quorum(status: &Status, conditions: &Conditions) -> Vec<Problem> {
         let name = &member.name;
         let unfit = conditions.describe_unfit(name);
         found.extend(unfit.map(|why| Problem::new(Kind::MemberUnfit, name, why)));
-        let others = status.members.iter().filter(|other| other.id > member.id && other.reachable);
-        for other in others.filter(|_| member.reachable).map(|other| &other.name) {
+        let others = status.members.iter().filter(|other| member.reachable && other.id > member.id && other.reachable);
+        for other in others.map(|other| &other.name) {
             let cut = conditions.describe_cut(name, other);
             found.extend(
                 cut.map(|why| Problem::new(Kind::MembersCut, &format!("{name} and {other}"), why)),
@@ -149,6 +162,7 @@ fn quorum(status: &Status, conditions: &Conditions) -> Vec<Problem> {
     found
 }
 
+/// Finds the files that cannot be read, or that have too few copies.
 fn files(status: &Status, conditions: &Conditions) -> Vec<Problem> {
     let counts = conditions.all().map(|one| &one.blocks);
     let worst = counts.max_by_key(|one| (one.lost_bytes, one.unreachable_bytes));
@@ -179,7 +193,7 @@ fn applications(status: &Status, conditions: &Conditions) -> Vec<Problem> {
     found
 }
 
-/// The machines on which an application fails, while it serves clients on others.
+/// Reports the machines on which an application fails, while it serves clients on others.
 fn failed_instances(application: &ApplicationStatus) -> Option<Problem> {
     let ApplicationStatus { name, state, instances, failure, .. } = application;
     let failed =
@@ -192,7 +206,8 @@ fn failed_instances(application: &ApplicationStatus) -> Option<Problem> {
     })
 }
 
-/// The outage of the application that `litefs-py serve` runs on every member. A start on all of them is none.
+/// Reports that the application which `litefs-py serve` runs on every member works on none. It is no outage if it is
+/// merely starting on all of them.
 fn served_application(conditions: &Conditions) -> Option<Problem> {
     let mut has_failed = false;
     for condition in conditions.all() {
@@ -206,7 +221,8 @@ fn served_application(conditions: &Conditions) -> Option<Problem> {
     })
 }
 
-/// Rule 121: a standby is of no use to a group unless it can run all of it.
+/// Checks an application that is tied to others, with which it has to share a machine. A standby is of no use to such a
+/// group unless it can run all of it.
 fn separation(application: &ApplicationStatus, status: &Status) -> Option<Problem> {
     let name = &application.name;
     let ties = application.ties();
@@ -229,7 +245,7 @@ fn separation(application: &ApplicationStatus, status: &Status) -> Option<Proble
     })
 }
 
-/// Rule 159: an application that an operation keeps from its clients is never safe.
+/// Reports an operation, such as an update or a restore, that keeps the application from its clients. That is never safe.
 fn operation(ApplicationStatus { name, operation, .. }: &ApplicationStatus) -> Option<Problem> {
     let serves = |phase| matches!(phase, OperationPhase::Preparing | OperationPhase::Rolling);
     let operation = operation.as_ref().filter(|it| !serves(it.phase))?;
@@ -262,6 +278,7 @@ fn is_after_deploy(application: &ApplicationStatus) -> bool {
     })
 }
 
+/// Reports an application that does not run although it should, or that has no standby.
 fn application(
     application: &ApplicationStatus,
     status: &Status,
@@ -302,6 +319,7 @@ fn application(
     })
 }
 
+/// Finds the problems of the backup, and what would stop it after the loss of a voter.
 fn backup(status: &Status, conditions: &Conditions) -> Vec<Problem> {
     let mut found: Vec<_> = status.backups.iter().filter_map(target).collect();
     if status.backups.is_empty() {
@@ -311,9 +329,11 @@ fn backup(status: &Status, conditions: &Conditions) -> Vec<Problem> {
         let voters = status.members.iter().filter(|one| one.role != MemberRole::Learner);
         for name in voters.map(|one| &one.name) {
             found.extend(clocks::obstacle(status, conditions, name));
-            // The state of each target tells what keeps the leader from it.
-            let follower =
-                conditions.of(name).ok().filter(|_| status.leader.as_ref() != Some(name));
+            // The status of each target tells already what keeps the leader from it.
+            if status.leader.as_ref() == Some(name) {
+                continue;
+            }
+            let follower = conditions.of(name).ok();
             let obstacle = follower.and_then(|one| one.describe_backup_obstacle(name));
             found.extend(obstacle.map(|why| Problem::new(Kind::BackupUnusable, name, why)));
         }
@@ -321,6 +341,7 @@ fn backup(status: &Status, conditions: &Conditions) -> Vec<Problem> {
     found
 }
 
+/// Reports the worst problem of one backup target.
 fn target(target: &BackupStatus) -> Option<Problem> {
     let url = &target.url;
     let problem = |kind, why: &str| Problem::new(kind, url, format!("{url}: {why}"));

@@ -7,8 +7,9 @@ use litefs_py_backup::agreed_offset_ms;
 use litefs_py_base::QuorumSet;
 use litefs_py_base::engine::{MemberRole, ProblemKind, SafetyProblem, Status};
 
-/// Why the backup would stop without this member. With too few known clocks, it is the quorum that is in doubt.
-pub fn obstacle(status: &Status, conditions: &Conditions, without: &str) -> Option<SafetyProblem> {
+/// Reports that the backup would stop without the member `without`, because the remaining voters' clocks disagree. Returns
+/// `None` if too few clocks are known, because then the quorum itself is in doubt.
+pub fn clock_problem(status: &Status, conditions: &Conditions, without: &str) -> Option<SafetyProblem> {
     let voters = status.members.iter().filter(|member| member.role != MemberRole::Learner);
     let mut clocks: Vec<_> = voters
         .map(|voter| (voter.name.as_str(), conditions.0.get(&voter.name).and_then(|it| it.clock)))

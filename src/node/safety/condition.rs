@@ -1,4 +1,8 @@
-//! What a member reports of itself.
+//! What the members report of themselves, as the input for judging the cluster's safety.
+//!
+//! Each node measures its own [`Condition`] and sends it to the others. [`MemberHealth`] adds what the receiver has
+//! observed, and [`Conditions`] has that for all members. A member is *ready* if the cluster can rely on its vote and its
+//! databases, and *fit* if its disk has no fault either. The methods `describe_*` return sentences for the operator.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -13,23 +17,26 @@ use litefs_py_base::engine::{
 use litefs_py_base::report::size;
 use litefs_py_mesh::CallError;
 
+/// The state of one member, as it has measured that itself.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Condition {
     /// Why the cluster cannot rely on its vote or its databases.
     pub not_ready: Option<String>,
-    /// They were counted after `not_ready` was determined, so a ready member has counted a current tree.
+    /// How much content of large files it has and lacks. That is counted after `not_ready` is determined, so the count of a
+    /// ready member is current.
     pub blocks: BlockStatus,
-    /// The number of files whose newest content it has failed to publish.
+    /// The number of files whose newest content it has failed to commit to a quorum.
     pub unpublished_files: usize,
-    /// What the guards on its machine have found out, by the names of their applications.
+    /// What the guards, which supervise the applications on its machine, have found out, by application.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub guards: BTreeMap<String, GuardFindings>,
     /// The problems that its parts report.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<SafetyProblem>,
-    /// Its machine has claimed the turn to be upgraded.
+    /// Set while its machine has its turn in a rolling upgrade.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upgrade: Option<UpgradeStage>,
+    /// Its view of the witness, the third voter of a cluster of two nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub witness: Option<WitnessStatus>,
     /// The members to which it has no connection.
@@ -123,12 +130,13 @@ impl MemberHealth {
     }
 }
 
-/// By the members' names.
+/// The health of all members, by their names.
 #[derive(Debug, Clone, Default)]
 pub struct Conditions(pub BTreeMap<String, MemberHealth>);
 
 impl Conditions {
-    pub fn of(&self, name: &str) -> Result<&Condition, &NoCondition> {
+    /// Returns a member's condition, or why that is unknown.
+    pub fn get(&self, name: &str) -> Result<&Condition, &NoCondition> {
         self.0.get(name).map_or(Err(&NoCondition::NoAnswer), |one| one.condition.as_ref())
     }
 
@@ -165,19 +173,20 @@ impl Conditions {
         }
     }
 
-    /// Like [`Self::ready`], for a member that has to take over the work of another. With a faulty disk, the stop would
-    /// end all writes (Rule 113).
+    /// Like [`Self::ready`], for a member that has to take over the work of another. Its disk must have no fault either, or the
+    /// other's stop would end all writes.
     pub fn fit(&self, name: &str) -> Result<&Condition, String> {
         self.describe_unfit(name).map_or_else(|| self.ready(name), Err)
     }
 
+    /// The members that are being upgraded, and how far each is.
     pub fn upgrades(&self) -> BTreeMap<String, UpgradeStage> {
         let stages = self.0.keys().map(|name| Some((name.clone(), self.of(name).ok()?.upgrade?)));
         stages.flatten().collect()
     }
 
-    /// The largest size that any member reports.
-    pub fn most_bytes(&self, of: impl Fn(&BlockStatus) -> u64) -> u64 {
-        self.all().map(|one| of(&one.blocks)).max().unwrap_or(0)
+    /// The largest value that any member reports for one figure of its large files.
+    pub fn most_bytes(&self, figure: impl Fn(&BlockStatus) -> u64) -> u64 {
+        self.all().map(|one| figure(&one.blocks)).max().unwrap_or(0)
     }
 }

@@ -1,4 +1,18 @@
-//! Decides whether the cluster can do without a member.
+//! Decides whether the cluster can do without a member, for `litefs-py member can-stop` and for rolling upgrades.
+//!
+//! All members have just tested themselves, and reported their [`Conditions`]. The voters that remain have to be a quorum,
+//! have the *blocks* that hold the content of large files, continue the backup, and run the applications. In a cluster of
+//! two nodes and a *witness*, one node is a quorum if it can borrow the witness's vote.
+//!
+//! # Rules
+//!
+//! - **Only proven voters count.** A voter counts toward a stop only if it has just written to its disk, has room, and
+//!   reaches the other voters that count. The leader may go only if they have just read the backup's targets. Without it,
+//!   the survivor's disk is full, and the stop ends all writes.
+//! - **The remaining clocks agree.** The backup takes its time from a quorum of clocks that agree, the witness's included,
+//!   so that one wrong clock cannot expire its history. While there is a backup, the clocks that would remain after the
+//!   loss of any voter have to be such a quorum. Without it, the witness's clock is an hour off, and the backup stops just
+//!   when new data has one copy.
 
 use super::condition::{Condition, Conditions};
 use super::{clocks, witness};
@@ -7,7 +21,7 @@ use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::engine::{MemberRole, ProblemKind, SafetyLevel, Status, StopCheck};
 use litefs_py_base::report::size;
 
-/// With `wipe`, the member does not come back with its data.
+/// Collects all reasons against stopping the member `name`. With `wipe`, it does not come back with its data.
 pub fn check_stop(status: &Status, conditions: &Conditions, name: &str, wipe: bool) -> StopCheck {
     let voters = status.members.iter().filter(|member| member.role != MemberRole::Learner);
     let voters: Vec<_> = voters.map(|member| member.name.as_str()).collect();
@@ -51,6 +65,7 @@ pub fn check_stop(status: &Status, conditions: &Conditions, name: &str, wipe: bo
     let reported = |member: &str| conditions.of(member).map_or(&[][..], |one| &one.problems);
     for member in status.members.iter().map(|member| member.name.as_str()) {
         let blocking = reported(member).iter().filter(|problem| match problem.kind {
+            // Its next start would fail.
             ProblemKind::SetupBroken => member == name && !wipe,
             // The connections that keep working with an expired certificate end with the stop.
             ProblemKind::CertificateExpiring => {
@@ -114,6 +129,7 @@ fn lacking(ready: &[(&str, &Condition)], copies: usize) -> Vec<String> {
     if ready.len() - lacking.len() < copies { lacking } else { Vec::new() }
 }
 
+/// Whether the member `name` is the only machine left that could run the application.
 fn depends_on(application: &ApplicationStatus, conditions: &Conditions, name: &str) -> bool {
     let machines = || application.node.iter().chain(&application.standbys);
     application.state != ApplicationState::Stopped

@@ -22,7 +22,7 @@ struct Cluster {
 
 impl Cluster {
     /// A safe cluster, as n1 sees it. The application runs on n1, and its standby is n2.
-    fn of(voters: u64) -> Self {
+    fn with_voters(voters: u64) -> Self {
         let member = |id| json!({"id": id, "name": format!("n{id}"), "address": "", "role": "voter", "reachable": true});
         let blocks = BlockStatus { format: 2, bytes: 100, ..BlockStatus::default() };
         let application = json!({
@@ -84,7 +84,7 @@ impl Cluster {
 
 #[test]
 fn a_faulty_disk_is_named_and_a_stalled_quorum_is_failing() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Cluster::with_voters(3);
     let mut fail = |name: &str, sync_ms| {
         let fault = Some("its disk fails".to_owned());
         cluster.health(name).disk = Some(DiskCondition { sync_ms, fault });
@@ -99,7 +99,7 @@ fn a_faulty_disk_is_named_and_a_stalled_quorum_is_failing() {
 #[test]
 fn each_fault_makes_the_cluster_unsafe() {
     let worst = |fault: fn(&mut Cluster)| {
-        let mut cluster = Cluster::of(3);
+        let mut cluster = Cluster::with_voters(3);
         assert_eq!(assess(&cluster.status, &cluster.conditions).level, Safe);
         fault(&mut cluster);
         let safety = assess(&cluster.status, &cluster.conditions);
@@ -134,7 +134,7 @@ fn each_fault_makes_the_cluster_unsafe() {
 
 #[test]
 fn an_empty_backup_is_safe_and_one_that_has_not_reported_is_ordinary_work() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Cluster::with_voters(3);
     cluster.status.backups[0].stored_ms = None;
     assert_eq!(cluster.level(), Safe);
     cluster.status.backups[0].behind_ms = 1;
@@ -144,7 +144,7 @@ fn an_empty_backup_is_safe_and_one_that_has_not_reported_is_ordinary_work() {
 
 #[test]
 fn a_lost_quorum_is_failing_once_an_election_should_have_ended() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Cluster::with_voters(3);
     cluster.status.quorum = serde_json::from_value(json!({"ok": false, "age_ms": 1000})).unwrap();
     assert_eq!(cluster.level(), AtRisk);
     cluster.status.quorum.age_ms = Some(3000);
@@ -153,7 +153,7 @@ fn a_lost_quorum_is_failing_once_an_election_should_have_ended() {
 
 #[test]
 fn a_member_may_not_stop_if_it_could_not_return() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Cluster::with_voters(3);
     let expiring = SafetyProblem::new(ProblemKind::CertificateExpiring, "n2", "it expires");
     cluster.member("n2").problems = vec![expiring.clone()];
     assert_eq!(cluster.can_stop("n3"), [true; 2]);
@@ -166,14 +166,14 @@ fn a_member_may_not_stop_if_it_could_not_return() {
 
 #[test]
 fn the_status_of_an_earlier_version_is_not_safe() {
-    assert_eq!(Cluster::of(3).status.safety.level, Unknown);
+    assert_eq!(Cluster::with_voters(3).status.safety.level, Unknown);
 }
 
-/// Rule 76: a node that was just wiped must not look complete.
+/// A node that was just wiped must not look complete.
 #[test]
-fn rule_76_a_member_has_only_the_blocks_that_it_has_counted() {
+fn a_member_has_only_the_blocks_that_it_has_counted() {
     cov_mark::check!(unknown_member_lacks_all_blocks);
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Cluster::with_voters(3);
     cluster.member("n2").blocks.bytes = 30;
     cluster.conditions.0.remove("n3");
     let missing = count_copies(&cluster.status, &cluster.conditions).missing_bytes_by_member;
@@ -184,7 +184,7 @@ fn rule_76_a_member_has_only_the_blocks_that_it_has_counted() {
 
 #[test]
 fn a_stop_needs_one_copy_of_the_blocks_and_a_wipe_needs_a_quorum() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Cluster::with_voters(3);
     cluster.member("n3").blocks.missing_bytes = 1;
     assert_eq!([cluster.can_stop("n1"), cluster.can_stop("n3")], [[true, false], [true, true]]);
     cluster.member("n2").blocks.missing_bytes = 1;
@@ -197,14 +197,14 @@ fn a_stop_needs_one_copy_of_the_blocks_and_a_wipe_needs_a_quorum() {
 
 #[test]
 fn unpublished_files_prevent_only_a_wipe() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Cluster::with_voters(3);
     cluster.member("n3").unpublished_files = 1;
     assert_eq!([cluster.can_stop("n2"), cluster.can_stop("n3")], [[true, true], [true, false]]);
 }
 
 #[test]
 fn the_last_machine_of_an_application_has_to_stay() {
-    let mut cluster = Cluster::of(5);
+    let mut cluster = Cluster::with_voters(5);
     cluster.silence("n2", NoCondition::Unreachable);
     assert_eq!([cluster.can_stop("n1"), cluster.can_stop("n3")], [[false, false], [true, true]]);
     cluster.status.applications[0].state = ApplicationState::Stopped;
@@ -214,7 +214,7 @@ fn the_last_machine_of_an_application_has_to_stay() {
 /// The guard runs already, so it would not help to start it.
 #[test]
 fn the_advice_about_an_application_names_a_drained_machine() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Cluster::with_voters(3);
     cluster.status.drained = vec!["n2".into()];
     let web = &mut cluster.status.applications[0];
     web.guards = vec!["n1".into(), "n2".into()];
@@ -228,17 +228,17 @@ fn the_advice_about_an_application_names_a_drained_machine() {
 
 #[test]
 fn of_two_members_only_a_learner_may_stop() {
-    let mut cluster = Cluster::of(2);
+    let mut cluster = Cluster::with_voters(2);
     assert!(check_stop(&cluster.status, &cluster.conditions, "n2", KEEPS_DATA).needs_more_members);
     assert_eq!(cluster.can_stop("n2"), [false, false]);
     cluster.status.members[1].role = MemberRole::Learner;
     assert_eq!([cluster.can_stop("n1"), cluster.can_stop("n2")], [[false, false], [true, true]]);
 }
 
-/// Rule 82: a machine that is being upgraded may go at any moment, and so may one that says nothing.
+/// A machine that is being upgraded may go at any moment, and so may one that says nothing.
 #[test]
 fn a_stop_check_reports_upgrades_and_silent_members() {
-    let mut cluster = Cluster::of(5);
+    let mut cluster = Cluster::with_voters(5);
     cluster.member("n3").upgrade = Some(UpgradeStage::Running);
     assert_eq!(cluster.can_stop("n3"), [true, true]);
     assert_eq!(cluster.can_stop("n4"), [false, false]);
@@ -249,7 +249,7 @@ fn a_stop_check_reports_upgrades_and_silent_members() {
 
 impl Cluster {
     fn with_witness() -> Self {
-        let mut cluster = Self::of(2);
+        let mut cluster = Self::with_voters(2);
         let witness = WitnessStatus { votes: true, reachable: true, ..WitnessStatus::default() };
         cluster.member("n1").witness = Some(witness.clone());
         cluster.member("n2").witness = Some(witness);
@@ -344,7 +344,7 @@ fn a_stale_node_says_what_the_operator_can_do() {
 
 #[test]
 fn a_difference_of_the_data_is_failing_and_no_member_may_stop() {
-    let mut cluster = Cluster::of(5);
+    let mut cluster = Cluster::with_voters(5);
     let difference: DataDifference =
         serde_json::from_value(json!({"nodes": ["n1", "n3"], "databases": ["app.db"]})).unwrap();
     cluster.status.data_differences.push(difference);
@@ -355,15 +355,15 @@ fn a_difference_of_the_data_is_failing_and_no_member_may_stop() {
 }
 
 #[test]
-fn rule_113_a_member_whose_disk_has_a_fault_replaces_no_other() {
+fn a_member_whose_disk_has_a_fault_replaces_no_other() {
     let mut two = Cluster::with_witness();
     two.verdict();
-    for mut cluster in [two, Cluster::of(3)] {
+    for mut cluster in [two, Cluster::with_voters(3)] {
         cluster.fill_disk("n2");
         assert_eq!([cluster.can_stop("n1"), cluster.can_stop("n2")], [[false; 2], [true; 2]]);
         assert!(cluster.reasons("n1").contains(&"n2 is unfit: full".to_owned()));
     }
-    let mut five = Cluster::of(5);
+    let mut five = Cluster::with_voters(5);
     five.fill_disk("n2");
     assert_eq!(five.can_stop("n1"), [false; 2], "n2 is the only standby");
     assert_eq!(five.can_stop("n3"), [true; 2]);
@@ -372,13 +372,13 @@ fn rule_113_a_member_whose_disk_has_a_fault_replaces_no_other() {
 }
 
 #[test]
-fn rule_113_the_voters_that_stay_have_to_reach_each_other() {
-    let mut three = Cluster::of(3);
+fn the_voters_that_stay_have_to_reach_each_other() {
+    let mut three = Cluster::with_voters(3);
     three.member("n2").unreachable.push("n3".into());
     assert_eq!(three.level(), AtRisk);
     assert!(three.reasons("n1").contains(&"n2 cannot reach n3".to_owned()));
     assert_eq!([three.can_stop("n2"), three.can_stop("n3")], [[true; 2]; 2]);
-    let mut five = Cluster::of(5);
+    let mut five = Cluster::with_voters(5);
     five.member("n2").unreachable.push("n3".into());
     assert_eq!(five.can_stop("n1"), [true; 2]);
     five.member("n5").unreachable.push("n4".into());
@@ -386,8 +386,8 @@ fn rule_113_the_voters_that_stay_have_to_reach_each_other() {
 }
 
 #[test]
-fn rule_113_the_leader_stays_while_a_successor_could_not_continue_the_backup() {
-    let mut cluster = Cluster::of(3);
+fn the_leader_stays_while_a_successor_could_not_continue_the_backup() {
+    let mut cluster = Cluster::with_voters(3);
     cluster.member("n3").backup_obstacle = Some("no key".into());
     assert_eq!(cluster.reasons("n1"), ["n3 could not continue the backup: no key"]);
     assert_eq!((cluster.level(), cluster.can_stop("n2")), (AtRisk, [true; 2]));
@@ -399,8 +399,8 @@ fn rule_113_the_leader_stays_while_a_successor_could_not_continue_the_backup() {
 }
 
 #[test]
-fn rule_114_the_clocks_that_stay_have_to_agree_while_there_is_a_backup() {
-    let mut three = Cluster::of(3);
+fn the_clocks_that_stay_have_to_agree_while_there_is_a_backup() {
+    let mut three = Cluster::with_voters(3);
     three.set_clock("n3", 8);
     assert_eq!(three.level(), Safe);
     three.set_clock("n3", 60);
@@ -409,7 +409,7 @@ fn rule_114_the_clocks_that_stay_have_to_agree_while_there_is_a_backup() {
     three.status.backups.clear();
     assert_eq!(three.can_stop("n2"), [true; 2]);
 
-    let mut five = Cluster::of(5);
+    let mut five = Cluster::with_voters(5);
     five.set_clock("n3", 60);
     assert_eq!((five.level(), five.can_stop("n4")), (Safe, [true; 2]));
     five.set_clock("n5", -60);
@@ -417,7 +417,7 @@ fn rule_114_the_clocks_that_stay_have_to_agree_while_there_is_a_backup() {
 }
 
 #[test]
-fn rule_114_the_clock_of_the_witness_counts() {
+fn the_clock_of_the_witness_counts() {
     let mut cluster = Cluster::with_witness();
     cluster.health("n2").witness_clock = Some(Clock::at(signed_unix_ms() - 3_600_000));
     let (level, text, _) = cluster.verdict();
@@ -428,7 +428,7 @@ fn rule_114_the_clock_of_the_witness_counts() {
 
 #[test]
 fn the_application_of_serve_is_failing_when_it_works_on_no_member() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Cluster::with_voters(3);
     for name in ["n1", "n2", "n3"] {
         let starting = crate::application_problem(name, "is starting");
         cluster.member(name).problems = vec![SafetyProblem { is_planned: true, ..starting }];

@@ -1,9 +1,14 @@
 //! What a witness means for the cluster's safety, and for the stop of a node.
+//!
+//! A *witness* is the third voter of a cluster of two nodes, and stores no data. When one node fails, the other *borrows*
+//! the witness's vote, and is then its *holder*. It *works alone*, so new data has one copy, until its partner is back and
+//! has caught up. Then it returns the vote. Only one node can hold the vote at a time.
 
 use super::condition::{Condition, Conditions};
 use litefs_py_base::engine::SafetyLevel::{Failing, Unknown};
 use litefs_py_base::engine::{MemberRole, ProblemKind, SafetyProblem, Status, WitnessStatus};
 
+/// Whether the cluster has a witness that counts as a voter.
 pub fn votes(status: &Status) -> bool {
     status.witness.as_ref().is_some_and(|witness| witness.votes)
 }
@@ -27,18 +32,19 @@ fn views<'a>(
     std::iter::once((status.name.as_str(), status.witness.as_ref())).chain(others)
 }
 
+/// The node that holds the witness's vote, according to any voter.
 fn holder<'a>(status: &'a Status, conditions: &'a Conditions) -> Option<&'a str> {
     views(status, conditions).find_map(|(_, witness)| witness?.holder.as_deref())
 }
 
-/// The holder, unless it is known to commit with its partner again.
+/// The holder, unless it is known to commit together with its partner again.
 fn lone_node<'a>(status: &'a Status, conditions: &'a Conditions) -> Option<&'a str> {
     let holder = holder(status, conditions)?;
     let own_view = views(status, conditions).find(|(name, _)| *name == holder);
     own_view.and_then(|(_, witness)| witness).is_none_or(|it| it.works_alone).then_some(holder)
 }
 
-/// Data has one copy until the partner has the log and all blocks.
+/// Sets `has_one_copy` in the status. Data has one copy until the partner has the log and the content of all large files.
 pub fn count_copies(status: &mut Status, conditions: &Conditions) {
     let lacks_blocks = voters(status, conditions).any(|(_, one)| one.blocks.missing_bytes > 0);
     let has_one_copy = votes(status) && (lone_node(status, conditions).is_some() || lacks_blocks);
@@ -47,6 +53,7 @@ pub fn count_copies(status: &mut Status, conditions: &Conditions) {
     }
 }
 
+/// Reports a vote that is borrowed, and each voter that could not borrow it.
 pub fn assess(status: &Status, conditions: &Conditions) -> Vec<SafetyProblem> {
     if !votes(status) {
         return Vec::new();
@@ -108,7 +115,7 @@ fn describe_problem(name: &str, witness: &WitnessStatus) -> Option<String> {
     })
 }
 
-/// Why this node could not go on without its partner.
+/// Says why the node `name` could not go on without its partner, or returns `None` if it could.
 pub fn obstacle(name: &str, condition: &Condition) -> Option<String> {
     let Some(witness) = condition.witness.as_ref().filter(|witness| witness.votes) else {
         return Some(format!("{name} has not reported that the witness votes"));

@@ -13,7 +13,8 @@ use litefs_py_base::engine::{ProblemKind, SafetyProblem, Status};
 use litefs_py_base::report::doctor::{Check, State};
 use litefs_py_config::Config;
 
-/// The problems of a running node's set-up. A member that is away is a problem already, and its name may be away with it.
+/// Returns the failed checks of a running node as problems. The names of unreachable members are not resolved: such a member
+/// is a problem already, and its name may have gone with it.
 pub(crate) fn problems(config: &Config, status: &Status) -> Vec<SafetyProblem> {
     const RUNS: bool = true;
     let mut checks = vec![fuse()];
@@ -33,6 +34,7 @@ pub(crate) fn problems(config: &Config, status: &Status) -> Vec<SafetyProblem> {
     checks.into_iter().filter(|check| check.state == State::Wrong).map(problem).collect()
 }
 
+/// Checks that this user can mount a FUSE file system.
 pub fn fuse() -> Check {
     let name = "fuse";
     let device = std::fs::File::options().read(true).write(true).open("/dev/fuse");

@@ -12,14 +12,14 @@ use litefs_py_base::report::doctor::Check;
 use litefs_py_base::text;
 use litefs_py_config::{BackupTarget, Config};
 
-/// One check for each token, key, file of credentials and secret, and for each target whose URL is wrong.
+/// Returns a check for each file with a token, a key, credentials or a secret, and for each URL that is wrong.
 pub fn secrets(config: &Config) -> Vec<Check> {
     let token = config.api.token_file.iter();
     let mut checks: Vec<_> =
         token.map(|path| file("api.token_file", path, || read_token_now(path).map(drop))).collect();
     for target in &config.backup.targets {
         let open = |settings: BackupTarget| match Target::open(&settings) {
-            // The node's environment may have them.
+            // The node's environment may have the credentials.
             Ok(_) | Err(BackupError::NoCredentials { .. }) => Ok(()),
             Err(error) => Err(error),
         };
@@ -55,7 +55,8 @@ pub fn secrets(config: &Config) -> Vec<Check> {
     checks
 }
 
-/// The files of the mesh. A machine that has none of them is not set up yet, which is no fault of the configuration.
+/// Checks that the files for TLS between the nodes can be read. A machine that has none of them is not set up yet, which is
+/// no fault of the configuration.
 pub fn certificates(config: &Config) -> Vec<Check> {
     let tls = &config.mesh.tls;
     let files =

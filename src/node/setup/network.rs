@@ -14,7 +14,7 @@ const MEMBER: &str = "member";
 /// How long a member may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// `runs`: the node itself uses the ports.
+/// Checks the port for the other nodes and that of the API. They have to be free, unless the node `runs` and uses them.
 pub fn ports(config: &Config, runs: bool) -> [Check; 2] {
     let mesh = listening_address(config.mesh.listen, config.own_address());
     [

@@ -16,6 +16,8 @@ const CLAIMS_FILE: &str = "backup-claims";
 const CURSORS_FILE: &str = "webhook-cursors";
 const MOUNT_MODE_FILE: &str = "mount-files";
 
+/// The id of the last event that a webhook has acknowledged, as version 4 stores it.
+///
 /// The cursor of the later term wins, even with a lower id, because `litefs-py recover` may have shortened the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct StoredCursor {
@@ -24,7 +26,7 @@ struct StoredCursor {
     id: u64,
 }
 
-/// What the files of one node have, or those of several.
+/// The content of the files in which a cluster of version 4 keeps its metadata, from one node or merged from several.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Files {
     approvals: Approvals,
@@ -34,7 +36,7 @@ pub struct Files {
 }
 
 impl Files {
-    /// Reads the files of a data directory. [`crate::cluster_settings`] has read the settings already. Blocks.
+    /// Reads the files of a data directory. [`crate::cluster_settings`] has read the settings already. This call blocks.
     pub(super) fn read(data_dir: &Path, settings: AppliedSettings) -> io::Result<Self> {
         Ok(Self {
             approvals: approvals::read(data_dir)?,
@@ -52,7 +54,8 @@ impl Files {
         self.claims.merge(&other.claims);
     }
 
-    /// For `litefs-py recover`. The backup goes on, although it may have transactions that only the lost nodes had.
+    /// Marks all claims as abandoned, for `litefs-py recover`. The backup then goes on, although it may have transactions that
+    /// only the lost nodes had.
     pub fn abandon_claims(data_dir: &Path) -> io::Result<()> {
         let path = data_dir.join(CLAIMS_FILE);
         if !path.try_exists()? {
@@ -82,6 +85,7 @@ impl From<Files> for Imported {
     }
 }
 
+/// Merges `offered` into `all`. Of two values for one key, that with the higher `version` stays.
 fn keep_newer<T, K: Ord>(
     all: &mut BTreeMap<String, T>,
     offered: BTreeMap<String, T>,

@@ -14,8 +14,6 @@ use futures::future::try_join_all;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-pub use files::Files;
-
 use crate::cluster_settings::ClusterSettings;
 use crate::data_directory::DataDirectory;
 use crate::parts::Parts;
@@ -26,18 +24,19 @@ use litefs_py_mesh::{Call, calls};
 use litefs_py_raft::{Leadership, ProposeError, RaftNode};
 
 calls! {
-    /// From the leader of a cluster of version 4: what do your files have?
+    /// Asks a node for the content of its files. The leader of a cluster of version 4 sends it.
     pub FilesCall = 102: Json<()> => Json<Files>;
 }
 
 /// From this version on, the log has the approvals, claims, cursors and settings.
 pub const FILES_IMPORTED: ClusterVersion = ClusterVersion::V5;
 
-/// The leader also looks at the members this often. That ends when the version is raised.
+/// How often the leader checks the members, apart from changes of the connections. That ends when the version is raised.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Why an attempt to raise the version has failed.
 #[derive(Debug, thiserror::Error)]
 enum RaiseError {
     #[error("cannot import the approvals, claims, cursors and settings of {node}: {why}")]
@@ -82,7 +81,7 @@ impl Upgrade {
         }
     }
 
-    /// What an unfinished upgrade waits for, as sentences.
+    /// Says what an unfinished upgrade waits for, in sentences for the status. The list is empty when there is none.
     pub fn waits_for(&self) -> Vec<String> {
         let obstacles = self.peers.upgrade_obstacles();
         if !obstacles.is_empty() || self.is_finished() {
@@ -102,6 +101,7 @@ impl Upgrade {
         tokio::task::spawn_blocking(move || Files::read(&data_dir, settings)).await?
     }
 
+    /// Tries to raise the version whenever this node leads, until that is done. Then it updates the data directory.
     async fn run(self: Arc<Self>, membership: Arc<Membership>) {
         let mut leadership = self.raft.leadership();
         let mut connections = self.peers.events();
@@ -142,7 +142,7 @@ impl Upgrade {
         Ok(())
     }
 
-    /// What the entry has to import. `None`: a member keeps the version from being raised.
+    /// Collects what the entry has to import. Returns `None` if a member keeps the version from being raised.
     async fn prepare(&self, led: Leadership) -> Result<Option<Imported>, RaiseError> {
         let has_files = self.raft.cluster_version() < FILES_IMPORTED;
         if has_files && self.raft.is_first_leader(led.term) {
@@ -154,13 +154,13 @@ impl Upgrade {
         }
         let mut all = Files::default();
         if has_files {
-            // Rule 153: it imports the files of all members, because during a witness's loan a single one is a quorum.
+            // A quorum is not enough here, because a single node may have been one.
             let members = self.peers.others().into_iter().chain([self.peers.me()]);
             for files in try_join_all(members.map(|node| self.files_of(node))).await? {
                 all.merge(files);
             }
         }
-        // Rule 150: a member may have gone back meanwhile.
+        // A member may have gone back to the previous release meanwhile.
         Ok(self.peers.upgrade_obstacles().is_empty().then(|| all.into()))
     }
 

@@ -1,4 +1,11 @@
-//! The embedded engine, as the API and the command line see it.
+//! Answers the HTTP API for the embedded engine, which replicates the databases through the node's own Raft log.
+//!
+//! [`EmbeddedEngine`] implements the API's trait [`Engine`]. Most of this file assembles the status, the list of databases
+//! and the metrics from the node's parts. The rest passes requests on: changes of settings, switchovers of the leader,
+//! checks of the copies, and *barriers*, which wait until this node shows all that was committed before.
+//!
+//! Health checks ask for the status, so it has to answer while the disk hangs. Whatever may wait for the disk goes through
+//! [`EmbeddedEngine::inspect`]. The *arbiter* is the part of the leader that hands out each database's write lock.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -39,17 +46,21 @@ const QUORUM_AGE_MAX: Duration = Duration::from_millis(900);
 /// After this time without a quorum, a switchover is refused at once. Before, it may only have met a pause.
 const SWITCHOVER_QUORUM_AGE_MAX: Duration = Duration::from_secs(3);
 
-/// Rule 106 can keep a quorum that was restored from images from electing anybody, so the status names the way out.
+/// A node that has heard of a commit helps to elect no candidate that lacks it. That can keep a quorum that was restored
+/// from disk images from electing anybody, so the status names the way out.
 const LACKS_COMMITTED: &str = "this node has heard of commits that it lacks, and elects only a node that has them; start \
                                such a node, or restart this one if they are lost for good";
 
 /// The parts of the status that need locks whose holders may be waiting for the disk.
 #[derive(Default)]
 struct LocalData {
+    /// The databases that were damaged here, and have to be fetched from another node.
     lost_databases: Vec<DatabaseName>,
+    /// The databases whose files differ from what this node's own log says.
     contradicting_databases: Vec<DatabaseName>,
     /// How long the oldest applied entry has been waiting to become visible.
     delay: Duration,
+    /// The ordinary files with writes that only this node has so far, and the age of the oldest such write.
     unpublished_files: Vec<String>,
     unpublished_age: Duration,
 }
@@ -64,6 +75,7 @@ impl LocalData {
     }
 }
 
+/// The embedded engine, as the API sees it.
 pub struct EmbeddedEngine {
     cluster: String,
     id: NodeId,
@@ -80,11 +92,11 @@ pub struct EmbeddedEngine {
     pub raft: Arc<RaftNode>,
     pub uploads: Arc<Uploads>,
     machine: Arc<MachineWatch>,
-
     pub services: Services,
-    /// `None` beneath the LiteFS engine.
+    /// The ordinary files of the mount. `None` if this is only the common part of the LiteFS engine.
     pub files: Option<Arc<Files>>,
     reader: StateReader,
+    /// A reference to this engine, which [`Self::inspect`] moves to another thread.
     me: Weak<Self>,
 }
 
@@ -121,7 +133,7 @@ impl EmbeddedEngine {
         })
     }
 
-    /// Runs `read`, which may have to wait for the disk, unless that hangs.
+    /// Runs `read`, which may have to wait for the disk, on another thread. Fails instead of waiting if the disk hangs.
     fn inspect<T: Default + Send + 'static>(&self, read: fn(&Self) -> T) -> Result<T, Unavailable> {
         let me = self.me.upgrade();
         let read = move || me.as_deref().map_or_default(read);
@@ -149,6 +161,7 @@ impl EmbeddedEngine {
         answer.unwrap_or_else(|error| Copy::Unread { why: error.to_string() })
     }
 
+    /// Describes each member. The caller names the leader, because with LiteFS that is its primary and not Raft's leader.
     pub fn members(&self, leader: Option<NodeId>) -> Vec<MemberStatus> {
         let raft = self.raft.status();
         let known = self.peers.known();
@@ -192,6 +205,7 @@ impl EmbeddedEngine {
         }
     }
 
+    /// Describes each database. Only the leader's arbiter knows all write locks; a follower knows only its own.
     fn list_databases(&self) -> Vec<DatabaseStatus> {
         let locks = self.arbiter.status();
         let locks: Option<HashMap<_, _>> = locks
@@ -259,7 +273,7 @@ impl EmbeddedEngine {
         differences
     }
 
-    /// The status without what the other members report.
+    /// Returns the status as far as this node knows it by itself. [`safety::complete`] adds what the members report.
     pub fn own_status(&self) -> Status {
         let raft = self.raft.status();
         let quorum = self.quorum();
@@ -307,7 +321,7 @@ impl EmbeddedEngine {
         }
         let lag = self.group.lag().map(|lag| lag.max(local.delay));
         let lag_ms = lag.map(|lag| u64::try_from(lag.as_millis()).unwrap_or(u64::MAX));
-        if let Some(behind @ LAG_MAX_MS..) = lag_ms.filter(|_| !leading) {
+        if !leading && let Some(behind @ LAG_MAX_MS..) = lag_ms {
             not_ready.push(describe_lag(behind, &self.databases.shared().work.progress()));
         }
         let digests = shared_digests(&self.services.runtime_config.running());

@@ -10,6 +10,8 @@ use litefs_py_base::transfer::{FilePermissions, Imported, TransferError, Upload,
 use litefs_py_commit::{AllDatabases, Intake};
 use litefs_py_files::{Files, Permissions};
 
+/// Turns a complete upload into a database. If the upload names permissions, it first creates the database's entry in the
+/// tree with them.
 pub(super) struct TreeIntake {
     pub databases: Arc<AllDatabases>,
     pub files: Arc<Files>,

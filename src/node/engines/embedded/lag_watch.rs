@@ -1,5 +1,4 @@
-//! Logs when this node no longer follows its leader, whatever the cause: one line when that begins, and one
-//! when it is over.
+//! Logs when this node falls behind its leader, whatever the cause: one line when that begins, and one when it is over.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,7 +13,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A node that lags by this much should get no work, and its operator should know.
 pub const LAG_MAX_MS: u64 = 3000;
 
-/// Why a node that lags is not ready. That must not name a database.
+/// Says why a node that lags is not ready. Anyone may read this text, so it must not name a database.
 pub fn describe_lag(lag_ms: u64, work: &[WorkProgress]) -> String {
     let is_applying = work.iter().any(|work| work.stage.is_applying());
     let cause = if is_applying { ", because it applies a large transaction" } else { "" };
@@ -51,7 +50,7 @@ impl LagWatch {
     }
 }
 
-/// Runs until the node stops.
+/// Polls the status and logs the changes, until the node stops.
 pub async fn watch_lag(engine: Arc<dyn Engine>, raft: Arc<RaftNode>, data_dir: PathBuf) {
     let mut watch = LagWatch::default();
     loop {
@@ -82,6 +81,7 @@ pub async fn watch_lag(engine: Arc<dyn Engine>, raft: Arc<RaftNode>, data_dir: P
     }
 }
 
+/// Finds the likely reason for the lag.
 async fn cause(raft: &RaftNode, data_dir: PathBuf) -> String {
     let directory = data_dir.display().to_string();
     let free = tokio::task::spawn_blocking(move || rustix::fs::statvfs(&data_dir)).await;

@@ -1,4 +1,8 @@
-//! The embedded engine: the node mounts the databases itself, and its Raft log carries their transactions.
+//! The embedded engine: the node serves the FUSE mount itself, and its Raft log carries the transactions.
+//!
+//! [`run`](mod@run) is the life of the engine from start to stop, and [`mount`] creates or resumes the mount.
+//! [`EmbeddedEngine`] answers the HTTP API, with imports and exports in [`transfers`]. [`lag_watch`] logs when the node
+//! falls behind its leader.
 
 mod engine;
 mod import;

@@ -1,4 +1,8 @@
-//! Mounts the databases where the configuration says.
+//! Creates the FUSE mount of the embedded engine, or resumes that of the previous daemon.
+//!
+//! While the daemon restarts, systemd's file descriptor store keeps the FUSE connection open, and programs that use the
+//! mount wait. The next daemon *inherits* the connection. That mount stays *paused* until the Raft log is replayed, and
+//! [`mount`] then resumes it. If it cannot be resumed, it is ended, and programs have to open their files again.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -21,7 +25,8 @@ use litefs_py_mount::{HelperConfig, Mount, MountConfig, MountError, PausedMount}
 /// Each start of the node has a range of file handles of its own, with this many bits.
 const HANDLE_BITS: u32 = 24;
 
-/// Tests shorten the lease of file locks, and the time for which unused content stays, with these variables.
+/// Returns the lease time of file locks, and the time for which unused content of files stays. Tests shorten both with
+/// environment variables.
 fn timing() -> Timing {
     let set = |name| Some(Duration::from_millis(std::env::var(name).ok()?.parse().ok()?));
     let Timing { lease, expiry } = Timing::default();
@@ -31,7 +36,7 @@ fn timing() -> Timing {
     }
 }
 
-/// Builds the mount's configuration.
+/// Loads the state of the ordinary files, and builds the mount's configuration around it.
 pub fn mount_config(
     config: &Config,
     directory: &DataDirectory,

@@ -1,4 +1,14 @@
-//! Serves the databases with the embedded engine, from the replay of the log to the end of the mount.
+//! The life of the embedded engine, which serves the FUSE mount and replicates through the node's Raft log.
+//!
+//! The crate's `run` calls [`run`] once Raft has started. It takes these steps:
+//!
+//! 1. It waits until the log is replayed into the databases, mounts them, and starts the services and the HTTP API.
+//! 2. It serves until a signal arrives, or until something makes that impossible.
+//! 3. For a *restart*, it pauses the write path and leaves the mount to the next daemon, so that programs keep their open
+//!    files. For a *stop*, it moves the applications away, finishes the last writes and the backup, and unmounts. In both
+//!    cases it hands the leadership over.
+//!
+//! A node *halts* when its log contradicts its leader's. It then does not serve until the operator has chosen a history.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -33,7 +43,7 @@ use litefs_py_store::off_worker;
 /// How long a daemon that is about to end may take to make its databases durable.
 const DURABLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A node that stops ends a conversion or a large transaction that has taken this long.
+/// A stopping node aborts long work on a database, such as a conversion or a large transaction, after this time.
 const WORK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a leader that stops waits for the backup.
@@ -42,7 +52,7 @@ const BACKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the API may take to answer the requests that it has.
 const API_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long applications wait for this node to learn what is committed. Its own log does not say that of the last
+/// How long a starting node waits for a leader to tell it what is committed, which its own log does not say of the last
 /// transactions. Without a quorum, applications then see the databases without those transactions, because reads must
 /// continue. The timeout is longer than a single node waits before it leads.
 const FIRST_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -51,7 +61,7 @@ const FIRST_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// # Errors
 /// An unrecoverable failure occurred. Nothing is cleaned up then, and the next start recovers from the log, so the
-/// failure cannot undo what the cluster has committed (Rule 7).
+/// failure cannot undo what the cluster has committed.
 pub async fn run(
     config: &Config,
     parts: &Parts,
@@ -61,7 +71,7 @@ pub async fn run(
 ) -> Result<Ended, NodeError> {
     let databases = &parts.databases;
     databases.begin_catching_up();
-    // A node that was just let in is mounted first, and shows its progress while it fetches the databases.
+    // A node that has just joined is mounted first, and shows its progress while it fetches the databases.
     let newcomer = parts.directory.is_newcomer();
     if !newcomer && !open_unless_stopped(parts, signals).await? {
         tracing::info!("stopping; the log is not replayed to its end");
@@ -167,6 +177,7 @@ pub async fn run(
 /// Applications continue meanwhile.
 async fn prepare_next_start(parts: &Parts, services: &Services, signal: Option<Signal>) {
     let announce = async {
+        // SIGUSR1 says that something has failed, so that stop is not planned.
         if signal.is_some_and(|signal| signal != Signal::USR1) {
             services.incidents.announce_stop().await;
         }
@@ -177,7 +188,7 @@ async fn prepare_next_start(parts: &Parts, services: &Services, signal: Option<S
     }
 }
 
-/// Starts the backup and the webhooks, and then the API.
+/// Starts the backup and the webhooks, makes changes of the settings take effect, and then starts the API.
 async fn start_services(
     config: &Config,
     parts: &Parts,
@@ -207,7 +218,8 @@ async fn start_services(
     Ok(api::serve(Arc::clone(engine) as _, console, options).await?)
 }
 
-/// Publishes the drafts of files, and gives transactions a moment to finish, before the mount ends.
+/// Commits the writes to ordinary files that only this node has, and gives transactions a moment to finish, before the
+/// mount ends.
 async fn finish_writes(databases: &AllDatabases, files: Arc<Files>) -> Result<(), NodeError> {
     run_blocking(move || files.writeback.write_back_all()).await?;
     if !databases.closing().close_to_writers(WRITERS_TIMEOUT).await {
@@ -218,6 +230,7 @@ async fn finish_writes(databases: &AllDatabases, files: Arc<Files>) -> Result<()
     Ok(())
 }
 
+/// Starts the background work on ordinary files, and creates the type that answers the API.
 fn start_engine(
     config: &Config,
     parts: &Parts,
@@ -225,7 +238,7 @@ fn start_engine(
     files: Arc<Files>,
 ) -> Result<Arc<EmbeddedEngine>, NodeError> {
     files.start(config.scrub_interval).map_err(NodeError::io("start the maintenance of files"))?;
-    // It is set once.
+    // This cannot fail, because nothing else sets the cell.
     let _ = parts.files.set(Arc::clone(&files));
     let databases = Arc::clone(&parts.databases);
     let intake: Arc<dyn Intake> =
@@ -245,7 +258,8 @@ fn end_mount_with_process(config: &Config) {
     });
 }
 
-/// Shows applications everything that was committed before the node started. Returns only if that fails.
+/// Waits until readers see everything that was committed before the node started, and then marks the node as caught up.
+/// It returns only if that fails.
 async fn catch_up(parts: &Parts, newcomer: bool) -> Result<(), NodeError> {
     let databases = &parts.databases;
     let committed = parts.raft.catch_up().await;
@@ -275,7 +289,7 @@ async fn open_unless_stopped(parts: &Parts, signals: &mut StopSignals) -> Result
 async fn open(parts: &Parts) -> Result<(), NodeError> {
     let databases = &parts.databases;
     wiring::begin_to_serve(databases).await?;
-    // The status repeats this every second.
+    // This finds files that contradict the log before programs read them. The status repeats it every second.
     off_worker(|| databases.compare_with_log(&parts.raft.state()));
     parts.tasks.spawn(Arc::clone(databases).fetch_lost());
     Ok(())

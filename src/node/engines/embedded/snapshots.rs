@@ -5,7 +5,7 @@ use litefs_py_base::engine::{SnapshotProgress, SnapshotStage};
 use litefs_py_raft::{DatabaseTransfer, Stage};
 
 impl EmbeddedEngine {
-    /// The databases that this node is receiving or sending.
+    /// The progress of the databases that this node is receiving or sending as part of a Raft snapshot.
     pub fn snapshots(&self) -> Vec<SnapshotProgress> {
         let progress = |transfer: DatabaseTransfer| SnapshotProgress {
             database: transfer.database,

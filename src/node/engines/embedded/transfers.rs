@@ -1,4 +1,9 @@
-//! Imports and exports of databases, and the databases that were set aside.
+//! Imports and exports databases for the HTTP API, with the embedded engine.
+//!
+//! An import arrives in pieces, which [`litefs_py_commit::Uploads`] collects in a file. A database also needs a place in
+//! the *tree*, the internal database that stores the mount's directories and ordinary files. The content of large files
+//! is in *blocks* beside the tree. *Diverged* databases are those that the node has set aside, because their transactions
+//! are not part of the cluster's history.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,9 +44,8 @@ impl Transfers for EmbeddedEngine {
     ) -> BoxedFuture<'_, Result<Option<Imported>, TransferError>> {
         Box::pin(async move {
             let imported = self.uploads.finish(id, timeout).await?;
-            if let Some((files, name)) =
-                self.files.clone().zip(imported.as_ref().map(|done| done.database.clone()))
-            {
+            if let (Some(files), Some(done)) = (self.files.clone(), &imported) {
+                let name = done.database.clone();
                 // If this fails, the leader makes the directories within seconds.
                 let maker = Arc::clone(&files);
                 let made = name.clone();
@@ -65,7 +69,8 @@ impl Transfers for EmbeddedEngine {
         database: DatabaseName,
         timeout: Duration,
     ) -> BoxedFuture<'_, Result<Export, TransferError>> {
-        if let Some(files) = self.files.as_ref().filter(|_| database.is_tree()) {
+        if database.is_tree() && let Some(files) = &self.files {
+            // The exported tree names blocks, which have to stay until the client has read them too.
             files.retention.hold_for_export();
         }
         let databases = Arc::clone(&self.databases);
@@ -102,7 +107,7 @@ impl Transfers for EmbeddedEngine {
     }
 }
 
-/// Whether the mount could show a database of this name.
+/// Fails if a file or a directory keeps the mount from showing a database of this name.
 fn check_place(files: Option<&Files>, name: &DatabaseName) -> Result<(), TransferError> {
     match files.map(|files| files.database_entries.is_in_the_way(name)) {
         Some(Ok(true)) => Err(TransferError::Exists(format!(

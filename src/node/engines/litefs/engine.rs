@@ -1,8 +1,11 @@
-//! LiteFS as the engine, as the API and the command line see it.
+//! Answers the HTTP API when the databases are replicated by LiteFS, which the node runs as a child process.
 //!
-//! It answers for databases, the primary and switchovers itself. For everything that both engines have in common
-//! (members, configuration, uploads, what was set aside, the machine) it asks an [`EmbeddedEngine`], which has no
-//! databases here.
+//! One LiteFS is the *primary* and takes all writes. The cluster's Raft log decides which one, by giving it a *lease*, so
+//! the primary need not be Raft's leader. A *position* is a database's last transaction number with its checksum.
+//!
+//! [`LitefsEngine`] answers for the databases, the primary and switchovers itself. For everything that both engines have
+//! in common (members, configuration, uploads, data that was set aside, the machine) it asks an [`EmbeddedEngine`], which
+//! has no databases here.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::Read;
@@ -43,12 +46,20 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a barrier checks whether this node has caught up.
 const BARRIER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
+/// The LiteFS engine, as the API sees it.
 pub struct LitefsEngine {
     common: Arc<EmbeddedEngine>,
     litefs: Arc<Litefs>,
     tasks: Tasks,
-    /// Size and journal mode of each database's file, and the position that they were read at.
-    shapes: Mutex<BTreeMap<String, (Position, LitefsShape)>>,
+    /// The size and the journal mode of each database, by name. They are cached, so that the API never waits for the disk.
+    shapes: Mutex<BTreeMap<String, CachedShape>>,
+}
+
+/// The size and the journal mode of a database's file, and the position at which they were read.
+#[derive(Clone, Copy)]
+struct CachedShape {
+    position: Position,
+    shape: LitefsShape,
 }
 
 impl LitefsEngine {
@@ -73,6 +84,7 @@ impl LitefsEngine {
         Ok(engine)
     }
 
+    /// Converts the history of the lease into the API's changes of the leader.
     fn leader_changes(&self, tenures: &VecDeque<Tenure>) -> Vec<LeaderChange> {
         let name = |id| self.common.name_of(id);
         let changes = tenures.iter().map(|tenure| LeaderChange {
@@ -88,7 +100,7 @@ impl LitefsEngine {
         changes.collect()
     }
 
-    /// Runs until the node stops.
+    /// Reads the shape of each database again when its position has changed. Runs until the node stops.
     async fn watch_files(self: Arc<Self>) {
         loop {
             let directory = self.litefs.settings().directory.clone();
@@ -96,10 +108,10 @@ impl LitefsEngine {
             let known = self.shapes.lock().clone();
             let read = tokio::task::spawn_blocking(move || {
                 let one = |(name, at): (String, Position)| {
-                    let same = known.get(&name).filter(|(known, _)| *known == at);
-                    let shape = same.map(|(_, shape)| *shape);
+                    let same = known.get(&name).filter(|cached| cached.position == at);
+                    let shape = same.map(|cached| cached.shape);
                     let shape = shape.or_else(|| litefs_shape(&directory, &name));
-                    shape.map(|shape| (name, (at, shape)))
+                    shape.map(|shape| (name, CachedShape { position: at, shape }))
                 };
                 seen.positions.into_iter().filter_map(one).collect()
             });
@@ -119,6 +131,7 @@ impl LitefsEngine {
 }
 
 impl Engine for LitefsEngine {
+    /// Takes the common status, and replaces Raft's leader and lag by LiteFS's primary and lag.
     fn status(&self) -> Status {
         let mut status = self.common.own_status();
         let seen = self.litefs.seen();
@@ -152,7 +165,7 @@ impl Engine for LitefsEngine {
     fn databases(&self) -> Result<Vec<DatabaseStatus>, Unavailable> {
         let shapes = self.shapes.lock();
         let one = |(name, position): (String, Position)| {
-            let (_, shape) = shapes.get(&name)?;
+            let shape = &shapes.get(&name)?.shape;
             Some(DatabaseStatus {
                 name: DatabaseName::new(name.clone()).ok()?,
                 incarnation: Incarnation::default(),

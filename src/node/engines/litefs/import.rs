@@ -10,9 +10,10 @@ use litefs_py_base::transfer::{Imported, TransferError, Upload, UploadId};
 use litefs_py_commit::{Intake, look_through};
 use litefs_py_litefs::Litefs;
 
+/// Turns a complete upload into a database of LiteFS.
 pub struct LitefsIntake {
     pub litefs: Arc<Litefs>,
-    /// `journal: wal`: imported databases are switched to WAL mode.
+    /// Whether imported databases are switched to WAL mode, as the setting `journal: wal` demands.
     pub as_wal: bool,
 }
 

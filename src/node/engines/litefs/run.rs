@@ -1,4 +1,7 @@
-//! Serves the databases with a supervised LiteFS, from its start to its end.
+//! The life of the LiteFS engine, in which the node supervises a LiteFS process that serves the mount.
+//!
+//! The node calls [`build`] while it starts, and [`run`] once Raft is up. Raft's only task here is the lease that makes
+//! one LiteFS the primary. If `litefs.exec` names an application, the node runs that too, and stops when it ends.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -34,10 +37,10 @@ const API_TIMEOUT: Duration = Duration::from_secs(2);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What the daemon keeps about its LiteFS, in the data directory.
+/// The subdirectory of the data directory in which the daemon keeps its own files about LiteFS.
 const OWN_DIRECTORY: &str = "litefs-daemon";
 
-/// The supervisor of a LiteFS, if that is the configured engine.
+/// Creates the supervisor of LiteFS, without starting it. Returns `None` if another engine is configured.
 ///
 /// # Errors
 /// The mount's owner or group is unknown, or they keep this node out.
@@ -130,6 +133,7 @@ pub async fn run(
 
     tracing::info!("stopping");
     sd_status::report_stopping();
+    // SIGUSR1 says that something has failed, so that stop is not announced as planned.
     if signal == Signal::USR1 {
         signal = Signal::TERM;
     } else if matches!(outcome, Ended::Stopped(Ok(()))) {
@@ -146,7 +150,8 @@ pub async fn run(
     Ok(outcome)
 }
 
-/// systemd starts the applications when the node is ready, and they must not find the bare directory.
+/// Tells systemd that the node is ready, once LiteFS has mounted. systemd then starts the applications, and they must not
+/// find the empty mount point.
 async fn report_ready_when_mounted(litefs: Arc<Litefs>) {
     while !litefs.mounted() {
         tokio::time::sleep(POLL_INTERVAL).await;
