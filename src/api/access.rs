@@ -10,19 +10,26 @@
 //!
 //! A valid token is either the one in the file `api.token_file`, or one of the [`Logins`].
 
+use std::collections::VecDeque;
 use std::io::Read;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, header};
+use parking_lot::Mutex;
+use schemars::JsonSchema;
+use serde::Serialize;
 use sha2::{Digest, Sha256};
 
-use super::logins::{Logins, bearer};
-use super::reply::{Outcome, Rejection};
-use super::viewer::Viewer;
+use crate::context::{Context, Outcome, Rejection};
+use crate::request::requests;
+use crate::viewer::Viewer;
+use litefs_py_base::console::Login;
+use litefs_py_base::hex;
 use litefs_py_base::text::{self, TokenTextError};
 
 /// The longest token, in bytes.
@@ -70,7 +77,7 @@ pub(super) enum Access {
     /// Whether this node is healthy, and the empty page. That reveals no data.
     Health,
     Metrics,
-    /// The node's state, and barriers, which change nothing. The handler withholds the names that its [`Viewer`] may not learn.
+    /// The node's state, and barriers, which change nothing. The handler removes the names that its [`Viewer`] may not learn.
     Read,
     /// Reports that change nothing, but may name any database or file.
     Details,
@@ -80,7 +87,7 @@ pub(super) enum Access {
 
 /// Decides on access for one listener.
 #[derive(Debug, Clone)]
-pub(super) struct Guard {
+pub(super) struct AccessPolicy {
     pub listener: ListenerKind,
     pub expose_metrics: Arc<AtomicBool>,
     pub token_file: Option<Arc<PathBuf>>,
@@ -97,14 +104,14 @@ fn is_for_this_machine(headers: &HeaderMap) -> bool {
     name.parse::<IpAddr>().is_ok() || matches!(name.rsplit_once('.'), None | Some((_, "localhost")))
 }
 
-impl Guard {
+impl AccessPolicy {
     /// Whether a request is allowed without a token.
     async fn is_open(&self, access: Access, request: &Parts) -> bool {
         let headers = &request.headers;
         match (self.listener, access) {
             (ListenerKind::Socket, _) | (_, Access::Health) => true,
             (ListenerKind::Loopback, Access::Details) if is_for_this_machine(headers) => {
-                Viewer::of_request(request).await == Viewer::Privileged
+                Viewer::from_request(request).await == Viewer::Privileged
             }
             (ListenerKind::Loopback, _) if is_for_this_machine(headers) => access != Access::Change,
             _ => access == Access::Metrics && self.expose_metrics.load(Ordering::Relaxed),
@@ -185,4 +192,81 @@ fn tokens_match(a: &[u8], b: &[u8]) -> bool {
     let a = Sha256::digest(a);
     let b = Sha256::digest(b);
     std::hint::black_box(a.iter().zip(b.iter()).fold(0, |all, (a, b)| all | (a ^ b))) == 0
+}
+
+/// How long a temporary token is valid.
+const VALIDITY: Duration = Duration::from_hours(12);
+
+/// Beyond this number, a new login invalidates the oldest one.
+const LOGINS_MAX: usize = 64;
+
+/// The temporary tokens that `litefs-py login` creates for the web page, newest first. They need no `api.token_file`, and
+/// end with this process.
+#[derive(Debug, Default)]
+pub(super) struct Logins(Mutex<VecDeque<IssuedToken>>);
+
+/// A temporary token, of which only the SHA-256 is kept.
+#[derive(Debug)]
+struct IssuedToken {
+    hash: [u8; 32],
+    created: Instant,
+}
+
+impl Logins {
+    pub fn is_valid(&self, token: &str) -> bool {
+        let hash: [u8; 32] = Sha256::digest(token).into();
+        self.0.lock().iter().any(|token| token.hash == hash && token.created.elapsed() < VALIDITY)
+    }
+}
+
+/// Returns the bearer token of a request (RFC 6750, 2.1). The scheme's case does not matter (RFC 9110, 11.1).
+pub(super) fn bearer(headers: &HeaderMap) -> Option<String> {
+    let (scheme, token) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+    // A script may have copied quotes from the token file, which are removed here. Unlike that file, a header has no comments.
+    let token = token.trim();
+    let is_quoted = token.starts_with(['"', '\'']);
+    let token = if is_quoted { text::value(token) } else { token };
+    scheme.eq_ignore_ascii_case("bearer").then(|| token.to_owned())
+}
+
+requests! {
+    /// Create a temporary token for this node
+    CreateLogin = create_login: POST "/logins", Change {} => Login [200: "The new token."];
+
+    /// Check the token of this request
+    CheckLogin = current_login: GET "/logins/current", Change {} => LoginState [200: "The token is valid."];
+
+    /// Revoke the token of this request, if it is a temporary one
+    EndLogin = end_login: DELETE "/logins/current", Change {} => LoginState [200: "A temporary token is no longer valid."];
+}
+
+async fn create_login(_: CreateLogin, context: Context) -> Outcome<Login> {
+    // The generator of `rand::random` is cryptographically secure (`rand::rngs::ThreadRng`).
+    let token = hex(&rand::random::<[u8; 24]>());
+    let mut all = context.node.policy.logins.0.lock();
+    all.push_front(IssuedToken { hash: Sha256::digest(&token).into(), created: Instant::now() });
+    all.truncate(LOGINS_MAX);
+    Ok(Login { token, valid_seconds: VALIDITY.as_secs() })
+}
+
+/// The token of a request.
+#[derive(Serialize, JsonSchema)]
+pub struct LoginState {
+    /// It stems from `POST /logins`. The token of `api.token_file` cannot be revoked.
+    is_temporary: bool,
+}
+
+/// Says which kind of token the request has. One without a valid token has been refused already.
+async fn current_login(_: CheckLogin, Context { node, head, .. }: Context) -> Outcome<LoginState> {
+    let is_temporary =
+        bearer(&head.headers).is_some_and(|token| node.policy.logins.is_valid(&token));
+    Ok(LoginState { is_temporary })
+}
+
+async fn end_login(_: EndLogin, Context { node, head, .. }: Context) -> Outcome<LoginState> {
+    let hash: [u8; 32] = Sha256::digest(bearer(&head.headers).unwrap_or_default()).into();
+    let mut all = node.policy.logins.0.lock();
+    let count = all.len();
+    all.retain(|token| token.hash != hash);
+    Ok(LoginState { is_temporary: all.len() < count })
 }

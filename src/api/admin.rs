@@ -4,9 +4,8 @@ use axum::Json;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::context::Context;
+use crate::context::{Context, Outcome, Rejection, Reply};
 use crate::field::Timeout;
-use crate::reply::{Outcome, Rejection, Reply};
 use crate::request::requests;
 use litefs_py_base::DatabaseName;
 use litefs_py_base::engine::{
@@ -65,7 +64,7 @@ async fn switchover(
     request: SwitchOver,
     Context { node, .. }: Context,
 ) -> Outcome<Reply<Switchover>> {
-    let asked = node.guard.listener.description();
+    let asked = node.policy.listener.description();
     match node.engine.switchover(request.body.0.to, asked, request.timeout.0).await {
         Ok(answer) => {
             Ok(Reply::with_progress(matches!(answer, Switchover::Accepted { .. }), answer))

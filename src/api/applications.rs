@@ -20,10 +20,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::io::copy_bidirectional;
 
-use crate::context::Context;
+use crate::context::{Context, Outcome, Rejection, Reply};
 use crate::field::Timeout;
 use crate::node::{Applications, ByteStream, Tunnel, TunnelRequest};
-use crate::reply::{Outcome, Rejection, Reply};
 use crate::request::{Upgraded, requests};
 use litefs_py_base::applications::{
     ApplicationAction, ApplicationError, ApplicationLog, ApplicationStatus, CHUNKED_TUNNEL,
@@ -196,13 +195,13 @@ impl Context {
 type SettledStatus = Outcome<Option<ApplicationStatus>>;
 
 async fn applications(_: ListApplications, context: Context) -> Outcome<Vec<ApplicationStatus>> {
-    context.shown(context.node.engine.status().applications).await
+    context.redact(context.node.engine.status().applications).await
 }
 
 async fn application(request: GetApplication, context: Context) -> Outcome<ApplicationStatus> {
     let status =
         context.service()?.watch(&request.name, request.after.unwrap_or(0), WATCH_TIME).await?;
-    context.shown(status).await
+    context.redact(status).await
 }
 
 async fn application_history(
@@ -304,8 +303,8 @@ async fn connect_to_application(
     let client = context.header(HeaderName::from_static(TUNNEL_CLIENT)).parse().ok();
     let wanted =
         TunnelRequest { epoch: request.epoch, port: request.port.unwrap_or(0) as usize, client };
-    let Tunnel { stream, place } = context.service()?.connect(&request.name, wanted).await?;
-    Ok(upgrade(context, CHUNKED_TUNNEL, stream, place))
+    let Tunnel { stream, permit } = context.service()?.connect(&request.name, wanted).await?;
+    Ok(upgrade(context, CHUNKED_TUNNEL, stream, permit))
 }
 
 async fn exec_in_application(

@@ -6,8 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::context::Context;
-use crate::reply::{Outcome, Rejection};
+use crate::context::{Context, Outcome, Rejection};
 use crate::request::{INFORMATION, requests};
 use litefs_py_config::{ChangeError, ConfigView};
 

@@ -8,9 +8,8 @@
 use axum::Json;
 use axum::http::StatusCode;
 
-use crate::context::Context;
+use crate::context::{Context, Outcome, Rejection, Reply};
 use crate::field::Timeout;
-use crate::reply::{Outcome, Rejection, Reply};
 use crate::request::{Body, Content, INFORMATION, requests};
 use litefs_py_base::console::{
     BackupContents, Check, ContentsRequest, Incident, ReportedNode, RestoreNote, RestoreRequest,

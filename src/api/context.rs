@@ -4,25 +4,28 @@
 //! then gets its decoded request and a [`Context`]. It returns an [`Outcome`]: either its answer, perhaps wrapped in a
 //! [`Reply`], or a [`Rejection`], which becomes JSON with one line that says what failed and what to do.
 
+use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Json;
 use axum::body::{Body, HttpBody, to_bytes};
 use axum::extract::{FromRequestParts, Query, RawPathParams, Request};
 use axum::http::request::Parts;
-use axum::http::{HeaderName, Method, StatusCode};
+use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use http_body_util::BodyExt;
+use schemars::JsonSchema;
+use serde::Serialize;
 use tokio::time::timeout;
 
-use crate::access::{Access, Guard};
+use crate::access::{Access, AccessPolicy};
 use crate::events::Streams;
 use crate::field::Incoming;
 use crate::node::{Applications, Console, Engine};
-use crate::reply::{Outcome, Rejection};
 use crate::request::{AnswerTime, Content, Route};
-use crate::viewer::{Viewer, Withhold};
+use crate::viewer::{Redact, Viewer};
 use litefs_py_base::transfer::PIECE_MAX;
 
 /// How long a request may take that changes nothing.
@@ -45,18 +48,18 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 const DISCARD_MAX: usize = 1 << 20;
 
 /// What all requests on one listener share: the node, the rules of access, and the limit on streams of events.
-pub(crate) struct Shared {
+pub(crate) struct ListenerState {
     pub engine: Arc<dyn Engine>,
     pub console: Arc<dyn Console>,
     /// `None` if the node has LiteFS as its engine, and so runs no applications.
     pub applications: Option<Arc<dyn Applications>>,
-    pub guard: Guard,
+    pub policy: AccessPolicy,
     pub streams: Streams,
 }
 
 /// What a handler gets beside the fields of its request.
 pub(crate) struct Context {
-    pub node: Arc<Shared>,
+    pub node: Arc<ListenerState>,
     pub head: Parts,
     /// Whether the client could also change something, and so may see secrets.
     pub is_operator: bool,
@@ -70,25 +73,25 @@ impl Context {
 
     /// Finds out who is asking, which decides the names of databases and files that the answer may contain.
     pub async fn viewer(&self) -> Viewer {
-        if self.is_operator { Viewer::Privileged } else { Viewer::of_request(&self.head).await }
+        if self.is_operator { Viewer::Privileged } else { Viewer::from_request(&self.head).await }
     }
 
     /// Removes from an answer what the client may not learn.
-    pub async fn shown<T: Withhold>(&self, answer: T) -> Outcome<T> {
-        let shown = self.viewer().await.shown(&self.node.engine, answer).await;
-        shown.ok_or_else(|| Rejection::unavailable("the node is stopping"))
+    pub async fn redact<T: Redact>(&self, answer: T) -> Outcome<T> {
+        let redacted = self.viewer().await.redact(&self.node.engine, answer).await;
+        redacted.ok_or_else(|| Rejection::unavailable("the node is stopping"))
     }
 }
 
 /// Answers a request. If that takes longer than its route allows, the answer is 503, so that no request hangs.
-pub(crate) async fn answer(node: Arc<Shared>, route: &Route, request: Request) -> Response {
+pub(crate) async fn answer(node: Arc<ListenerState>, route: &Route, request: Request) -> Response {
     let limit = match route.duration {
         AnswerTime::Short => SHORT_TIMEOUT,
         AnswerTime::Long => LONG_TIMEOUT,
     };
     let (mut head, body) = request.into_parts();
     let handle = async {
-        let is_operator = node.guard.admit(route.access, &head).await?;
+        let is_operator = node.policy.admit(route.access, &head).await?;
         let parameters = read_parameters(route, &mut head).await?;
         let body = match route.body {
             Content::Empty => Bytes::new(),
@@ -157,5 +160,81 @@ async fn discard(mut body: Body, bytes_max: usize) {
         if discarded > bytes_max {
             return;
         }
+    }
+}
+
+/// The result of a handler.
+pub(crate) type Outcome<T> = Result<T, Rejection>;
+
+/// The response to a request whose declared answer is a `T`. A plain `T` becomes JSON with the code 200.
+pub(crate) struct Reply<T>(Response, PhantomData<T>);
+
+impl<T> Reply<T> {
+    /// A response that the handler has made itself, such as a stream.
+    pub fn raw(response: impl IntoResponse) -> Self {
+        Self(response.into_response(), PhantomData)
+    }
+
+    pub fn into_response(self) -> Response {
+        self.0
+    }
+}
+
+impl<T: Serialize> Reply<T> {
+    /// The code is 202 if the work goes on in the background, and otherwise 200.
+    pub fn with_progress(is_under_way: bool, answer: T) -> Self {
+        Self::raw((if is_under_way { StatusCode::ACCEPTED } else { StatusCode::OK }, Json(answer)))
+    }
+}
+
+impl<T: Serialize> From<T> for Reply<T> {
+    fn from(answer: T) -> Self {
+        Self::raw(Json(answer))
+    }
+}
+
+/// An error response: `{"error": "…"}`.
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "Error")]
+pub(crate) struct ErrorBody {
+    /// What failed, on what, and what to do.
+    error: String,
+}
+
+/// An answer that is not a success: its status code, and what is wrong.
+#[derive(Debug)]
+pub(crate) struct Rejection(StatusCode, String);
+
+#[expect(clippy::needless_pass_by_value, reason = "they are given to `map_err`")]
+impl Rejection {
+    pub fn new(code: StatusCode, why: impl ToString) -> Self {
+        Self(code, why.to_string())
+    }
+
+    pub fn bad_request(why: impl ToString) -> Self {
+        Self(StatusCode::BAD_REQUEST, why.to_string())
+    }
+
+    /// The request is not possible in the cluster's present state.
+    pub fn refused(why: impl ToString) -> Self {
+        Self(StatusCode::PRECONDITION_FAILED, why.to_string())
+    }
+
+    /// The request may succeed later.
+    pub fn unavailable(why: impl ToString) -> Self {
+        Self(StatusCode::SERVICE_UNAVAILABLE, why.to_string())
+    }
+}
+
+impl IntoResponse for Rejection {
+    fn into_response(self) -> Response {
+        let Self(code, error) = self;
+        let mut response = (code, Json(ErrorBody { error })).into_response();
+        if code == StatusCode::UNAUTHORIZED {
+            response
+                .headers_mut()
+                .insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        }
+        response
     }
 }

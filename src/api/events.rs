@@ -16,11 +16,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use super::viewer::{Events, Viewer};
-use crate::context::Context;
+use crate::context::{Context, Outcome, Rejection, Reply};
 use crate::node::Engine;
-use crate::reply::{Outcome, Rejection, Reply};
 use crate::request::{Body, Content, Parameter, Route, requests};
+use crate::viewer::{Events, Viewer};
 use litefs_py_base::console::{Event, EventFilter, EventStart, EventStream, EventType};
 use litefs_py_base::report::position_text;
 use litefs_py_base::{DatabaseName, NameError};
@@ -155,7 +154,7 @@ impl Frames {
         let mut cursor = None;
         while let Ok(batch) = timeout_at(deadline, self.batches.next()).await {
             let batch = batch?;
-            let Events(events) = self.viewer.shown(&self.engine, Events(batch.events)).await?;
+            let Events(events) = self.viewer.redact(&self.engine, Events(batch.events)).await?;
             if !events.is_empty() {
                 let next_ids = events.iter().skip(1).map(|next| next.id).chain([None]);
                 return Some(events.iter().zip(next_ids).map(frame).collect());

@@ -10,8 +10,7 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 
-use crate::node::Console;
-use crate::node::Engine;
+use crate::node::{Console, Engine};
 use litefs_py_base::console::{
     BackupContents, Check, ContentsRequest, Event, EventBatch, EventData, EventFilter, EventStart,
     EventStream, Incident, IncidentKind, ReportedNode, RestoreNote, RestoreRequest, RestoreStatus,
@@ -230,11 +229,11 @@ impl Engine for FakeEngine {
 
     fn administer(
         &self,
-        wish: MemberRequest,
+        request: MemberRequest,
         _: Duration,
     ) -> BoxedFuture<'_, Result<Told, MemberRefusal>> {
         Box::pin(async move {
-            match wish {
+            match request {
                 MemberRequest::CreateToken { ttl_seconds, .. } => Ok(Told::Token {
                     token: "lfs1.a.b.c".into(),
                     id: "b".into(),

@@ -15,7 +15,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::reply::Rejection;
+use crate::context::Rejection;
 use crate::request::{Body, Content, Parameter, Route, Schema};
 use litefs_py_base::DatabaseName;
 use litefs_py_base::console::EventType;

@@ -16,9 +16,8 @@ use schemars::{JsonSchema, SchemaGenerator};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::context::Context;
+use crate::context::{Context, Outcome, Reply};
 use crate::field::Text;
-use crate::reply::{Outcome, Reply};
 use crate::request::{Content, Route, requests};
 use crate::ui::is_browser;
 use litefs_py_base::engine::{Role, SafetyLevel, Status};
@@ -111,11 +110,11 @@ pub struct Health {
 
 /// Builds the response, whose code is 200 without a `reason` to fail, and 503 with one.
 fn answer(status: &Status, reason: Option<&str>) -> Reply<Health> {
-    noted(status, reason, None)
+    answer_with_note(status, reason, None)
 }
 
 /// Like [`answer`], with a warning in the body.
-fn noted(status: &Status, reason: Option<&str>, note: Option<String>) -> Reply<Health> {
+fn answer_with_note(status: &Status, reason: Option<&str>, note: Option<String>) -> Reply<Health> {
     let code = if reason.is_none() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let state = match status {
         Status { stuck: Some(_), .. } => "stuck",
@@ -202,7 +201,7 @@ fn answer_within(lag: Option<Lag>, status: &Status, reason: Option<&str>) -> Rep
         Some(_) => Some("this node is further behind than asked for"),
         None => Some("the lag of this node is unknown, because it knows of no leader"),
     };
-    noted(status, reason.or(behind), note)
+    answer_with_note(status, reason.or(behind), note)
 }
 
 async fn root(_: CheckRoot, context: Context) -> Outcome<Reply<Health>> {

@@ -26,16 +26,12 @@ mod context;
 mod events;
 mod field;
 mod health;
-mod logins;
 mod members;
 mod metrics;
 mod node;
 mod openapi;
-mod process;
-mod reply;
 mod request;
 mod server;
-mod socket;
 mod status;
 mod transfer;
 mod ui;
@@ -52,13 +48,13 @@ pub use client::{Address, Client, ClientError, READ_TIMEOUT, Received};
 pub use node::{Applications, ByteStream, Console, Engine, Tunnel, TunnelRequest};
 pub use openapi::document;
 pub use request::{Request, Upgraded};
-pub use server::{ApiError, Options, Serving, serve};
-pub use socket::bind_socket;
+pub use server::{ApiError, Options, Serving, bind_socket, serve};
 
 /// The requests of the API, with the types of their fields.
 pub mod requests {
     pub use axum::Json;
 
+    pub use crate::access::declared::*;
     pub use crate::admin::{CheckBody, SwitchoverBody, declared::*};
     pub use crate::applications::{MoveBody, StartBody, declared::*};
     pub use crate::config::{ConfigPatch, declared::*};
@@ -66,7 +62,6 @@ pub mod requests {
     pub use crate::events::declared::*;
     pub use crate::field::Timeout;
     pub use crate::health::declared::*;
-    pub use crate::logins::declared::*;
     pub use crate::members::{AddBody, AddressBody, TokenBody, WitnessBody, declared::*};
     pub use crate::metrics::declared::*;
     pub use crate::openapi::declared::*;

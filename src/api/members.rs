@@ -14,9 +14,8 @@ use axum::http::StatusCode;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::context::Context;
+use crate::context::{Context, Outcome, Rejection, Reply};
 use crate::field::Timeout;
-use crate::reply::{Outcome, Rejection, Reply};
 use crate::request::requests;
 use litefs_py_base::engine::MemberStatus;
 use litefs_py_base::members::{MemberRefusal, MemberRequest, Told};

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Debug};
+use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -19,17 +20,16 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 
-use super::process::{Process, to_float};
-use super::viewer::Viewer;
-use crate::context::Context;
+use crate::context::{Context, Outcome, Rejection, Reply};
 use crate::node::Engine;
-use crate::reply::{Outcome, Rejection, Reply};
 use crate::request::{Body, Content, INFORMATION, requests};
+use crate::viewer::Viewer;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::engine::{
     BackupStatus, BlockStatus, DatabaseStatus, Latency, RaftRole, Role, Safety, SafetyArea,
     SafetyLevel, SafetyProblem, WitnessStatus,
 };
+use litefs_py_base::procfs::{Stat, boot_time_secs};
 
 const OPENMETRICS: &str = "application/openmetrics-text";
 const OPENMETRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -53,7 +53,7 @@ impl Body for MetricsText {
 
 /// Answers in `OpenMetrics` if the client accepts it, as Prometheus does, else in the older text format.
 async fn metrics(_: GetMetrics, context: Context) -> Outcome<Reply<MetricsText>> {
-    let is_exposed = context.node.guard.expose_metrics.load(Ordering::Relaxed);
+    let is_exposed = context.node.policy.expose_metrics.load(Ordering::Relaxed);
     let viewer = if is_exposed { Viewer::Privileged } else { context.viewer().await };
     let engine = Arc::clone(&context.node.engine);
     let Ok(Ok(text)) = tokio::task::spawn_blocking(move || encode(engine, viewer)).await else {
@@ -65,7 +65,7 @@ async fn metrics(_: GetMetrics, context: Context) -> Outcome<Reply<MetricsText>>
     Ok(if context.header(header::ACCEPT).contains(OPENMETRICS) {
         Reply::raw(([(header::CONTENT_TYPE, OPENMETRICS_TYPE)], text))
     } else {
-        Reply::raw(([(header::CONTENT_TYPE, TEXT_TYPE)], older(&text)))
+        Reply::raw(([(header::CONTENT_TYPE, TEXT_TYPE)], to_text_format(&text)))
     })
 }
 
@@ -73,7 +73,7 @@ fn encode(engine: Arc<dyn Engine>, viewer: Viewer) -> Result<String, fmt::Error>
     let mut ours = Registry::with_prefix("litefs_py");
     ours.register_collector(Box::new(NodeCollector { engine, viewer }));
     let mut standard = Registry::default();
-    standard.register_collector(Box::new(Standard));
+    standard.register_collector(Box::new(ProcessCollector));
     let mut text = String::new();
     prometheus_client::encoding::text::encode_registry(&mut text, &ours)?;
     prometheus_client::encoding::text::encode_registry(&mut text, &standard)?;
@@ -82,7 +82,7 @@ fn encode(engine: Arc<dyn Engine>, viewer: Viewer) -> Result<String, fmt::Error>
 }
 
 /// Converts to the text format 0.0.4, which has `_total` in the names of counters, and no end mark.
-fn older(text: &str) -> String {
+fn to_text_format(text: &str) -> String {
     let mut counters = Vec::new();
     let mut lines = Vec::new();
     for line in text.lines().filter(|line| *line != "# EOF") {
@@ -111,13 +111,13 @@ struct NodeCollector {
     viewer: Viewer,
 }
 
-impl Debug for Snapshot {
+impl Debug for NodeCollector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Snapshot")
     }
 }
 
-impl Collector for Snapshot {
+impl Collector for NodeCollector {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
         let to = &mut encoder;
         counters(to, self.engine.as_ref())?;
@@ -128,9 +128,12 @@ impl Collector for Snapshot {
 
 /// Writes the node's counters since its start, and the figures of its disk and its certificates.
 fn counters(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
-    let m = engine.metrics();
-    let outcomes =
-        [("committed", m.committed), ("refused", m.refused), ("indeterminate", m.indeterminate)];
+    let metrics = engine.metrics();
+    let outcomes = [
+        ("committed", metrics.committed),
+        ("refused", metrics.refused),
+        ("indeterminate", metrics.indeterminate),
+    ];
     family(
         to,
         "transactions",
@@ -138,40 +141,60 @@ fn counters(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
         MetricType::Counter,
         outcomes.map(|(outcome, number)| ([("outcome", outcome)], number)),
     )?;
-    counter(to, "committed_bytes", "Bytes of the transactions committed", m.committed_bytes)?;
-    histogram(to, "commit_seconds", "Time from a commit point to its answer", &m.commit_latency)?;
-    counter(to, "applied_transactions", "Transactions of other nodes applied here", m.applied)?;
+    counter(to, "committed_bytes", "Bytes of the transactions committed", metrics.committed_bytes)?;
+    histogram(
+        to,
+        "commit_seconds",
+        "Time from a commit point to its answer",
+        &metrics.commit_latency,
+    )?;
+    counter(
+        to,
+        "applied_transactions",
+        "Transactions of other nodes applied here",
+        metrics.applied,
+    )?;
     counter(
         to,
         "write_locks_granted",
         "Write locks this node's applications got",
-        m.locks_granted,
+        metrics.locks_granted,
     )?;
     counter(
         to,
         "write_locks_busy",
         "Requests for a write lock that were answered busy",
-        m.locks_busy,
+        metrics.locks_busy,
     )?;
     counter(
         to,
         "write_locks_doomed",
         "Write locks of applications that lost the cluster's lock",
-        m.locks_doomed,
+        metrics.locks_doomed,
     )?;
-    counter(to, "leader_changes", "Changes of the leader seen", m.leader_changes)?;
-    counter(to, "checkpoints", "Checkpoints made", m.checkpoints)?;
-    counter(to, "snapshots_sent", "Snapshots sent to other nodes", m.snapshots_sent)?;
-    counter(to, "snapshots_received", "Snapshots received", m.snapshots_received)?;
-    counter(to, "set_aside", "Databases set aside before their history was replaced", m.set_aside)?;
-    counter(to, "rotten_pages", "Corrupt pages that were found on the disk", m.rotten)?;
-    counter(to, "mended_pages", "Corrupt pages that were repaired from another node", m.mended)?;
-    gauge(to, "log_bytes", "Size of the replicated log", m.log_bytes)?;
-    if let Some(disk) = m.machine.disk {
+    counter(to, "leader_changes", "Changes of the leader seen", metrics.leader_changes)?;
+    counter(to, "checkpoints", "Checkpoints made", metrics.checkpoints)?;
+    counter(to, "snapshots_sent", "Snapshots sent to other nodes", metrics.snapshots_sent)?;
+    counter(to, "snapshots_received", "Snapshots received", metrics.snapshots_received)?;
+    counter(
+        to,
+        "set_aside",
+        "Databases set aside before their history was replaced",
+        metrics.set_aside,
+    )?;
+    counter(to, "rotten_pages", "Corrupt pages that were found on the disk", metrics.rotten)?;
+    counter(
+        to,
+        "mended_pages",
+        "Corrupt pages that were repaired from another node",
+        metrics.mended,
+    )?;
+    gauge(to, "log_bytes", "Size of the replicated log", metrics.log_bytes)?;
+    if let Some(disk) = metrics.machine.disk {
         gauge(to, "disk_bytes", "Size of the disk that holds the data directory", disk.bytes)?;
         gauge(to, "disk_free_bytes", "Free space that the node can use on that disk", disk.free)?;
     }
-    let certificates = m.machine.certificates.iter();
+    let certificates = metrics.machine.certificates.iter();
     family(
         to,
         "certificate_expiry_timestamp_seconds",
@@ -183,15 +206,20 @@ fn counters(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
 
 /// Writes the metrics that come from the status.
 fn cluster(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
-    let s = engine.status();
-    let primary = s.role == Role::Primary && s.quorum.ok;
+    let status = engine.status();
+    let primary = status.role == Role::Primary && status.quorum.ok;
     gauge(to, "primary", "1 when this node is the leader and has a quorum", u64::from(primary))?;
-    gauge(to, "quorum", "1 when a quorum answers", u64::from(s.quorum.ok))?;
-    if let Some(age) = s.quorum.age_ms {
+    gauge(to, "quorum", "1 when a quorum answers", u64::from(status.quorum.ok))?;
+    if let Some(age) = status.quorum.age_ms {
         seconds(to, "quorum_age_seconds", "Time since a quorum last answered", age)?;
     }
-    gauge(to, "serving", "1 when the databases are served", u64::from(s.serving))?;
-    gauge(to, "ready", "1 when the node is ready for requests", u64::from(s.not_ready.is_empty()))?;
+    gauge(to, "serving", "1 when the databases are served", u64::from(status.serving))?;
+    gauge(
+        to,
+        "ready",
+        "1 when the node is ready for requests",
+        u64::from(status.not_ready.is_empty()),
+    )?;
     let roles = [
         ("leader", RaftRole::Leader),
         ("follower", RaftRole::Follower),
@@ -203,22 +231,25 @@ fn cluster(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
         "raft_role",
         "1 for this node's role in its Raft group, 0 for the others",
         MetricType::Gauge,
-        roles.map(|(name, role)| ([("role", name)], u64::from(role == s.raft_role))),
+        roles.map(|(name, role)| ([("role", name)], u64::from(role == status.raft_role))),
     )?;
-    gauge(to, "term", "The Raft term", s.term)?;
-    gauge(to, "applied_index", "The last entry applied here", s.applied_index)?;
-    gauge(to, "committed_index", "The last entry known as committed", s.committed_index)?;
-    if let Some(lag) = s.lag_ms {
+    gauge(to, "term", "The Raft term", status.term)?;
+    gauge(to, "applied_index", "The last entry applied here", status.applied_index)?;
+    gauge(to, "committed_index", "The last entry known as committed", status.committed_index)?;
+    if let Some(lag) = status.lag_ms {
         seconds(to, "lag_seconds", "How stale this node's data may be", lag)?;
     }
     let help = "The age of the oldest write to a file that only this node has";
-    seconds(to, "unpublished_age_seconds", help, s.unpublished_age_ms)?;
-    blocks(to, &s.blocks)?;
-    safety(to, &s.safety)?;
-    let up = s.members.iter().filter(|member| member.reachable).count() as u64;
-    gauge(to, "members", "Members of the cluster", s.members.len() as u64)?;
+    seconds(to, "unpublished_age_seconds", help, status.unpublished_age_ms)?;
+    blocks(to, &status.blocks)?;
+    safety(to, &status.safety)?;
+    let up = status.members.iter().filter(|member| member.reachable).count() as u64;
+    gauge(to, "members", "Members of the cluster", status.members.len() as u64)?;
     gauge(to, "members_up", "Members that this node is connected to, and itself", up)?;
-    let lags = s.members.iter().filter_map(|m| Some(([("member", m.name.as_str())], m.lag?)));
+    let lags = status
+        .members
+        .iter()
+        .filter_map(|member| Some(([("member", member.name.as_str())], member.lag?)));
     family(
         to,
         "member_lag_entries",
@@ -226,8 +257,10 @@ fn cluster(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
         MetricType::Gauge,
         lags,
     )?;
-    let reachable =
-        s.members.iter().map(|m| ([("member", m.name.as_str())], u64::from(m.reachable)));
+    let reachable = status
+        .members
+        .iter()
+        .map(|member| ([("member", member.name.as_str())], u64::from(member.reachable)));
     family(
         to,
         "member_reachable",
@@ -235,21 +268,21 @@ fn cluster(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
         MetricType::Gauge,
         reachable,
     )?;
-    let unfit = s.members.iter().filter_map(|m| {
-        Some(([("member", m.name.as_str())], u64::from(m.disk.as_ref()?.fault.is_some())))
+    let unfit = status.members.iter().filter_map(|member| {
+        Some(([("member", member.name.as_str())], u64::from(member.disk.as_ref()?.fault.is_some())))
     });
     let help = "1 when the member's disk is slow, fails or lacks room";
     family(to, "member_unfit", help, MetricType::Gauge, unfit)?;
     let help = "Settings that have to be equal on all nodes, and are not";
-    gauge(to, "config_differences", help, s.config_differences.len() as u64)?;
-    witness(to, s.witness.as_ref().filter(|witness| witness.votes))?;
-    backups(to, &s.backups)?;
-    applications(to, &s.name, &s.applications)?;
+    gauge(to, "config_differences", help, status.config_differences.len() as u64)?;
+    witness(to, status.witness.as_ref().filter(|witness| witness.votes))?;
+    backups(to, &status.backups)?;
+    applications(to, &status.name, &status.applications)?;
     let behind =
-        s.webhooks.iter().map(|one| ([("target", one.url.as_str())], one.behind_ms / 1000));
+        status.webhooks.iter().map(|one| ([("target", one.url.as_str())], one.behind_ms / 1000));
     let help = "For how long a webhook has not acknowledged its next events";
     family(to, "webhook_behind_seconds", help, MetricType::Gauge, behind)?;
-    let build = [([("version", s.version.as_str())], 1)];
+    let build = [([("version", status.version.as_str())], 1)];
     family(
         to,
         "build_info",
@@ -345,33 +378,33 @@ fn databases(to: &mut DescriptorEncoder, engine: &dyn Engine, viewer: &Viewer) -
         to,
         "databases",
         "Databases here",
-        all.iter().filter(|d| !d.name.is_tree()).count() as u64,
+        all.iter().filter(|db| !db.name.is_tree()).count() as u64,
     )?;
-    let mut may_learn = viewer.sight(engine);
+    let mut may_learn = viewer.path_filter(engine);
     all.retain(|database| may_learn(database.name.as_str()));
     let mut each = |name, help, number: fn(&DatabaseStatus) -> u64| {
         let listed = all.iter().take(DATABASES_MAX);
-        let numbers = listed.map(|d| ([("database", d.name.as_str())], number(d)));
+        let numbers = listed.map(|db| ([("database", db.name.as_str())], number(db)));
         family(to, name, help, MetricType::Gauge, numbers)
     };
-    each("database_txid", "The database's last transaction here", |d| d.position.txid.0)?;
-    each("database_bytes", "Size of the database", |d| {
-        u64::from(d.pages) * u64::from(d.page_size)
+    each("database_txid", "The database's last transaction here", |db| db.position.txid.0)?;
+    each("database_bytes", "Size of the database", |db| {
+        u64::from(db.pages) * u64::from(db.page_size)
     })?;
-    each("database_wal_bytes", "Size of the database's local WAL", |d| d.wal_bytes)?;
+    each("database_wal_bytes", "Size of the database's local WAL", |db| db.wal_bytes)?;
     each(
         "database_lag_transactions",
         "Committed transactions that are not visible here yet",
-        |d| d.behind,
+        |db| db.behind,
     )?;
-    each("database_lock_waiting", "Nodes that wait for the write lock", |d| u64::from(d.waiting))
+    each("database_lock_waiting", "Nodes that wait for the write lock", |db| u64::from(db.waiting))
 }
 
 /// Writes the metrics of the process, under the names that all Prometheus clients use.
 #[derive(Debug)]
-struct Standard;
+struct ProcessCollector;
 
-impl Collector for Standard {
+impl Collector for ProcessCollector {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
         let to = &mut encoder;
         let process = Process::read();
@@ -504,4 +537,63 @@ fn histogram(to: &mut DescriptorEncoder, name: &str, help: &str, latency: &Laten
     buckets.push((f64::INFINITY, latency.count.saturating_sub(within)));
     let mut encoder = to.encode_descriptor(name, help, None, MetricType::Histogram)?;
     encoder.encode_histogram::<NoLabelSet>(latency.sum_seconds, latency.count, &buckets, None)
+}
+
+/// The resource usage of this process, from `/proc` (proc(5)). A field is `None` if it cannot be read.
+#[derive(Debug, Default)]
+pub(super) struct Process {
+    pub cpu_seconds: Option<f64>,
+    /// The start time in seconds since 1970.
+    pub start_seconds: Option<f64>,
+    pub resident_bytes: Option<u64>,
+    pub virtual_bytes: Option<u64>,
+    pub threads: Option<u64>,
+    pub open_files: Option<u64>,
+    pub max_files: Option<u64>,
+}
+
+impl Process {
+    pub fn read() -> Self {
+        let stat = Stat::of("self");
+        let stat = stat.as_deref();
+        let ticks = rustix::param::clock_ticks_per_second();
+        let seconds = |count: u64| to_float(count) / to_float(ticks);
+        let resources = rustix::process::getrlimit(rustix::process::Resource::Nofile);
+        Self {
+            cpu_seconds: stat.map(|stat| seconds(stat.utime + stat.stime)),
+            start_seconds: stat
+                .zip(boot_time_secs().ok())
+                .map(|(stat, booted)| to_float(booted) + seconds(stat.starttime)),
+            resident_bytes: stat.map(|stat| stat.rss * rustix::param::page_size() as u64),
+            virtual_bytes: stat.map(|stat| stat.vsize),
+            threads: stat.map(|stat| stat.num_threads.cast_unsigned()),
+            open_files: fs::read_dir("/proc/self/fd").ok().map(|files| files.count() as u64),
+            max_files: resources.current,
+        }
+    }
+}
+
+/// Converts a count to a metric's value. Metrics are floats, which are exact up to 2^53.
+#[allow(clippy::cast_precision_loss)]
+pub(super) fn to_float(number: u64) -> f64 {
+    number as f64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::{SystemTime, UNIX_EPOCH};
+
+    #[test]
+    fn the_metrics_of_this_process_are_plausible() {
+        let process = Process::read();
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs_f64();
+        let age = now - process.start_seconds.unwrap();
+        assert!((-2.0..86_400.0).contains(&age), "{age}");
+        assert!(process.cpu_seconds.unwrap() < 100_000.0);
+        assert!(process.resident_bytes.unwrap() > 1 << 20);
+        assert!(process.virtual_bytes.unwrap() >= process.resident_bytes.unwrap());
+        assert!(process.threads.unwrap() >= 1 && process.open_files.unwrap() >= 3);
+        assert!(process.max_files.is_none_or(|most| most >= process.open_files.unwrap()));
+    }
 }

@@ -87,7 +87,7 @@ pub trait Engine: Transfers {
     /// Passes a request about the members, the tokens, the witness or the CA to the leader.
     fn administer(
         &self,
-        wish: MemberRequest,
+        request: MemberRequest,
         timeout: Duration,
     ) -> BoxedFuture<'_, Result<Told, MemberRefusal>>;
 
@@ -188,7 +188,7 @@ pub struct TunnelRequest {
 pub struct Tunnel {
     pub stream: Box<dyn ByteStream>,
     /// The tunnel counts toward the node's limit until this is dropped.
-    pub place: OwnedSemaphorePermit,
+    pub permit: OwnedSemaphorePermit,
 }
 
 type Outcome<'a, T> = BoxedFuture<'a, Result<T, ApplicationError>>;

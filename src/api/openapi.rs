@@ -8,12 +8,11 @@ use schemars::{JsonSchema, SchemaGenerator};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
-use super::access::Access;
-use crate::context::Context;
-use crate::reply::{ErrorBody, Outcome};
+use crate::access::Access;
+use crate::context::{Context, ErrorBody, Outcome};
 use crate::request::{Body, Content, INFORMATION, Parameter, Route, requests};
 use crate::{
-    admin, applications, config, console, events, health, logins, members, metrics, status,
+    access, admin, applications, config, console, events, health, members, metrics, status,
     transfer, ui,
 };
 use litefs_py_base::console::Event;
@@ -44,7 +43,7 @@ pub(crate) fn all_routes() -> Vec<Route> {
         transfer::routes(),
         ui::routes(),
         console::routes(),
-        logins::routes(),
+        access::routes(),
         events::all_routes(),
         applications::routes(),
         routes(),

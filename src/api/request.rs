@@ -13,9 +13,8 @@ use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::Value;
 
 use crate::access::Access;
-use crate::context::Context;
+use crate::context::{Context, ErrorBody, Rejection};
 use crate::field::{Incoming, Outgoing};
-use crate::reply::{ErrorBody, Rejection};
 use litefs_py_base::engine::BoxedFuture;
 
 /// The meaning of a plain answer to `GET`.
@@ -175,7 +174,7 @@ macro_rules! requests {
                         let request = $name {
                             $($field: $crate::field::Field::read(requests!(@name $field), &mut incoming)?,)*
                         };
-                        let reply: $crate::reply::Reply<$answer> = $handler(request, context).await?.into();
+                        let reply: $crate::context::Reply<$answer> = $handler(request, context).await?.into();
                         Ok(reply.into_response())
                     }),
                     id: stringify!($handler).to_owned(),

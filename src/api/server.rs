@@ -4,9 +4,11 @@
 //! which requests need a token. The routes come from the declarations of the requests. The number of connections, and the
 //! size of a request's head and the time for it, are limited here, so that no client can exhaust the node.
 
+use std::fs::Permissions;
 use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
@@ -19,21 +21,21 @@ use hyper::body::Incoming;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use rustix::net::{
+    AddressFamily, SocketAddrUnix, SocketFlags, SocketType, bind, listen, socket_with,
+};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::access::{Guard, ListenerKind};
-use super::context;
-use super::events::{STREAMS_MAX, Streams};
-use super::node::{Applications, ByteStream};
-use super::openapi;
-use super::reply::Rejection;
-use super::socket::bind_socket;
-use super::viewer::Peer;
-use crate::node::Console;
-use crate::node::Engine;
+use crate::access::{AccessPolicy, ListenerKind};
+use crate::context::Rejection;
+use crate::events::{STREAMS_MAX, Streams};
+use crate::node::{Applications, ByteStream, Console, Engine};
+use crate::viewer::Peer;
+use crate::{context, openapi};
+use litefs_py_base::ShortPath;
 use litefs_py_config::ApiSettings;
 
 /// How long a request's head may take to arrive, and how long a connection may be idle. Tests wait less.
@@ -150,37 +152,37 @@ pub async fn serve(
     };
     let stop = CancellationToken::new();
     let mut listeners = JoinSet::new();
-    let mut guard = Guard {
+    let mut policy = AccessPolicy {
         listener: ListenerKind::Socket,
         expose_metrics: options.expose_metrics,
         token_file: options.token_file.map(Arc::new),
         logins: Arc::default(),
     };
-    let router = |guard: &Guard| {
-        router(&Arc::new(context::Shared {
+    let router = |policy: &AccessPolicy| {
+        router(&Arc::new(context::ListenerState {
             engine: Arc::clone(&engine),
             console: Arc::clone(&console),
             applications: options.applications.clone(),
-            guard: guard.clone(),
+            policy: policy.clone(),
             streams: Streams::new(stop.clone()),
         }))
     };
     let mut local_addr = None;
     if let Some(listener) = unix {
-        listeners.spawn(accept_loop(Listener::Unix(listener), router(&guard), stop.clone()));
+        listeners.spawn(accept_loop(Listener::Unix(listener), router(&policy), stop.clone()));
     }
     if let Some(listener) = tcp {
         local_addr = listener.local_addr().ok();
         // An address that is not known is not trusted.
         let loopback = local_addr.is_some_and(|address| address.ip().is_loopback());
-        guard.listener = if loopback { ListenerKind::Loopback } else { ListenerKind::Network };
-        listeners.spawn(accept_loop(Listener::Tcp(listener), router(&guard), stop.clone()));
+        policy.listener = if loopback { ListenerKind::Loopback } else { ListenerKind::Network };
+        listeners.spawn(accept_loop(Listener::Tcp(listener), router(&policy), stop.clone()));
     }
     Ok(Serving { local_addr, socket: options.socket, stop, listeners })
 }
 
 /// Builds the router of one listener.
-fn router(node: &Arc<context::Shared>) -> Router {
+fn router(node: &Arc<context::ListenerState>) -> Router {
     let mut router = Router::new();
     // The route for `GET` answers `HEAD` too, without the body.
     for route in openapi::all_routes().into_iter().filter(|route| route.method != Method::HEAD) {
@@ -232,12 +234,12 @@ async fn accept_loop(listener: Listener, router: Router, stop: CancellationToken
         match stream {
             // With too many connections, a new one is closed at once: the client sees that and can retry.
             Ok((stream, peer)) => {
-                if let Ok(place) = room.clone().try_acquire_owned() {
+                if let Ok(permit) = room.clone().try_acquire_owned() {
                     let router = router.clone();
                     let stop = stop.clone();
                     connections.spawn(async move {
                         connection(stream, peer, router, stop).await;
-                        drop(place);
+                        drop(permit);
                     });
                 }
             }
@@ -285,4 +287,57 @@ async fn connection(
     if let Err(error) = result {
         tracing::debug!("a connection of the API ended early: {error}");
     }
+}
+
+/// How many connections may wait to be accepted on the Unix socket.
+const BACKLOG: i32 = 128;
+
+/// Listens on a non-blocking Unix socket of mode 0660, which no other user can open at any moment. Its path may be longer
+/// than the system allows for sockets. A socket left by an earlier process is replaced atomically. The directory is created
+/// if it is missing, because /run is empty after each boot.
+///
+/// # Errors
+/// The directory cannot be created or written to, or the group cannot be set.
+pub fn bind_socket(
+    path: &Path,
+    group: Option<u32>,
+) -> io::Result<std::os::unix::net::UnixListener> {
+    let Some(name) = path.file_name() else {
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "the path names no socket"));
+    };
+    let mut new = std::ffi::OsString::from(".");
+    new.push(name);
+    new.push(format!(".{}", std::process::id()));
+    let new = path.with_file_name(new);
+    if let Some(directory) = path.parent().filter(|directory| !directory.as_os_str().is_empty()) {
+        std::fs::create_dir_all(directory)?;
+    }
+    match std::fs::remove_file(&new) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    let listener = bind_new(&new, group);
+    let listener = listener.and_then(|listener| {
+        std::fs::rename(&new, path)?;
+        Ok(listener)
+    });
+    if listener.is_err() {
+        // Best effort: the error that counts is the one above.
+        let _ = std::fs::remove_file(&new);
+    }
+    listener
+}
+
+/// Binds a socket at a path that is free. Nobody can connect before `listen`, and by then its mode and its group are set.
+fn bind_new(path: &Path, group: Option<u32>) -> io::Result<std::os::unix::net::UnixListener> {
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
+    let short = ShortPath::of(path)?;
+    bind(&socket, &SocketAddrUnix::new(short.as_path())?)?;
+    std::fs::set_permissions(path, Permissions::from_mode(0o660))?;
+    if group.is_some() {
+        std::os::unix::fs::chown(path, None, group)?;
+    }
+    listen(&socket, BACKLOG)?;
+    Ok(std::os::unix::net::UnixListener::from(socket))
 }

@@ -2,8 +2,7 @@
 
 use axum::http::StatusCode;
 
-use crate::context::Context;
-use crate::reply::{Outcome, Rejection};
+use crate::context::{Context, Outcome, Rejection};
 use crate::request::{INFORMATION, requests};
 use litefs_py_base::engine::{DatabaseStatus, Status};
 use litefs_py_base::history::LeaderChange;
@@ -25,7 +24,7 @@ requests! {
 }
 
 async fn cluster(_: GetStatus, context: Context) -> Outcome<Status> {
-    context.shown(context.node.engine.status()).await
+    context.redact(context.node.engine.status()).await
 }
 
 async fn databases(request: ListDatabases, context: Context) -> Outcome<Vec<DatabaseStatus>> {
@@ -36,7 +35,7 @@ async fn databases(request: ListDatabases, context: Context) -> Outcome<Vec<Data
         let mut databases = engine.databases().map_err(Rejection::unavailable)?;
         databases.retain(|database| request.tree || !database.name.is_tree());
         databases.retain(|it| request.name.as_ref().is_none_or(|name| name == it.name.as_str()));
-        let mut may_learn = viewer.sight(engine);
+        let mut may_learn = viewer.path_filter(engine);
         databases.retain(|database| may_learn(database.name.as_str()));
         Ok(databases)
     });

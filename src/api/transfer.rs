@@ -19,9 +19,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::context::Context;
+use crate::context::{Context, Outcome, Rejection, Reply};
 use crate::field::Timeout;
-use crate::reply::{Outcome, Rejection, Reply};
 use crate::request::{Body, Content, requests};
 use litefs_py_base::DatabaseName;
 use litefs_py_base::transfer::{

@@ -18,8 +18,8 @@ use axum::http::StatusCode;
 use axum::http::request::Parts;
 use tokio::sync::OnceCell;
 
+use crate::context::{Outcome, Rejection};
 use crate::node::Engine;
-use crate::reply::{Outcome, Rejection};
 use litefs_py_base::DatabaseName;
 use litefs_py_base::applications::ApplicationStatus;
 use litefs_py_base::console::{Event, EventData};
@@ -72,7 +72,7 @@ pub(super) enum Viewer {
 
 impl Viewer {
     /// Finds the user at the other end of a request's connection.
-    pub async fn of_request(head: &Parts) -> Self {
+    pub async fn from_request(head: &Parts) -> Self {
         match head.extensions.get::<Arc<Peer>>() {
             Some(peer) => peer.viewer().await,
             None => Self::Unknown,
@@ -92,7 +92,7 @@ impl Viewer {
 
     /// Returns a test of whether the viewer may learn a path. The test may wait for the disk, and caches the rights to
     /// directories.
-    pub fn sight<'a>(&'a self, engine: &'a dyn Engine) -> impl FnMut(&str) -> bool + 'a {
+    pub fn path_filter<'a>(&'a self, engine: &'a dyn Engine) -> impl FnMut(&str) -> bool + 'a {
         let mut directories = HashMap::new();
         move |path| match self {
             Self::Privileged => true,
@@ -109,13 +109,13 @@ impl Viewer {
 
     /// Removes from an answer what the viewer may not learn. That reads permissions from the disk, so it runs on a thread that
     /// may block. Returns `None` if that thread fails, as when the node stops.
-    pub async fn shown<T: Withhold>(&self, engine: &Arc<dyn Engine>, mut answer: T) -> Option<T> {
+    pub async fn redact<T: Redact>(&self, engine: &Arc<dyn Engine>, mut answer: T) -> Option<T> {
         if *self == Self::Privileged {
             return Some(answer);
         }
         let (viewer, engine) = (self.clone(), Arc::clone(engine));
         let withheld = tokio::task::spawn_blocking(move || {
-            answer.withhold(&mut viewer.sight(&*engine));
+            answer.redact(&mut viewer.path_filter(&*engine));
             answer
         });
         withheld.await.ok()
@@ -132,27 +132,27 @@ fn is_listed(path: &str, mut rights: impl FnMut(&str) -> Rights) -> bool {
 
 /// An answer that can name databases and files. The implementations list every field and variant, so that a new one does not
 /// compile before somebody has decided on it.
-pub(super) trait Withhold: Send + 'static {
+pub(super) trait Redact: Send + 'static {
     /// Removes the paths that fail the test, and the texts that may name any.
-    fn withhold(&mut self, may_learn: &mut dyn FnMut(&str) -> bool);
+    fn redact(&mut self, may_learn: &mut dyn FnMut(&str) -> bool);
 }
 
-fn withhold_text(text: &mut Option<String>) {
+fn redact_text(text: &mut Option<String>) {
     if let Some(text) = text {
         WITHHELD.clone_into(text);
     }
 }
 
-impl<T: Withhold> Withhold for Vec<T> {
-    fn withhold(&mut self, may_learn: &mut dyn FnMut(&str) -> bool) {
+impl<T: Redact> Redact for Vec<T> {
+    fn redact(&mut self, may_learn: &mut dyn FnMut(&str) -> bool) {
         for one in self {
-            one.withhold(may_learn);
+            one.redact(may_learn);
         }
     }
 }
 
-impl Withhold for Status {
-    fn withhold(&mut self, may_learn: &mut dyn FnMut(&str) -> bool) {
+impl Redact for Status {
+    fn redact(&mut self, may_learn: &mut dyn FnMut(&str) -> bool) {
         let Self {
             indeterminate,
             snapshots,
@@ -198,20 +198,20 @@ impl Withhold for Status {
             difference.databases.retain(|name| may_learn(name.as_str()));
         }
         for backup in backups {
-            withhold_text(&mut backup.failure);
-            withhold_text(&mut backup.drill_failure);
+            redact_text(&mut backup.failure);
+            redact_text(&mut backup.drill_failure);
         }
         for failure in catch_up_failures {
             WITHHELD.clone_into(&mut failure.why);
         }
-        applications.withhold(may_learn);
-        safety.problems.withhold(may_learn);
+        applications.redact(may_learn);
+        safety.problems.redact(may_learn);
     }
 }
 
 /// A problem's own text may name files, so it is replaced by the general description of its kind.
-impl Withhold for SafetyProblem {
-    fn withhold(&mut self, _: &mut dyn FnMut(&str) -> bool) {
+impl Redact for SafetyProblem {
+    fn redact(&mut self, _: &mut dyn FnMut(&str) -> bool) {
         let text = format!("{} {} ({WITHHELD})", self.subject, self.kind.describe().meaning);
         let plain = Self::new(self.kind, &self.subject, text.trim_start());
         *self = Self {
@@ -223,8 +223,8 @@ impl Withhold for SafetyProblem {
     }
 }
 
-impl Withhold for ApplicationStatus {
-    fn withhold(&mut self, may_learn: &mut dyn FnMut(&str) -> bool) {
+impl Redact for ApplicationStatus {
+    fn redact(&mut self, may_learn: &mut dyn FnMut(&str) -> bool) {
         let Self {
             failure,
             options,
@@ -245,18 +245,18 @@ impl Withhold for ApplicationStatus {
             release,
             operation,
         } = self;
-        withhold_text(failure);
+        redact_text(failure);
         if let Some(release) = release {
-            withhold_text(&mut release.failure);
+            redact_text(&mut release.failure);
         }
         if let Some(operation) = operation {
-            withhold_text(&mut operation.trouble);
+            redact_text(&mut operation.trouble);
         }
         if options.directory != *name && !may_learn(&options.directory) {
             options.directory.clear();
         }
         for findings in machines.values_mut() {
-            withhold_text(&mut findings.trouble);
+            redact_text(&mut findings.trouble);
             findings.notes.clear();
         }
     }
@@ -265,8 +265,8 @@ impl Withhold for ApplicationStatus {
 /// The events of one batch.
 pub(super) struct Events(pub Vec<Event>);
 
-impl Withhold for Events {
-    fn withhold(&mut self, may_learn: &mut dyn FnMut(&str) -> bool) {
+impl Redact for Events {
+    fn redact(&mut self, may_learn: &mut dyn FnMut(&str) -> bool) {
         let mut may_learn = |name: &DatabaseName| may_learn(name.as_str());
         self.0.retain_mut(|event| match &mut event.data {
             EventData::State(state) => {

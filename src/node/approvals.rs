@@ -4,51 +4,42 @@
 //! application. A machine runs a definition only if its hash is in the local copy, so that write access to the mount is
 //! not enough to run code as root.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Mutex;
 
-use crate::parts::Parts;
-use crate::upgrade::FILES_IMPORTED;
+use crate::parts::NodeContext;
+use crate::upgrade::METADATA_IN_LOG;
 use litefs_py_base::applications::ApplicationError;
 use litefs_py_base::approvals::{self, Approval, Approvals};
 use litefs_py_logic::cluster::Change;
-use litefs_py_members::{ChangeFailure, Peers};
-use litefs_py_raft::RaftNode;
+use litefs_py_members::ChangeFailure;
 
 /// How long the log may take for a request, and to confirm that this node is up to date.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Gives access to the approvals in the log, and writes this machine's copy of them.
-pub struct ApprovalDesk {
-    data_dir: PathBuf,
-    peers: Peers,
-    raft: Arc<RaftNode>,
+pub struct ApprovalStore {
+    context: Arc<NodeContext>,
     /// Held while the copy is written, so that an older one never replaces a newer one.
     copying: Arc<Mutex<()>>,
 }
 
-impl ApprovalDesk {
-    pub fn new(parts: &Parts) -> Arc<Self> {
-        Arc::new(Self {
-            data_dir: parts.config.data_dir.clone(),
-            peers: parts.peers.clone(),
-            raft: Arc::clone(&parts.raft),
-            copying: Arc::default(),
-        })
+impl ApprovalStore {
+    pub fn new(context: &Arc<NodeContext>) -> Arc<Self> {
+        Arc::new(Self { context: Arc::clone(context), copying: Arc::default() })
     }
 
     /// Returns the current approvals, as a quorum confirms them. The copy has them when this returns.
     pub async fn present(&self) -> Result<Approvals, ApplicationError> {
-        let caught_up = tokio::time::timeout(QUORUM_TIMEOUT, self.raft.catch_up()).await;
+        let caught_up = tokio::time::timeout(QUORUM_TIMEOUT, self.context.raft.catch_up()).await;
         caught_up.map_err(|_| {
             ApplicationError::Unavailable(
                 "no quorum confirms the approvals; are the nodes up?".into(),
             )
         })?;
-        self.peers.require(FILES_IMPORTED, "an added application").await?;
+        self.context.peers.require(METADATA_IN_LOG, "an added application").await?;
         self.copy().await
     }
 
@@ -58,11 +49,11 @@ impl ApprovalDesk {
         name: String,
         revision: u64,
     ) -> Result<Approvals, ApplicationError> {
-        self.peers.require(FILES_IMPORTED, "an added application").await?;
+        self.context.peers.require(METADATA_IN_LOG, "an added application").await?;
         let changed = format!("{name} was changed elsewhere at the same time; try again");
         let approval = Approval { revision: revision.saturating_add(1), definition: None };
         let change = Change::Approve { name, approval };
-        match self.peers.propose(change, "an approval", QUORUM_TIMEOUT).await {
+        match self.context.peers.propose(change, "an approval", QUORUM_TIMEOUT).await {
             Ok(_) => self.present().await,
             Err(ChangeFailure::Refused(_)) => Err(ApplicationError::Unavailable(changed)),
             Err(failure) => Err(failure.into()),
@@ -72,15 +63,15 @@ impl ApprovalDesk {
     /// Writes the approvals of the log into the copy, and returns them. This node must have caught up since its start.
     pub async fn copy(&self) -> Result<Approvals, ApplicationError> {
         let copying = Arc::clone(&self.copying).lock_owned().await;
-        let all = Approvals::clone(self.raft.state().approvals());
-        let data_dir = self.data_dir.clone();
+        let all = Approvals::clone(self.context.raft.state().approvals());
+        let data_dir = self.context.config.data_dir.clone();
         let done = tokio::task::spawn_blocking(move || {
             let _copying = copying;
             approvals::write(&data_dir, &all).map(|()| all)
         })
         .await;
         done.unwrap_or_else(|error| Err(error.into())).map_err(|error| {
-            let place = self.data_dir.display();
+            let place = self.context.config.data_dir.display();
             ApplicationError::Unavailable(format!("cannot keep the approvals in {place}: {error}"))
         })
     }

@@ -15,14 +15,13 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::parts::Parts;
+use crate::parts::NodeContext;
 use crate::runtime_config::RuntimeConfig;
 use litefs_py_base::{ClusterVersion, NodeId, durable};
 use litefs_py_config::{ChangeError, Receiver, flat, is_shared, live_keys, patch_of};
 use litefs_py_logic::cluster::Change;
-use litefs_py_members::{ChangeFailure, Peers};
+use litefs_py_members::ChangeFailure;
 use litefs_py_mesh::{Call, calls};
-use litefs_py_raft::RaftNode;
 
 calls! {
     /// Asks a node to apply the settings that the log has at this index. The answer comes when it has done so.
@@ -47,10 +46,9 @@ pub struct AppliedSetting {
 
 /// Proposes changes of the shared settings, and applies those in the log to this node.
 pub struct ClusterSettings {
+    context: Arc<NodeContext>,
     /// The file in which `applied` is stored.
     path: PathBuf,
-    peers: Peers,
-    raft: Arc<RaftNode>,
     config: Arc<RuntimeConfig>,
     applied: Mutex<AppliedSettings>,
     /// Held during a change, which waits for the disk.
@@ -58,15 +56,14 @@ pub struct ClusterSettings {
 }
 
 impl ClusterSettings {
-    pub fn open(parts: &Parts, config: &Arc<RuntimeConfig>) -> Arc<Self> {
-        let path = parts.directory.part("cluster-settings.json");
+    pub fn open(context: &Arc<NodeContext>, config: &Arc<RuntimeConfig>) -> Arc<Self> {
+        let path = context.config.data_dir.join("cluster-settings.json");
         // If the file is damaged, all settings are applied again.
         let applied =
             std::fs::read(&path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
         Arc::new(Self {
             path,
-            peers: parts.peers.clone(),
-            raft: Arc::clone(&parts.raft),
+            context: Arc::clone(context),
             config: Arc::clone(config),
             applied: Mutex::new(applied.unwrap_or_default()),
             changing: Mutex::default(),
@@ -85,20 +82,27 @@ impl ClusterSettings {
         let values = shared_values(&patch);
         // A node of the previous release does not know such a receiver of notifications, and would drop the change for good.
         if values.contains_key("notify") && config.notify.iter().any(Receiver::needs_version_6) {
-            let required = self.peers.require(ClusterVersion::V6, "this kind of receiver").await;
+            let required =
+                self.context.peers.require(ClusterVersion::V6, "this kind of receiver").await;
             required.map_err(ChangeError::UpgradeUnfinished)?;
         }
         if !values.is_empty() {
             let feature = "changing a setting on all nodes";
-            let proposed = self.peers.propose(Change::Settings(values), feature, PROPOSE_TIMEOUT);
+            let proposed =
+                self.context.peers.propose(Change::Settings(values), feature, PROPOSE_TIMEOUT);
             let index = proposed.await.map_err(|failure| match failure {
                 ChangeFailure::UpgradeUnfinished(why) => ChangeError::UpgradeUnfinished(why),
                 failure => ChangeError::NoQuorum(failure.to_string()),
             })?;
             self.follow_log(index).await?;
             // The status tells where the change has not arrived yet.
-            let others = self.peers.others().into_iter().filter(|node| self.peers.is_up(*node));
-            let call = |node| SettingsCall::call(&self.peers, node, &index, ANSWER_TIMEOUT);
+            let others = self
+                .context
+                .peers
+                .others()
+                .into_iter()
+                .filter(|node| self.context.peers.is_up(*node));
+            let call = |node| SettingsCall::call(&self.context.peers, node, &index, ANSWER_TIMEOUT);
             join_all(others.map(call).collect::<Vec<_>>()).await;
         }
         if let Value::Object(sections) = &mut patch {
@@ -110,10 +114,10 @@ impl ClusterSettings {
     /// Applies the changes in the log, once this node has the entry `index`. That entry must be recent, because an older
     /// state would bring older settings back.
     pub async fn follow_log(self: &Arc<Self>, index: u64) -> Result<(), ChangeError> {
-        self.raft.until_applied(index).await;
+        self.context.raft.until_applied(index).await;
         self.blocking(|this| {
             this.apply(|applied| {
-                let settings = Arc::clone(this.raft.state().settings());
+                let settings = Arc::clone(this.context.raft.state().settings());
                 let is_new = |key: &str, id| applied.get(key).is_none_or(|own| own.version.0 != id);
                 let news = settings.iter().filter(|(key, setting)| is_new(key, setting.id));
                 news.filter_map(|(key, setting)| {

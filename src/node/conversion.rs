@@ -31,8 +31,7 @@ use serde::Serialize;
 
 use super::data_directory::{CONVERTING, DataDirectory, DataDirectoryError, NEWCOMER};
 use litefs_py_base::clock::{signed_unix_ms, unix_seconds};
-use litefs_py_base::durable;
-use litefs_py_base::{Checksum, DatabaseName, EntryId, Incarnation, NodeId, Position};
+use litefs_py_base::{Checksum, DatabaseName, EntryId, Incarnation, NodeId, Position, durable};
 use litefs_py_config::{Config, EngineKind};
 use litefs_py_litefs::{LitefsDatabase, make_for_litefs};
 use litefs_py_logic::cluster::{DatabaseState, State};
@@ -180,7 +179,7 @@ fn to_embedded(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
     let from = litefs_directory(&conversion.from)?;
     check_apart(&from, into)?;
     must_be_free(into, &["lock", NEWCOMER])?;
-    let _locks = keep_out(&[&from, &from.join(".."), &config.data_dir])?;
+    let _locks = lock_directories(&[&from, &from.join(".."), &config.data_dir])?;
     let listed = LitefsDatabase::list(&from)?;
     let sources = listed.iter().map(|listed| {
         let name = listed.name.clone();
@@ -200,7 +199,7 @@ fn to_embedded(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
         page_size: one.opened.page_size(),
         pages: one.opened.pages(),
     });
-    let (state, records) = state_of(part, NodeId(config.node.id), shapes)?;
+    let (state, records) = initial_state(part, NodeId(config.node.id), shapes)?;
     let mut done = Vec::new();
     for (slot, (source, record)) in (1_u64..).zip(sources.iter().zip(&records)) {
         let directory = unfinished.path.join("dbs").join(slot.to_string());
@@ -248,7 +247,7 @@ fn to_litefs(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
         let why = "it has no raft directory";
         return Err(ConvertError::NoSource { path, of: "litefs-py", why });
     }
-    let _locks = keep_out(&[from])?;
+    let _locks = lock_directories(&[from])?;
     durable::make_directory(into).map_err(io("make", into))?;
     let mut unfinished = Unfinished { path: into.join(DBS_CONVERTING), kept: false };
     durable::make_directory(&unfinished.path).map_err(io("make", &unfinished.path))?;
@@ -273,7 +272,7 @@ fn to_litefs(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
         if group.path.exists() {
             fs::remove_dir_all(&group.path).map_err(io("remove", &group.path))?;
         }
-        let (state, _) = state_of(Part::Founder, NodeId(config.node.id), [])?;
+        let (state, _) = initial_state(Part::Founder, NodeId(config.node.id), [])?;
         found_group(config, &group.path, &state)?;
     }
     let place = into.join("dbs");
@@ -338,7 +337,7 @@ fn copy_log(raft: &Path, to: &Path) -> io::Result<()> {
 }
 
 /// Returns the replicated state that the new log begins with, and the store's metadata for each database.
-pub(super) fn state_of<'a>(
+pub(super) fn initial_state<'a>(
     part: Part,
     me: NodeId,
     shapes: impl IntoIterator<Item = InitialDatabase<'a>>,
@@ -448,8 +447,8 @@ fn check_apart(from: &Path, into: &Path) -> Result<(), ConvertError> {
     Ok(())
 }
 
-/// Checks that the directory is empty, apart from `may_be`. What an earlier try left behind is removed.
-fn must_be_free(into: &Path, may_be: &[&str]) -> Result<(), ConvertError> {
+/// Checks that the directory is empty, apart from `allowed`. What an earlier try left behind is removed.
+fn must_be_free(into: &Path, allowed: &[&str]) -> Result<(), ConvertError> {
     let failed = io("look into", into);
     let listing = match fs::read_dir(into) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -464,7 +463,7 @@ fn must_be_free(into: &Path, may_be: &[&str]) -> Result<(), ConvertError> {
         let is_empty = || fs::read_dir(&path).is_ok_and(|mut within| within.next().is_none());
         if is_ours || (name == "dbs" && is_empty()) {
             fs::remove_dir_all(&path).map_err(io("remove", &path))?;
-        } else if name != CONVERTING && name != "lost+found" && !may_be.contains(&name.as_str()) {
+        } else if name != CONVERTING && name != "lost+found" && !allowed.contains(&name.as_str()) {
             return Err(ConvertError::NotEmpty { path: into.to_owned(), what: name });
         }
     }
@@ -476,7 +475,7 @@ fn must_be_free(into: &Path, may_be: &[&str]) -> Result<(), ConvertError> {
 }
 
 /// Locks the directories, which keeps daemons out of them until the returned files are dropped.
-fn keep_out(directories: &[&Path]) -> Result<Vec<File>, ConvertError> {
+fn lock_directories(directories: &[&Path]) -> Result<Vec<File>, ConvertError> {
     let mut locks = Vec::new();
     let mut known = Vec::new();
     for directory in directories {

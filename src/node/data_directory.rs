@@ -21,11 +21,9 @@ use rustix::fs::{FlockOperation, flock};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use litefs_py_base::Boot;
-use litefs_py_base::ClusterVersion;
 use litefs_py_base::clock::unix_seconds;
-use litefs_py_base::durable;
 use litefs_py_base::procfs::Stat;
+use litefs_py_base::{Boot, ClusterVersion, durable};
 
 /// The version of the directory's layout.
 const FORMAT: u32 = 1;
@@ -132,7 +130,7 @@ impl DataDirectory {
         let failed =
             |what| move |source| DataDirectoryError::Io { what, path: path.into(), source };
         durable::make_directory(path).map_err(failed("make"))?;
-        let lock = hold(path)?;
+        let lock = lock_directory(path)?;
         // For `holder_is_dead`. The length never changes, so it is replaced by one write.
         let holder = format!("{:010}\n", std::process::id());
         lock.write_all_at(holder.as_bytes(), 0).map_err(failed("lock"))?;
@@ -209,7 +207,7 @@ impl DataDirectory {
             }
             return Ok(None);
         };
-        let _lock = hold(path)?;
+        let _lock = lock_directory(path)?;
         let aside = aside_of(path, &found).map_err(failed("set aside"))?;
         move_history(path, &aside).map_err(failed("set aside"))?;
         for mark in [REMOVED, NEWCOMER] {
@@ -294,7 +292,7 @@ impl DataDirectory {
 }
 
 /// Locks the directory for as long as the returned file is open.
-fn hold(path: &Path) -> Result<File, DataDirectoryError> {
+fn lock_directory(path: &Path) -> Result<File, DataDirectoryError> {
     let lock = File::options().create(true).truncate(false).write(true).open(path.join("lock"));
     let lock =
         lock.map_err(|source| DataDirectoryError::Io { what: "lock", path: path.into(), source })?;
@@ -339,7 +337,7 @@ fn write_identity(path: &Path, identity: &Identity) -> io::Result<()> {
 }
 
 /// Finds the directory of an interrupted move of this node's data, which is one that lacks the file `identity`.
-fn unfinished(path: &Path, found: &Identity) -> io::Result<Option<PathBuf>> {
+fn interrupted_move(path: &Path, found: &Identity) -> io::Result<Option<PathBuf>> {
     let begin = format!("{}-{}-", found.cluster, found.node);
     let listing = match fs::read_dir(path.join("aside")) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -364,7 +362,7 @@ fn aside_of(path: &Path, found: &Identity) -> io::Result<PathBuf> {
     };
     let now = unix_seconds();
     let free = (now..now.saturating_add(1000)).map(place).find(|place| !place.exists());
-    let aside = unfinished(path, found)?.or(free).unwrap_or_else(|| place(0));
+    let aside = interrupted_move(path, found)?.or(free).unwrap_or_else(|| place(0));
     durable::make_directory(&aside)?;
     Ok(aside)
 }
@@ -389,7 +387,7 @@ fn set_aside(path: &Path, found: &Identity) -> io::Result<()> {
 /// Undoes an interrupted [`set_aside`], when the data is this node's after all. With only half of its data, a node
 /// would forget transactions that it has acknowledged, which no node may (no-lost-ack).
 fn put_back(path: &Path, found: &Identity) -> io::Result<()> {
-    let Some(aside) = unfinished(path, found)? else { return Ok(()) };
+    let Some(aside) = interrupted_move(path, found)? else { return Ok(()) };
     for part in HISTORY {
         move_part(part, &aside, path)?;
     }

@@ -19,8 +19,6 @@
 mod applications;
 mod approvals;
 mod backup;
-mod block_count;
-mod bookmarks;
 mod cluster_settings;
 mod console;
 mod conversion;
@@ -31,6 +29,7 @@ mod events;
 mod fd_store;
 mod health;
 mod incidents;
+mod leader_metadata;
 mod machine;
 mod parts;
 mod recovery;
@@ -45,7 +44,6 @@ mod services;
 mod settings;
 pub mod setup;
 mod signals;
-mod standing;
 mod upgrade;
 pub mod wiring;
 mod witness;
@@ -57,15 +55,14 @@ use parking_lot::Mutex;
 use tokio::sync::watch::{Sender, channel as watch_channel};
 
 pub use applications::{DEV_APPLICATIONS_VARIABLE, LogFile};
-pub use block_count::BlockCount;
 pub use conversion::{Conversion, ConvertError, Converted, Part, convert};
 pub use data_directory::{BLOCKS, DataDirectory, DataDirectoryError};
-use engines::{Ended, embedded, litefs};
+use engines::{EngineExit, embedded, litefs};
 pub use error::{Blame, NodeError};
 pub use fd_store::{MOUNT_DESCRIPTOR, is_followed};
 pub use health::{ContainerProblems, application_problem, is_application_problem};
 use parts::{NodeContext, Parts};
-pub use recovery::{Recovered, Recovery, recover, who_answers};
+pub use recovery::{BlockCount, Recovered, Recovery, recover, who_answers};
 pub use restoration::{FirstDatabase, found_with};
 use runtime_config::RuntimeConfig;
 use scrub::Scrubber;
@@ -119,18 +116,18 @@ pub async fn run(config: Config, set_level: fn(LogLevel)) -> Result<(), NodeErro
         }
     };
 
-    if matches!(ended, Ended::Restart) {
+    if matches!(ended, EngineExit::Restart) {
         parts.stop_for_restart(listening).await;
         return Ok(());
     }
-    let replayed = !matches!(ended, Ended::BeforeReplay);
+    let replayed = !matches!(ended, EngineExit::BeforeReplay);
     let directory =
         parts.stop(listening, if replayed { APPLY_TIMEOUT } else { Duration::ZERO }).await;
     match ended {
-        Ended::BeforeReplay | Ended::Restart => Ok(()),
-        Ended::Stopped(outcome) => outcome,
-        Ended::Halted(why) => Err(RaftError::Halted(why).into()),
-        Ended::Removed(why) => {
+        EngineExit::BeforeReplay | EngineExit::Restart => Ok(()),
+        EngineExit::Stopped(outcome) => outcome,
+        EngineExit::Halted(why) => Err(RaftError::Halted(why).into()),
+        EngineExit::Removed(why) => {
             let kept = directory.leave(&why)?.display().to_string();
             Err(DataDirectoryError::Removed { why, kept }.into())
         }
@@ -250,12 +247,12 @@ async fn start(
         tasks,
     });
     let parts = Parts { context, directory, paused_mount, litefs, failure: failed };
-    let services = Services::start(&parts, recorder, runtime_config);
+    let services = Services::start(&parts.context, recorder, runtime_config);
     let handlers = rpc::handlers(&parts, service, services.clone());
     let address = listening_address(config.mesh.listen, config.own_address());
     let listening = mesh.listen_on(&address.to_string(), handlers).await?;
-    parts.membership.check_for_duplicate().await?;
-    witness::start(&parts);
+    parts.context.membership.check_for_duplicate().await?;
+    witness::start(&parts.context);
     spawn_tasks(&parts, mesh, &services.scrubber, time_left.is_some(), &failure);
     Ok((parts, services, listening))
 }

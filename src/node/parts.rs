@@ -80,29 +80,29 @@ impl Parts {
 
     /// Waits until this node is removed from its cluster, and returns how it found out.
     pub async fn removed(&self) -> String {
-        first_reason(self.membership.removal()).await
+        first_reason(self.context.membership.removal()).await
     }
 
     /// Waits until this node halts because its log contradicts its leader's, and returns the message for the operator.
     pub async fn halted(&self) -> String {
-        first_reason(self.raft.halted()).await
+        first_reason(self.context.raft.halted()).await
     }
 
     /// Hands leadership over, if this node leads: the other nodes then need not wait for an election.
     pub async fn hand_over(&self) {
-        if !self.raft.leadership().borrow().me_leading {
+        if !self.context.raft.leadership().borrow().me_leading {
             return;
         }
         // When all nodes stop at once, there is soon no majority left. A node that works alone with a witness's vote has no
         // successor either.
         let no_majority = async {
-            while self.membership.reaches_majority() && !self.raft.works_alone() {
+            while self.context.membership.reaches_majority() && !self.context.raft.works_alone() {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
         let handed = tokio::time::timeout(HANDOVER_TIMEOUT, async {
             tokio::select! {
-                handed = self.leaders.hand_over(None, Cause::Stopped, None) => Some(handed),
+                handed = self.context.leaders.hand_over(None, Cause::Stopped, None) => Some(handed),
                 () = no_majority => None,
             }
         });
@@ -123,9 +123,9 @@ impl Parts {
     /// Stops without making the databases durable. The next daemon starts at once, and resumes with the log and the
     /// files as they are.
     pub async fn stop_for_restart(self, listening: Listening) {
-        self.databases.shared().stopped.store(true, Ordering::Release);
-        self.tasks.stop(TASKS_TIMEOUT).await;
-        self.raft.stop().await;
+        self.context.databases.shared().stopped.store(true, Ordering::Release);
+        self.context.tasks.stop(TASKS_TIMEOUT).await;
+        self.context.raft.stop().await;
         listening.stop().await;
     }
 

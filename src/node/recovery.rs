@@ -5,26 +5,28 @@
 //! only member. The others are listed as removed, and so is a *witness*, the third voter of a cluster of two.
 
 use std::collections::BTreeMap;
-use std::fs::File;
+use std::fs::{self, File};
+use std::io;
 use std::io::Write;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use serde::Serialize;
 
-use super::block_count::{BlockCount, count_blocks};
-use super::data_directory::DataDirectory;
+use super::data_directory::{BLOCKS, DataDirectory};
 use super::error::NodeError;
-use super::upgrade::Files;
-use litefs_py_base::durable;
-use litefs_py_base::{DatabaseName, NodeId};
+use super::upgrade::LegacyMetadata;
+use litefs_py_base::{Checksum, DatabaseName, NodeId, durable};
+use litefs_py_blocks::{Block, BlockStore};
 use litefs_py_config::Config;
+use litefs_py_files::TreeCopy;
 use litefs_py_logic::cluster::Registration;
 use litefs_py_members::{
     self as members, Certificates, Known, MEMBERS_FILE, Named, Roster, make_mesh,
 };
 use litefs_py_mesh::PeerEventKind;
 use litefs_py_raft::{Member, StagedDirectory, Survivor, go_on_alone, look};
+use litefs_py_store::StoppedDatabase;
 use litefs_py_witness::{Client, WitnessError};
 
 /// How long the other members may take to connect.
@@ -157,11 +159,62 @@ pub async fn who_answers(
 
 /// Stores what a recovery changes outside Raft's own files: the backup's claims, the log of recoveries, and the members.
 fn record(directory: &DataDirectory, recovered: &Recovered, known: &Known) -> std::io::Result<()> {
-    Files::abandon_claims(directory.path())?;
+    LegacyMetadata::abandon_claims(directory.path())?;
     let mut line = serde_json::to_vec(recovered)?;
     line.push(b'\n');
     let mut file = File::options().create(true).append(true).open(directory.part("recoveries"))?;
     file.write_all(&line)?;
     file.sync_all()?;
     durable::write(&directory.part(MEMBERS_FILE), &serde_json::to_vec_pretty(known)?)
+}
+
+/// How much of the content of large files a stopped node has. That content is stored in blocks beside the tree, the
+/// internal database that lists the files.
+#[derive(Debug, Clone, Serialize)]
+#[serde(tag = "state", rename_all = "snake_case")]
+pub enum BlockCount {
+    Counted {
+        /// The size of the blocks that files use.
+        bytes: u64,
+        missing_bytes: u64,
+        /// If false, the log has later changes of the tree, whose blocks are not counted.
+        is_complete: bool,
+    },
+    Unknown {
+        why: String,
+    },
+}
+
+/// Counts the blocks on a stopped node's disk. `in_log` is the checksum that the tree has at the end of the node's log.
+pub fn count_blocks(directory: &DataDirectory, in_log: Checksum) -> BlockCount {
+    let store = BlockStore::new(directory.part(BLOCKS));
+    match used_blocks(directory) {
+        Ok((rows, checksum)) => {
+            let blocks = || rows.iter().map(|(_, block)| block);
+            BlockCount::Counted {
+                bytes: blocks().map(|block| block.bytes).sum(),
+                missing_bytes: blocks().filter(|one| !store.has(one)).map(|one| one.bytes).sum(),
+                is_complete: checksum == in_log,
+            }
+        }
+        Err(error) => BlockCount::Unknown { why: error.to_string() },
+    }
+}
+
+/// The blocks that the tree on this disk uses, and the checksum of that tree.
+fn used_blocks(directory: &DataDirectory) -> io::Result<(Vec<(i64, Block)>, Checksum)> {
+    let all = StoppedDatabase::list(&directory.part("dbs")).map_err(io::Error::other)?;
+    let tree = all.iter().find(|one| one.record.name == DatabaseName::of_tree());
+    let tree = tree.ok_or_else(|| io::Error::other("the list of the files is only in its log"))?;
+    let file = tree.open_with_wal().map_err(io::Error::other)?;
+    let checksum = file.checksum().map_err(io::Error::other)?;
+    if file.wal_end() == 0 {
+        return Ok((TreeCopy::used_blocks(&tree.path())?, checksum));
+    }
+    // The node was killed. SQLite does not find the WAL under the daemon's name for it, so it reads a copy.
+    let copy = directory.part("tree-copy");
+    let copied = io::copy(&mut file.reader(), &mut File::create(&copy)?);
+    let rows = copied.and_then(|_| TreeCopy::used_blocks(&copy));
+    fs::remove_file(&copy)?;
+    Ok((rows?, checksum))
 }

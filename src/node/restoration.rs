@@ -4,7 +4,9 @@
 use std::fs;
 use std::path::PathBuf;
 
-use super::conversion::{ConvertError, InitialDatabase, Part, configured_members, io, state_of};
+use super::conversion::{
+    ConvertError, InitialDatabase, Part, configured_members, initial_state, io,
+};
 use super::data_directory::DataDirectory;
 use litefs_py_base::{DatabaseName, NodeId, Position, approvals};
 use litefs_py_config::Config;
@@ -45,7 +47,7 @@ pub fn found_with(
         page_size: one.page_size,
         pages: one.pages,
     });
-    let (mut state, records) = state_of(Part::Founder, me, shapes)?;
+    let (mut state, records) = initial_state(Part::Founder, me, shapes)?;
     // The backup has no approvals, which allow applications to run as root. A machine of the old cluster keeps its own.
     let approvals =
         approvals::read(directory.path()).map_err(io("read the approvals in", directory.path()))?;

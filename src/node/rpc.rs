@@ -15,13 +15,12 @@ use super::applications::{APPLICATIONS_METHOD, LogCall, OperateCall, RestartCall
 use super::backup::BACKUP_METHOD;
 use super::cluster_settings::SettingsCall;
 use super::events::EventsCall;
-use super::health::{HealthCall, PositionsCall, ReportCall, own_report};
+use super::health::{HealthCall, NodeInfoCall, PositionsCall, ReportCall, own_report};
 use super::incidents::{IncidentsCall, NotifyTestCall};
 use super::parts::Parts;
 use super::scrub::{CheckCall, PageCall};
 use super::services::Services;
-use super::standing::StandingCall;
-use super::upgrade::FilesCall;
+use super::upgrade::LegacyMetadataCall;
 use litefs_py_base::NodeId;
 use litefs_py_commit::{Service, WRITE_METHOD};
 use litefs_py_litefs::{LITEFS_METHOD, Litefs};
@@ -39,11 +38,11 @@ const METHODS: [u8; 16] = [
     BACKUP_METHOD,
     EventsCall::NUMBER,
     ReportCall::NUMBER,
-    StandingCall::NUMBER,
+    NodeInfoCall::NUMBER,
     APPLICATIONS_METHOD,
     OperateCall::NUMBER,
     SettingsCall::NUMBER,
-    FilesCall::NUMBER,
+    LegacyMetadataCall::NUMBER,
     LogCall::NUMBER,
     RestartCall::NUMBER,
     IncidentsCall::NUMBER,
@@ -120,19 +119,19 @@ async fn answer(
         ReportCall::NUMBER => {
             ReportCall::write_answer(&own_report(own).await.map_err(HandlerError::failed)?)
         }
-        StandingCall::NUMBER => {
-            let theirs = StandingCall::read_request(request)?;
-            services.exchange.hear_message(from, &theirs);
-            StandingCall::write_answer(&own.message())
+        NodeInfoCall::NUMBER => {
+            let theirs = NodeInfoCall::read_request(request)?;
+            services.exchange.update_return_time(from, &theirs);
+            NodeInfoCall::write_answer(&own.message())
         }
         APPLICATIONS_METHOD => services.applications.answer(request).await,
         OperateCall::NUMBER => {
             let request = OperateCall::read_request(request)?;
             OperateCall::write_answer(&services.applications.operate_as_leader(&request).await)
         }
-        FilesCall::NUMBER => {
-            let files = services.upgrade.own_files().await;
-            FilesCall::write_answer(&files.map_err(HandlerError::failed)?)
+        LegacyMetadataCall::NUMBER => {
+            let files = services.upgrade.own_metadata().await;
+            LegacyMetadataCall::write_answer(&files.map_err(HandlerError::failed)?)
         }
         LogCall::NUMBER => LogCall::write_answer(&LogCall::read_request(request)?.answer().await),
         RestartCall::NUMBER => {
@@ -167,15 +166,15 @@ impl JoinHandler for Joins {
 
 /// Collects the handlers for each kind of connection, with which the mesh begins to listen.
 pub fn handlers(parts: &Parts, writes: Service, services: Services) -> Handlers {
-    let raft = parts.raft.handlers();
+    let raft = parts.context.raft.handlers();
     let litefs = parts.litefs.clone();
-    let membership = Arc::clone(&parts.membership);
+    let membership = Arc::clone(&parts.context.membership);
     Handlers {
         raft: raft.raft(),
         bulk: raft.bulk(),
         litefs: litefs.as_ref().map_or_else(|| Arc::new(NoStreams) as _, |one| one.streams()),
         application: Arc::clone(&services.applications) as _,
-        blocks: parts.blocks.handler(),
+        blocks: parts.context.blocks.handler(),
         joins: Arc::new(Joins(Arc::clone(&membership))),
         rpc: Arc::new(Calls { litefs, raft, writes, membership, services }),
     }
@@ -200,13 +199,13 @@ mod tests {
         EventsCall::assert_wire(83, &[0, 0, 0, 0, 0, 0, 1, 2], &[1, 5, 6, 0]);
         ReportCall::assert_wire(85, b"", REPORT.as_bytes());
         let standing = br#"{"standing":null,"settings":{}}"#;
-        StandingCall::assert_wire(86, standing, standing);
+        NodeInfoCall::assert_wire(86, standing, standing);
         let files = concat!(
             r#"{"approvals":{"web":{"revision":2,"definition":"ab"}},"#,
             r#""claims":{"known":[{"term":1,"random":2}],"abandoned":[],"forked":[],"inherited":null},"#,
             r#""cursors":{"url":{"term":2,"id":9}},"settings":{"a":{"value":1,"version":[5,2]}}}"#,
         );
-        FilesCall::assert_wire(102, b"null", files.as_bytes());
+        LegacyMetadataCall::assert_wire(102, b"null", files.as_bytes());
         let log = br#"{"Ok":{"lines":[{"time_ms":1,"text":"up"}],"cursor":"c","is_kept":true}}"#;
         LogCall::assert_wire(91, br#"{"name":"web","request":{"after":null,"lines":5}}"#, log);
         let restart = br#"{"name":"web","epoch":7,"time":{"secs":1,"nanos":0}}"#;

@@ -9,16 +9,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-
 use serde::{Deserialize, Serialize};
 
-use crate::parts::Parts;
+use crate::parts::NodeContext;
 use litefs_py_base::engine::Copy;
 use litefs_py_base::{DatabaseName, Incarnation};
-use litefs_py_commit::AllDatabases;
-use litefs_py_members::Peers;
 use litefs_py_mesh::{Call, HandlerError, calls};
-use litefs_py_supervision::Tasks;
 
 /// The pause after each MiB of a scheduled scrub. It limits the scrub to about 100 MB/s, which leaves most of the
 /// disk's time to others.
@@ -59,27 +55,23 @@ enum RepairError {
 /// Scrubs and repairs this node's databases, and provides pages to other nodes.
 #[derive(Clone)]
 pub struct Scrubber {
-    peers: Peers,
-    databases: Arc<AllDatabases>,
-    tasks: Tasks,
+    context: Arc<NodeContext>,
     /// The damaged pages that could not be repaired, each with its database.
     unrepaired: Arc<Mutex<BTreeSet<(DatabaseName, u32)>>>,
 }
 
 impl Scrubber {
-    pub fn new(parts: &Parts) -> Self {
-        Self {
-            peers: parts.peers.clone(),
-            databases: Arc::clone(&parts.databases),
-            tasks: parts.tasks.clone(),
-            unrepaired: Arc::default(),
-        }
+    pub fn new(context: &Arc<NodeContext>) -> Self {
+        Self { context: Arc::clone(context), unrepaired: Arc::default() }
     }
 
     /// A database that still has a damaged page.
     pub fn damaged_database(&self) -> Option<DatabaseName> {
         let pages = self.unrepaired.lock().clone();
-        pages.into_iter().map(|(name, _)| name).find(|name| self.databases.find(name).is_some())
+        pages
+            .into_iter()
+            .map(|(name, _)| name)
+            .find(|name| self.context.databases.find(name).is_some())
     }
 
     /// Reads all databases at every `interval`; never, if that is 0. Runs until the node stops.
@@ -89,7 +81,7 @@ impl Scrubber {
         }
         loop {
             tokio::time::sleep(interval).await;
-            for database in self.databases.all() {
+            for database in self.context.databases.all() {
                 self.scrub(database.name.clone(), PAUSE_PER_MIB).await;
             }
         }
@@ -98,7 +90,7 @@ impl Scrubber {
     /// Scrubs, once, the databases that the node did not read at its start, because their checksums were stored.
     pub async fn scrub_unread(self) {
         tokio::time::sleep(FIRST_PAUSE).await;
-        for database in self.databases.all() {
+        for database in self.context.databases.all() {
             if database.store().history().has_checksums_from_file() {
                 self.scrub(database.name.clone(), PAUSE_PER_MIB).await;
             }
@@ -107,7 +99,7 @@ impl Scrubber {
 
     /// Reads one database with a `pause` after each MiB, and replaces its damaged pages.
     async fn scrub(&self, name: DatabaseName, pause: Duration) {
-        let databases = Arc::clone(&self.databases);
+        let databases = Arc::clone(&self.context.databases);
         let read = name.clone();
         let work = move || databases.page_repair().scrub(&read, &|| std::thread::sleep(pause));
         let (incarnation, scrubbed) = match tokio::task::spawn_blocking(work).await {
@@ -135,7 +127,7 @@ impl Scrubber {
 
     /// Replaces the damaged pages that applications' reads find. Runs until the node stops.
     pub async fn repair_on_reads(self) {
-        let rotten = &self.databases.shared().corrupt;
+        let rotten = &self.context.databases.shared().corrupt;
         loop {
             let page = rotten.next().await;
             let (name, incarnation, pgno) = &page;
@@ -174,18 +166,19 @@ impl Scrubber {
         incarnation: Incarnation,
         pgno: u32,
     ) -> Result<String, RepairError> {
-        let known = self.peers.known();
+        let known = self.context.peers.known();
         let mut whys = Vec::new();
-        for node in self.peers.others() {
+        for node in self.context.peers.others() {
             let wanted = PageRequest { name: name.clone(), incarnation, pgno };
-            let page = match PageCall::call(&self.peers, node, &wanted, PAGE_TIMEOUT).await {
+            let page = match PageCall::call(&self.context.peers, node, &wanted, PAGE_TIMEOUT).await
+            {
                 Ok(page) => page,
                 Err(error) => {
                     whys.push(error.to_string());
                     continue;
                 }
             };
-            let databases = Arc::clone(&self.databases);
+            let databases = Arc::clone(&self.context.databases);
             let name = name.clone();
             let put = tokio::task::spawn_blocking(move || {
                 databases.page_repair().repair_page(&name, pgno, &page)
@@ -207,20 +200,20 @@ impl Scrubber {
 
     /// Reads this node's copy of a database. Damaged pages are repaired right afterwards, so that the next check passes.
     pub async fn check_copy(&self, name: DatabaseName, timeout: Duration) -> Copy {
-        let databases = Arc::clone(&self.databases);
+        let databases = Arc::clone(&self.context.databases);
         let read = name.clone();
         let read = tokio::task::spawn_blocking(move || databases.check(&read, timeout)).await;
         let copy = read.unwrap_or_else(|error| Copy::Unread { why: error.to_string() });
         if matches!(copy, Copy::Damaged { .. }) {
             let this = self.clone();
-            self.tasks.spawn(async move { this.scrub(name, Duration::ZERO).await });
+            self.context.tasks.spawn(async move { this.scrub(name, Duration::ZERO).await });
         }
         copy
     }
 
     /// Reads a page for a node whose own copy is damaged.
     pub async fn read_page(&self, wanted: PageRequest) -> Result<Vec<u8>, HandlerError> {
-        let databases = Arc::clone(&self.databases);
+        let databases = Arc::clone(&self.context.databases);
         let read =
             move || databases.page_repair().page_for(&wanted.name, wanted.incarnation, wanted.pgno);
         let page = tokio::task::spawn_blocking(read).await.map_err(HandlerError::failed)?;

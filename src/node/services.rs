@@ -4,17 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::applications::ApplicationService;
-use super::approvals::ApprovalDesk;
+use super::approvals::ApprovalStore;
 use super::backup::Backups;
-use super::bookmarks::Bookmarks;
 use super::cluster_settings::ClusterSettings;
 use super::events::{EventSource, Recorder, Webhooks};
 use super::health::{HealthExchange, HealthView, OwnHealth};
 use super::incidents::IncidentService;
-use super::parts::Parts;
+use super::leader_metadata::LeaderMetadata;
+use super::parts::NodeContext;
 use super::runtime_config::RuntimeConfig;
 use super::scrub::Scrubber;
-use super::upgrade::{FILES_IMPORTED, Upgrade};
+use super::upgrade::{METADATA_IN_LOG, Upgrade};
 use litefs_py_raft::RaftNode;
 use litefs_py_supervision::Job;
 
@@ -41,27 +41,27 @@ pub struct Services {
 impl Services {
     /// Creates the services. The backup and the webhooks stay idle until the engine runs them.
     pub fn start(
-        parts: &Parts,
+        context: &Arc<NodeContext>,
         recorder: Arc<Recorder>,
         runtime_config: Arc<RuntimeConfig>,
     ) -> Self {
-        let settings = ClusterSettings::open(parts, &runtime_config);
-        let upgrade = Upgrade::start(parts, &settings);
-        let approvals = ApprovalDesk::new(parts);
-        let bookmarks = Bookmarks::new(parts);
-        parts.tasks.spawn(follow_log(
-            Arc::clone(&parts.raft),
+        let settings = ClusterSettings::open(context, &runtime_config);
+        let upgrade = Upgrade::start(context, &settings);
+        let approvals = ApprovalStore::new(context);
+        let leader_metadata = LeaderMetadata::new(context);
+        context.tasks.spawn(follow_log(
+            Arc::clone(&context.raft),
             Arc::clone(&upgrade),
             Arc::clone(&settings),
             Arc::clone(&approvals),
         ));
-        let health = HealthView::start(parts);
-        let incidents = IncidentService::start(parts, &health, &runtime_config, &recorder);
-        let events = EventSource::new(parts, recorder);
-        let applications = ApplicationService::start(parts, &health, &approvals);
-        let scrubber = Scrubber::new(parts);
+        let health = HealthView::start(context);
+        let incidents = IncidentService::start(context, &health, &runtime_config, &recorder);
+        let events = EventSource::new(context, recorder);
+        let applications = ApplicationService::start(context, &health, &approvals);
+        let scrubber = Scrubber::new(context);
         let own = OwnHealth::new(
-            parts,
+            context,
             &health,
             &runtime_config,
             &applications,
@@ -69,9 +69,9 @@ impl Services {
             &scrubber,
         );
         Self {
-            exchange: HealthExchange::start(parts, &health, own, &settings),
-            backups: Backups::new(parts, &health, &bookmarks),
-            webhooks: Webhooks::new(parts, &events, &bookmarks),
+            exchange: HealthExchange::start(context, &health, own, &settings),
+            backups: Backups::new(context, &health, &leader_metadata),
+            webhooks: Webhooks::new(context, &events, &leader_metadata),
             scrubber,
             applications,
             events,
@@ -89,9 +89,9 @@ async fn follow_log(
     raft: Arc<RaftNode>,
     upgrade: Arc<Upgrade>,
     settings: Arc<ClusterSettings>,
-    approvals: Arc<ApprovalDesk>,
+    approvals: Arc<ApprovalStore>,
 ) {
-    upgrade.until_version(FILES_IMPORTED).await;
+    upgrade.until_version(METADATA_IN_LOG).await;
     // After a crash, the state may be older than what this machine has.
     let index = raft.catch_up().await;
     let mut changes = raft.changes();

@@ -8,17 +8,17 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::parts::Parts;
+use super::parts::NodeContext;
 use litefs_py_base::engine::WitnessStatus;
 use litefs_py_files::content_reserve_bytes;
 use litefs_py_members::{LateFiles, Peers};
 use litefs_py_raft::{CheckRoom, RaftNode, WitnessReport};
 
 /// Starts the task that borrows and returns the vote.
-pub fn start(parts: &Parts) {
-    let raft = Arc::clone(&parts.raft);
-    let files = Arc::clone(&parts.files);
-    parts.tasks.spawn(async move { raft.manage_loan(|| share(&files)).await });
+pub fn start(context: &Arc<NodeContext>) {
+    let raft = Arc::clone(&context.raft);
+    let files = Arc::clone(&context.files);
+    context.tasks.spawn(async move { raft.manage_loan(|| share(&files)).await });
 }
 
 /// Returns the check that Raft makes before it borrows. A node whose disk is full must not take the vote, and so lock the

@@ -11,8 +11,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use sha2::{Digest, Sha256};
 
-use crate::context::Context;
-use crate::reply::{Outcome, Reply};
+use crate::context::{Context, Outcome, Reply};
 use crate::request::{Body, Content, INFORMATION, requests};
 
 const STYLE: &str = include_str!("style.css");

@@ -16,7 +16,7 @@ use tokio::io::copy_bidirectional;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-use super::leader::Leader;
+use super::coordinator::Coordinator;
 use super::log_file::DEV_APPLICATIONS_VARIABLE;
 use super::messages::unavailable;
 use litefs_py_api::ByteStream;
@@ -33,9 +33,9 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 type Result<T> = std::result::Result<T, ApplicationError>;
 
 /// Connects to the watchdog on this machine, if this node still has the grant of `epoch`.
-async fn open_here(leader: &Leader, name: &str, epoch: u64) -> Result<UnixStream> {
-    let me = leader.peers.me();
-    if leader.applications().holder_in(name, epoch) != Some(me) {
+async fn open_here(coordinator: &Coordinator, name: &str, epoch: u64) -> Result<UnixStream> {
+    let me = coordinator.context.peers.me();
+    if coordinator.applications().holder_in(name, epoch) != Some(me) {
         return Err(unavailable(&format!("{name} has just moved; try again")));
     }
     let root = std::env::var_os(DEV_APPLICATIONS_VARIABLE);
@@ -45,26 +45,31 @@ async fn open_here(leader: &Leader, name: &str, epoch: u64) -> Result<UnixStream
     connected.map_err(|error| {
         ApplicationError::Refused(format!(
             "{name} takes no commands on {} ({error}); if its guard is from before an upgrade, restart that",
-            leader.peers.name_of(me)
+            coordinator.context.peers.name_of(me)
         ))
     })
 }
 
 /// Connects to the watchdog of the instance of `epoch`, on whichever machine that runs.
-pub async fn open(leader: &Leader, name: &str, epoch: u64) -> Result<Box<dyn ByteStream>> {
-    let holder = leader.applications().holder_in(name, epoch);
-    let Some(holder) = holder.filter(|holder| *holder != leader.peers.me()) else {
-        return Ok(Box::new(open_here(leader, name, epoch).await?));
+pub async fn open(
+    coordinator: &Coordinator,
+    name: &str,
+    epoch: u64,
+) -> Result<Box<dyn ByteStream>> {
+    let holder = coordinator.applications().holder_in(name, epoch);
+    let Some(holder) = holder.filter(|holder| *holder != coordinator.context.peers.me()) else {
+        return Ok(Box::new(open_here(coordinator, name, epoch).await?));
     };
     let ask = async {
-        let mut connection = leader.peers.connect(holder, Purpose::Application).await.ok()?;
+        let mut connection =
+            coordinator.context.peers.connect(holder, Purpose::Application).await.ok()?;
         let request = [MARK, &serde_json::to_vec(&(name, epoch)).ok()?].concat();
         connection.sender.send(request.into()).await.ok()?;
         let answer = connection.receiver.recv().await.ok()??;
         Some((serde_json::from_slice::<Result<()>>(&answer).ok()?, connection))
     };
     let Ok(Some((answer, connection))) = timeout(OPEN_TIMEOUT, ask).await else {
-        let machine = leader.peers.name_of(holder);
+        let machine = coordinator.context.peers.name_of(holder);
         return Err(unavailable(&format!("{machine} does not answer; try again")));
     };
     answer?;
@@ -73,9 +78,13 @@ pub async fn open(leader: &Leader, name: &str, epoch: u64) -> Result<Box<dyn Byt
 
 /// Serves another node's [`open`], until the connection ends. `request` is the first frame without [`MARK`]. Returns
 /// `None` after any failure.
-pub async fn serve(leader: &Leader, request: &[u8], mut connection: Connection) -> Option<()> {
+pub async fn serve(
+    coordinator: &Coordinator,
+    request: &[u8],
+    mut connection: Connection,
+) -> Option<()> {
     let (name, epoch): (String, u64) = serde_json::from_slice(request).ok()?;
-    let opened = open_here(leader, &name, epoch).await;
+    let opened = open_here(coordinator, &name, epoch).await;
     let answer = serde_json::to_vec(&opened.as_ref().map(drop)).ok()?;
     connection.sender.send(answer.into()).await.ok()?;
     copy_bidirectional(&mut connection.into_stream(), &mut opened.ok()?).await.ok().map(drop)

@@ -24,23 +24,19 @@ use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::commit_wait::CommitWait;
-use super::leader::Leader;
-use super::messages::{Heard, keeps_changing, unavailable};
-use super::write_behind::WriteBehind;
-use crate::parts::Parts;
+use super::coordinator::Coordinator;
+use super::messages::{ReportOutcome, keeps_changing, unavailable};
+use super::write_behind::{CommitWait, WriteBehind};
+use crate::parts::NodeContext;
+use litefs_py_base::ClusterVersion;
 use litefs_py_base::applications::{
     ApplicationError, ClientSources, GuardAnswer, GuardFindings, GuardReport, InstanceReport,
 };
 use litefs_py_base::engine::{ProblemKind, SafetyProblem};
-use litefs_py_base::{ClusterVersion, NodeId};
-use litefs_py_commit::AllDatabases;
 use litefs_py_files::Files;
 use litefs_py_logic::cluster::applications::{Applications, Fenced, Grant, Guard, Report};
-use litefs_py_members::{Membership, NodeGroup};
 use litefs_py_mesh::client_source::DroppedClients;
 use litefs_py_mesh::open_requests::{Exchange, OpenRequests};
-use litefs_py_supervision::Tasks;
 
 /// A second guard of the same application is refused unless the first one has been silent for this long.
 const SILENCE_OF_DEAD_GUARD: Duration = Duration::from_millis(1500);
@@ -80,14 +76,13 @@ struct ForEpoch<T> {
 struct LocalGuard {
     reported_at: Instant,
     last: GuardReport,
-    last: GuardReport,
     commit_wait: CommitWait,
     /// The requests that other nodes have forwarded to its instance.
     requests: Arc<OpenRequests>,
     /// Tracks the forwarded clients whose connections were dropped, for a note in the status.
     dropped_clients: Arc<DroppedClients>,
     /// Reports are handled one at a time, so that a late one never fences an instance that a later one has let start.
-    turn: Arc<tokio::sync::Mutex<()>>,
+    report_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// What a tunnel needs in order to connect a forwarded client to an instance on this machine.
@@ -102,14 +97,8 @@ pub struct InstancePort {
 
 /// The state of all guards on this machine. It exists once the mount is up.
 pub struct Guards {
-    me: NodeId,
-    /// The name of this node.
-    name: String,
-    leader: Arc<Leader>,
-    membership: Arc<Membership>,
-    group: Arc<NodeGroup>,
-    databases: Arc<AllDatabases>,
-    tasks: Tasks,
+    context: Arc<NodeContext>,
+    coordinator: Arc<Coordinator>,
     files: Arc<Files>,
     pub write_behind: WriteBehind,
     /// The index of the first log entry after this daemon created the mount, or 0 if it resumed an earlier daemon's mount.
@@ -129,19 +118,19 @@ pub struct Guards {
 
 impl Guards {
     /// `is_new_mount` is false if this daemon has resumed the mount of the previous one.
-    pub fn new(parts: &Parts, leader: &Arc<Leader>, files: Arc<Files>, is_new_mount: bool) -> Self {
-        let applied = parts.databases.applied().borrow().index;
+    pub fn new(
+        context: &Arc<NodeContext>,
+        coordinator: &Arc<Coordinator>,
+        files: Arc<Files>,
+        is_new_mount: bool,
+    ) -> Self {
+        let applied = context.databases.applied().borrow().index;
         let first_index_of_mount = if is_new_mount { applied + 1 } else { 0 };
         Self {
-            me: parts.peers.me(),
-            name: parts.config.node.name.clone(),
-            leader: Arc::clone(leader),
-            membership: Arc::clone(&parts.membership),
-            group: Arc::clone(&parts.group),
-            databases: Arc::clone(&parts.databases),
-            tasks: parts.tasks.clone(),
+            context: Arc::clone(context),
+            coordinator: Arc::clone(coordinator),
             write_behind: WriteBehind {
-                databases: Arc::clone(&parts.databases),
+                databases: Arc::clone(&context.databases),
                 files: Arc::clone(&files),
             },
             files,
@@ -159,7 +148,7 @@ impl Guards {
     pub async fn hand_over(&self) {
         self.is_mount_ending.store(true, Ordering::Relaxed);
         let deadline = Instant::now() + HANDOVER_TIMEOUT;
-        while let Some(application) = self.awaited() {
+        while let Some(application) = self.held_application() {
             if Instant::now() >= deadline {
                 return tracing::warn!(
                     application,
@@ -172,17 +161,18 @@ impl Guards {
 
     /// Returns an application whose grant this node still has. If its guard is dead, the grant expires. Returns `None`
     /// without a quorum, because no guard gets an answer then and no grant can be released.
-    fn awaited(&self) -> Option<String> {
-        let all = self.leader.applications();
-        let (name, _) = all.all().find(|(_, one)| one.grant_on(self.me).is_some())?;
-        self.membership.reaches_majority().then(|| name.clone())
+    fn held_application(&self) -> Option<String> {
+        let all = self.coordinator.applications();
+        let (name, _) =
+            all.all().find(|(_, one)| one.grant_on(self.context.peers.me()).is_some())?;
+        self.context.membership.reaches_majority().then(|| name.clone())
     }
 
     /// Returns where the instance of `epoch` listens, if it runs here and is ready. `port` is an index into its ports. The
     /// epoch is checked so that no client reaches an instance of another one.
     pub fn address_of(&self, name: &str, epoch: u64, port: usize) -> Option<InstancePort> {
-        let all = self.leader.applications();
-        all.get(name).filter(|application| !application.is_ending_on(self.me))?;
+        let all = self.coordinator.applications();
+        all.get(name).filter(|application| !application.is_ending_on(self.context.peers.me()))?;
         all.holder_in(name, epoch)?;
         let ready = InstanceReport::Running { epoch, is_ready: true };
         let guards = self.by_name.lock();
@@ -202,11 +192,11 @@ impl Guards {
     /// Waits until readers on this node see all that was committed in an application's directory before the call. A client
     /// then finds what it has written through the instance of another machine.
     pub async fn barrier(&self, name: &str) -> Result<()> {
-        let all = self.leader.applications();
+        let all = self.coordinator.applications();
         let application =
             all.get(name).ok_or_else(|| ApplicationError::Unknown(name.to_owned()))?;
         let pass = async {
-            let visibility = self.databases.visibility();
+            let visibility = self.context.databases.visibility();
             let index = visibility
                 .until_applied(BARRIER_TIMEOUT)
                 .await
@@ -225,7 +215,11 @@ impl Guards {
     }
 
     fn requested_restart(&self, name: &str, epoch: u64) -> Option<u32> {
-        self.restarts.lock().get(name).filter(|restart| restart.epoch == epoch).map(|restart| restart.value)
+        self.restarts
+            .lock()
+            .get(name)
+            .filter(|restart| restart.epoch == epoch)
+            .map(|restart| restart.value)
     }
 
     /// Whether an instance is ready that was started after the last [`Self::request_restart`].
@@ -245,7 +239,7 @@ impl Guards {
     /// The problems that the guards have recently reported. Each text begins with the name of its application and a colon.
     pub fn problems(&self) -> Vec<SafetyProblem> {
         let guards = self.by_name.lock();
-        let node = &self.name;
+        let node = &self.context.config.node.name;
         let mut found = Vec::new();
         for (name, LocalGuard { reported_at, last, .. }) in &*guards {
             if reported_at.elapsed() >= WARNING_AGE_MAX {
@@ -278,7 +272,8 @@ impl Guards {
     /// What the guards have recently found out about their applications, by name, with this node's own notes added.
     pub fn findings(&self) -> BTreeMap<String, GuardFindings> {
         let guards = self.by_name.lock();
-        let recent = guards.iter().filter(|(_, guard)| guard.heard.elapsed() < WARNING_AGE_MAX);
+        let recent =
+            guards.iter().filter(|(_, guard)| guard.reported_at.elapsed() < WARNING_AGE_MAX);
         let findings = |(name, guard): (&String, &LocalGuard)| {
             let mut findings = guard.last.findings.clone()?;
             findings
@@ -294,11 +289,11 @@ impl Guards {
 
     /// Handles one report of a guard, and returns whether and in which epoch it may run the application.
     pub async fn report(&self, name: &str, from_guard: GuardReport) -> Result<GuardAnswer> {
-        let turn = self.admit(name, &from_guard).await?;
-        let turn = Arc::new(turn.lock_owned().await);
+        let report_lock = self.admit(name, &from_guard).await?;
+        let report_lock = Arc::new(report_lock.lock_owned().await);
         self.check_disk(name, &from_guard.instance)?;
         self.write_behind.follow(&from_guard);
-        let answer = self.pass_on(name, &from_guard, &turn).await;
+        let answer = self.send_to_leader(name, &from_guard, &report_lock).await;
         if let Ok(GuardAnswer { epoch: Some(epoch), is_ending: true, .. }) = answer {
             self.ending_epochs.lock().insert(name.to_owned(), epoch);
         }
@@ -315,7 +310,7 @@ impl Guards {
     fn check_disk(&self, name: &str, instance: &InstanceReport) -> Result<()> {
         let InstanceReport::Running { epoch, .. } = instance else { return Ok(()) };
         let is_ending = self.ending_epochs.lock().get(name) == Some(epoch);
-        if is_ending && let Some(fault) = self.leader.health.disk.blocking_fault() {
+        if is_ending && let Some(fault) = self.coordinator.health.disk.blocking_fault() {
             return Err(unavailable(&format!(
                 "the node does not renew the lease, because {fault}"
             )));
@@ -326,55 +321,65 @@ impl Guards {
     /// Records a report, and returns the lock that serializes this application's reports. If another guard process has
     /// reported before, this waits to see whether that one is dead, and fails if it is not.
     async fn admit(&self, name: &str, report: &GuardReport) -> Result<Arc<tokio::sync::Mutex<()>>> {
-        let other_heard = |all: &HashMap<String, LocalGuard>| {
-            all.get(name).filter(|known| known.last.guard != report.guard).map(|known| known.heard)
+        let other_reported_at = |all: &HashMap<String, LocalGuard>| {
+            all.get(name)
+                .filter(|known| known.last.guard != report.guard)
+                .map(|known| known.reported_at)
         };
-        let before = other_heard(&self.by_name.lock());
-        if let Some(heard) = before {
-            sleep(SILENCE_OF_DEAD_GUARD.saturating_sub(heard.elapsed())).await;
+        let before = other_reported_at(&self.by_name.lock());
+        if let Some(reported_at) = before {
+            sleep(SILENCE_OF_DEAD_GUARD.saturating_sub(reported_at.elapsed())).await;
         }
         let mut all = self.by_name.lock();
-        let is_reporting = all.get(name).is_some_and(|known| known.turn.try_lock().is_err());
-        if other_heard(&all).is_some_and(|heard| Some(heard) != before || is_reporting) {
+        let is_reporting = all.get(name).is_some_and(|known| known.report_lock.try_lock().is_err());
+        if other_reported_at(&all)
+            .is_some_and(|reported_at| Some(reported_at) != before || is_reporting)
+        {
             return Err(ApplicationError::Refused(format!(
                 "cannot run {name}: another guard of it is running on this machine; stop that one first"
             )));
         }
-        let turn = all.get(name).map_or_default(|known| Arc::clone(&known.turn));
-        let heard = Instant::now();
+        let report_lock = all.get(name).map_or_default(|known| Arc::clone(&known.report_lock));
+        let reported_at = Instant::now();
         let known =
             all.get(name).filter(|known| known.last.commits_behind == report.commits_behind);
         let mut commit_wait = known.map_or_default(|known| known.commit_wait);
-        commit_wait.measure(heard, || self.databases.commit_wait_in(&report.options.directory));
+        commit_wait.measure(reported_at, || {
+            self.context.databases.commit_wait_in(&report.options.directory)
+        });
         let requests = all.get(name).map_or_default(|known| Arc::clone(&known.requests));
         requests.set_draining(report.has_closed_ports());
         let guard = LocalGuard {
-            heard,
+            reported_at,
             last: report.clone(),
             commit_wait,
             requests,
             dropped_clients: all
                 .get(name)
                 .map_or_default(|known| Arc::clone(&known.dropped_clients)),
-            turn: Arc::clone(&turn),
+            report_lock: Arc::clone(&report_lock),
         };
         all.insert(name.to_owned(), guard);
-        Ok(turn)
+        Ok(report_lock)
     }
 
     /// Sends a report to the leader, and fences the directory as often as the leader demands that.
-    async fn pass_on(
+    async fn send_to_leader(
         &self,
         name: &str,
         from_guard: &GuardReport,
-        turn: &Arc<tokio::sync::OwnedMutexGuard<()>>,
+        report_lock: &Arc<tokio::sync::OwnedMutexGuard<()>>,
     ) -> Result<GuardAnswer> {
         let mut report = self.complete(name, from_guard)?;
         self.publish_before_release(&report).await?;
         for _ in 0..FENCES_MAX {
-            match self.leader.ask_about(&report).await? {
-                Heard::Guard(answer) => return Ok(self.prepare(&report, from_guard, answer).await),
-                Heard::Fence { index } => report.fenced = self.fence(name, index, turn).await?,
+            match self.coordinator.send_report(&report).await? {
+                ReportOutcome::Guard(answer) => {
+                    return Ok(self.prepare(&report, from_guard, answer).await);
+                }
+                ReportOutcome::Fence { index } => {
+                    report.fenced = self.fence(name, index, report_lock).await?
+                }
             }
         }
         Err(keeps_changing())
@@ -383,26 +388,27 @@ impl Guards {
     /// Completes a guard's report with what only the node knows.
     fn complete(&self, name: &str, report: &GuardReport) -> Result<Report> {
         let GuardReport { options, version, instance, is_leaving, is_cut_off, .. } = report.clone();
-        let is_new = self.leader.applications().get(name).is_none_or(|it| it.options != options);
+        let is_new =
+            self.coordinator.applications().get(name).is_none_or(|it| it.options != options);
         if is_new && let Some(preferred) = options.preferred.as_deref() {
-            self.leader.member(preferred)?;
+            self.coordinator.member(preferred)?;
         }
         if report.every_machine {
-            let version = self.leader.raft.cluster_version();
+            let version = self.context.raft.cluster_version();
             version
                 .require(ClusterVersion::V6, "--every-machine")
                 .map_err(|error| unavailable(&error))?;
         }
-        let is_preferred = options.preferred.as_ref() == Some(&self.name);
-        let is_fit = !self.databases.shared().is_read_only()
-            && !self.databases.is_catching_up()
-            && !self.databases.has_other_history()
-            && !self.tasks.is_stopping()
-            && self.group.lag().is_some_and(|lag| lag < LAG_MAX);
-        let (disk_fault, steady_for) = self.leader.health.disk.steady_fault();
+        let is_preferred = options.preferred.as_ref() == Some(&self.context.config.node.name);
+        let is_fit = !self.context.databases.shared().is_read_only()
+            && !self.context.databases.is_catching_up()
+            && !self.context.databases.has_other_history()
+            && !self.context.tasks.is_stopping()
+            && self.context.group.lag().is_some_and(|lag| lag < LAG_MAX);
+        let (disk_fault, steady_for) = self.coordinator.health.disk.steady_fault();
         Ok(Report {
             name: name.to_owned(),
-            node: self.me,
+            node: self.context.peers.me(),
             options,
             every_machine: report.every_machine,
             guard: Guard { version, is_preferred },
@@ -427,7 +433,7 @@ impl Guards {
     /// If the report says that the instance has stopped, waits until a quorum has its last writes. The leader releases the
     /// grant on this report, and the next instance must find them.
     async fn publish_before_release(&self, report: &Report) -> Result<()> {
-        let all = self.leader.applications();
+        let all = self.coordinator.applications();
         let Some(application) = all.get(&report.name) else { return Ok(()) };
         let InstanceReport::Idle { last_epoch, .. } = &report.instance else { return Ok(()) };
         let is_ending = |grant: &Grant| grant.epoch <= *last_epoch;
@@ -452,20 +458,20 @@ impl Guards {
         &self,
         name: &str,
         index: u64,
-        turn: &Arc<tokio::sync::OwnedMutexGuard<()>>,
+        report_lock: &Arc<tokio::sync::OwnedMutexGuard<()>>,
     ) -> Result<Option<Fenced>> {
         let has_reached = |all: &Applications| all.get(name).is_some_and(|it| it.index >= index);
-        let all = timeout(CATCH_UP_TIMEOUT, self.leader.until(has_reached)).await;
+        let all = timeout(CATCH_UP_TIMEOUT, self.coordinator.until(has_reached)).await;
         let all = all.map_err(|_| unavailable("this node is behind its leader"))?;
         let Some(application) = all.get(name).filter(|it| it.index == index) else {
             return Ok(None);
         };
         let directory = application.options.directory.clone();
-        let turn = Arc::clone(turn);
+        let report_lock = Arc::clone(report_lock);
         let files = Arc::clone(&self.files);
-        let databases = Arc::clone(&self.databases);
+        let databases = Arc::clone(&self.context.databases);
         let fence = move || {
-            let _turn = turn;
+            let _report_lock = report_lock;
             files.epochs.fence_directory(&directory).map(|()| databases.fence_directory(&directory))
         };
         let first =
@@ -489,7 +495,7 @@ impl Guards {
             let silence = guards.get(&report.name).and_then(|it| it.requests.shortest_silence());
             answer.request_silence_ms = silence.map(|it| it.as_millis() as u64);
         }
-        let databases = &self.databases;
+        let databases = &self.context.databases;
         let loses_files =
             epoch < self.first_index_of_mount || self.is_mount_ending.load(Ordering::Relaxed);
         if loses_files
@@ -527,7 +533,7 @@ impl Guards {
             return begun.value.clone();
         }
         let files = Arc::clone(&self.files);
-        let databases = Arc::clone(&self.databases);
+        let databases = Arc::clone(&self.context.databases);
         let directory = report.options.directory.clone();
         let every_machine = report.every_machine;
         let prepare = async move {
@@ -545,7 +551,7 @@ impl Guards {
 
     /// Makes sure that no earlier instance changes the files of a stopped application.
     pub async fn close_epoch(&self, directory: &str) -> Result<()> {
-        if self.databases.shared().is_read_only() {
+        if self.context.databases.shared().is_read_only() {
             return Ok(());
         }
         self.files.epochs.begin_epoch(directory).await.map_err(|error| unavailable(&error))

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::leader::Leader;
+use super::coordinator::Coordinator;
 use litefs_py_base::{NodeId, TransactionId};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -35,39 +35,43 @@ fn busiest(before: &Sample, after: &Sample) -> Option<NodeId> {
 ///
 /// A node has to be the busiest in two samples in a row, with the same application, so that a new application does not
 /// get the leadership for the commits of an earlier one.
-pub async fn follow_writes(leader: Arc<Leader>) {
+pub async fn follow_writes(coordinator: Arc<Coordinator>) {
     let mut sample = Sample::new();
     let mut last_busiest = None;
     loop {
-        leader.until(|all| !all.is_empty()).await;
+        coordinator.until(|all| !all.is_empty()).await;
         tokio::time::sleep(SAMPLE_INTERVAL).await;
-        if !leader.membership.leads() {
+        if !coordinator.context.membership.leads() {
             sample = Sample::new();
             last_busiest = None;
             continue;
         }
-        let state = leader.raft.state();
-        let known = leader.peers.known();
+        let state = coordinator.context.raft.state();
+        let known = coordinator.context.peers.known();
         let last = |node: &NodeId| Some((*node, state.last_transaction_of(*node)?));
         let before = std::mem::replace(&mut sample, known.voters.iter().filter_map(last).collect());
-        let all = leader.applications();
+        let all = coordinator.applications();
         let now = busiest(&before, &sample).and_then(|node| {
             let held = all.all().find(|(_, one)| one.holder() == Some(node) && !one.is_ending());
             held.map(|(name, _)| (node, name.to_owned()))
         });
         let is_steady = std::mem::replace(&mut last_busiest, now.clone()) == now;
         let Some((node, name)) = now else { continue };
-        if !is_steady || node == leader.peers.me() || all.drained().contains(&node) {
+        if !is_steady || node == coordinator.context.peers.me() || all.drained().contains(&node) {
             continue;
         }
         drop(state);
         // An election needs both disks, and a leader with a faulty one hands over by itself.
-        let has_fault = |node| leader.health.disk_of(node).is_some_and(|disk| disk.fault.is_some());
-        if has_fault(node) || has_fault(leader.peers.me()) {
+        let has_fault =
+            |node| coordinator.health.disk_of(node).is_some_and(|disk| disk.fault.is_some());
+        if has_fault(node) || has_fault(coordinator.context.peers.me()) {
             continue;
         }
-        if let Err(error) =
-            leader.membership.switch_over(Some(node), format!("the application {name}")).await
+        if let Err(error) = coordinator
+            .context
+            .membership
+            .switch_over(Some(node), format!("the application {name}"))
+            .await
         {
             tracing::warn!(application = name, %error, "the leadership cannot follow the application");
             tokio::time::sleep(FAILURE_PAUSE).await;

@@ -10,7 +10,7 @@ use std::io::{self, BufRead, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-use super::log_limits::{ANSWER_BYTES_MAX, DROPPED, LINE_BYTES_MAX};
+use super::logs::{ANSWER_BYTES_MAX, DROPPED, LINE_BYTES_MAX};
 use litefs_py_base::applications::{ApplicationLog, LogLine, LogRequest};
 
 /// `litefs-py dev` names the directory of a node's applications in this variable. Each has a subdirectory there.
@@ -81,10 +81,10 @@ impl LogFile {
             {
                 later.insert(gap_us, DROPPED.to_owned());
             }
-            fitting(later.into_iter(), request.lines)
+            take_limited(later.into_iter(), request.lines)
         } else {
             let end_us = time_of(&request.before).unwrap_or(i64::MAX);
-            fitting(
+            take_limited(
                 all.into_iter().rev().skip_while(|(time_us, _)| *time_us >= end_us),
                 request.lines,
             )
@@ -100,14 +100,14 @@ impl LogFile {
 }
 
 /// Takes lines until there are `count` of them, or until they fill an answer. The keys are their times.
-fn fitting(lines: impl Iterator<Item = (i64, String)>, count: usize) -> BTreeMap<i64, String> {
+fn take_limited(lines: impl Iterator<Item = (i64, String)>, count: usize) -> BTreeMap<i64, String> {
     let mut bytes = 0;
-    let fits = |(_, text): &(i64, String)| {
+    let is_within_limit = |(_, text): &(i64, String)| {
         let has_room = bytes < ANSWER_BYTES_MAX;
         bytes += text.len();
         has_room
     };
-    lines.take(count).take_while(fits).collect()
+    lines.take(count).take_while(is_within_limit).collect()
 }
 
 #[cfg(test)]

@@ -13,26 +13,21 @@
 //! - [`logs`], [`exec`] and [`restart`] serve the subcommands of `litefs-py app` with those names.
 //! - [`reverting`] undoes an update or a restore whose command has died.
 
-mod commit_wait;
+mod coordinator;
 mod exec;
 mod guards;
-mod journal;
-mod leader;
 mod leadership;
 mod log_file;
-mod log_limits;
-mod machines;
+mod logs;
 mod messages;
 mod restart;
 mod reverting;
 mod service;
-mod spare_connections;
-mod status;
 mod tunnels;
 mod write_behind;
 
 pub use log_file::{DEV_APPLICATIONS_VARIABLE, LogFile};
-pub use machines::LogCall;
+pub use logs::LogCall;
 pub use messages::{APPLICATIONS_METHOD, OperateCall};
 pub use restart::RestartCall;
 pub use service::ApplicationService;

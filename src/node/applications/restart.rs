@@ -9,8 +9,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
+use super::coordinator::Coordinator;
 use super::guards::Guards;
-use super::leader::Leader;
 use super::messages::unavailable;
 use litefs_py_base::NodeId;
 use litefs_py_base::applications::{ApplicationError, ApplicationState};
@@ -40,11 +40,11 @@ impl RestartRequest {
     /// Returns a request for each instance, with the node that has to carry it out. Fails if none runs, or during an
     /// operation such as an update.
     pub fn for_instances(
-        leader: &Leader,
+        coordinator: &Coordinator,
         name: &str,
         time: Duration,
     ) -> Result<Vec<(Self, NodeId)>> {
-        let all = leader.applications();
+        let all = coordinator.applications();
         let application = all.get(name).ok_or_else(|| ApplicationError::Unknown(name.into()))?;
         if let Some(operation) = all.operation(name) {
             let conflict = Conflict::Operation(operation.release.kind);
@@ -67,18 +67,20 @@ impl RestartRequest {
         Ok(requests)
     }
 
-    pub async fn send(&self, leader: &Leader, node: NodeId) -> Result<()> {
-        let answer = RestartCall::call(&leader.peers, node, self, self.time + ANSWER_TIMEOUT).await;
+    pub async fn send(&self, coordinator: &Coordinator, node: NodeId) -> Result<()> {
+        let answer =
+            RestartCall::call(&coordinator.context.peers, node, self, self.time + ANSWER_TIMEOUT)
+                .await;
         answer.map_err(|error| unavailable(&error))?
     }
 
     /// Restarts the instance on this machine, and waits until it is ready again.
-    pub async fn carry_out(&self, leader: &Leader, guards: &Guards) -> Result<()> {
+    pub async fn carry_out(&self, coordinator: &Coordinator, guards: &Guards) -> Result<()> {
         let Self { name, epoch, time } = self;
         let deadline = Instant::now() + *time;
         guards.request_restart(name, *epoch);
         while !guards.has_restarted(name, *epoch) {
-            let why = if leader.applications().holder_in(name, *epoch).is_none() {
+            let why = if coordinator.applications().holder_in(name, *epoch).is_none() {
                 "has left its machine instead of coming back"
             } else if Instant::now() >= deadline {
                 "is not ready again yet"

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::process::Command;
 use tokio::time::sleep;
 
-use super::leader::Leader;
+use super::coordinator::Coordinator;
 use litefs_py_base::NodeId;
 use litefs_py_logic::cluster::applications::{Applications, Operation};
 
@@ -32,14 +32,14 @@ fn waiting(all: &Applications, me: NodeId) -> Vec<String> {
 }
 
 /// Reverts each abandoned operation, until the node stops. `socket` is the path of the node's API.
-pub async fn revert_abandoned(leader: Arc<Leader>, socket: PathBuf) {
-    let me = leader.peers.me();
+pub async fn revert_abandoned(coordinator: Arc<Coordinator>, socket: PathBuf) {
+    let me = coordinator.context.peers.me();
     loop {
-        leader.until(|all| !waiting(all, me).is_empty()).await;
-        if !leader.membership.leads() {
+        coordinator.until(|all| !waiting(all, me).is_empty()).await;
+        if !coordinator.context.membership.leads() {
             sleep(FOLLOWER_DELAY).await;
         }
-        for application in waiting(&leader.applications(), me) {
+        for application in waiting(&coordinator.applications(), me) {
             let mut command = Command::new("/proc/self/exe");
             command.arg0("litefs-py").args(["app", "revert", &application]);
             command.arg(format!("--api=unix:{}", socket.display()));
@@ -55,7 +55,7 @@ pub async fn revert_abandoned(leader: Arc<Leader>, socket: PathBuf) {
                 Err(error) => tracing::warn!(application, %error, "cannot take an operation back"),
             }
         }
-        if !waiting(&leader.applications(), me).is_empty() {
+        if !waiting(&coordinator.applications(), me).is_empty() {
             sleep(RETRY_DELAY).await;
         }
     }

@@ -10,7 +10,6 @@
 //! [`Guards`]. The end of this file converts the replicated state into the types of the API.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -18,18 +17,18 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use super::coordinator::Coordinator;
 use super::guards::Guards;
-use super::leader::Leader;
 use super::leadership::follow_writes;
-use super::machines::{NamedLogRequest, read_log};
-use super::messages::{Act, Drain, Logged, Operate, unavailable};
+use super::logs::{NamedLogRequest, read_log};
+use super::messages::{ActionRequest, ChangeCommitted, DrainRequest, StepRequest, unavailable};
 use super::restart::RestartRequest;
 use super::reverting::revert_abandoned;
-use super::spare_connections::SpareConnections;
-use super::{exec, status, tunnels};
-use crate::approvals::ApprovalDesk;
+use super::tunnels::SpareConnections;
+use super::{exec, tunnels};
+use crate::approvals::ApprovalStore;
 use crate::health::HealthView;
-use crate::parts::Parts;
+use crate::parts::NodeContext;
 use litefs_py_api::{self as api, ByteStream, Tunnel, TunnelRequest};
 use litefs_py_base::NodeId;
 use litefs_py_base::applications::{
@@ -39,26 +38,22 @@ use litefs_py_base::applications::{
 use litefs_py_base::approvals::Approvals;
 use litefs_py_base::engine::{BoxedFuture, SafetyProblem};
 use litefs_py_base::releases::{
-    OperationAction, OperationRequest, OperationStatus, ReleaseHistory,
+    OperationAction, OperationRequest, OperationStatus, Release, ReleaseHistory,
 };
 use litefs_py_base::root_ticket::RootTicket;
-use litefs_py_commit::AllDatabases;
 use litefs_py_files::Files;
-use litefs_py_logic::cluster::applications::{Application, Applications, Goal, Worker};
-use litefs_py_members::{Membership, Peers};
+use litefs_py_logic::cluster::applications::{Application, Applications, Goal, Operation, Worker};
+use litefs_py_members::Known;
 use litefs_py_mesh::{Connection, HandlerError, StreamHandler};
 
 type Result<T> = std::result::Result<T, ApplicationError>;
 
 /// Implements the API's trait for applications, and accepts the tunnels that other nodes open to local instances.
 pub struct ApplicationService {
-    leader: Arc<Leader>,
-    peers: Peers,
-    membership: Arc<Membership>,
-    databases: Arc<AllDatabases>,
-    approvals: Arc<ApprovalDesk>,
+    context: Arc<NodeContext>,
+    coordinator: Arc<Coordinator>,
+    approvals: Arc<ApprovalStore>,
     spares: Arc<SpareConnections>,
-    data_dir: PathBuf,
     /// The local guards. They are set when the mount is up, and their requests are refused until then.
     guards: OnceLock<Guards>,
 }
@@ -83,22 +78,19 @@ impl ApplicationService {
     /// Creates the service and starts its background tasks. They begin before the mount is up, so that a new leader's clock
     /// starts when it is elected.
     pub fn start(
-        parts: &Parts,
+        context: &Arc<NodeContext>,
         health: &Arc<HealthView>,
-        approvals: &Arc<ApprovalDesk>,
+        approvals: &Arc<ApprovalStore>,
     ) -> Arc<Self> {
-        let leader = Leader::new(parts, health);
-        parts.tasks.spawn(Arc::clone(&leader).run());
-        parts.tasks.spawn(follow_writes(Arc::clone(&leader)));
+        let coordinator = Coordinator::new(context, health);
+        context.tasks.spawn(Arc::clone(&coordinator).run());
+        context.tasks.spawn(follow_writes(Arc::clone(&coordinator)));
         let spares = Arc::<SpareConnections>::default();
-        parts.tasks.spawn(Arc::clone(&spares).run(Arc::clone(&leader)));
+        context.tasks.spawn(Arc::clone(&spares).run(Arc::clone(&coordinator)));
         Arc::new(Self {
-            leader,
+            coordinator,
             spares,
-            data_dir: parts.config.data_dir.clone(),
-            peers: parts.peers.clone(),
-            membership: Arc::clone(&parts.membership),
-            databases: Arc::clone(&parts.databases),
+            context: Arc::clone(context),
             approvals: Arc::clone(approvals),
             guards: OnceLock::new(),
         })
@@ -106,11 +98,12 @@ impl ApplicationService {
 
     /// Begins to accept the reports of guards. If `is_new_mount`, programs have lost the files that they had open under the
     /// previous daemon.
-    pub fn admit_guards(&self, parts: &Parts, files: Arc<Files>, is_new_mount: bool) {
-        self.guards.get_or_init(|| Guards::new(parts, &self.leader, files, is_new_mount));
-        parts
-            .tasks
-            .spawn(revert_abandoned(Arc::clone(&self.leader), parts.config.api.socket.clone()));
+    pub fn admit_guards(&self, context: &Arc<NodeContext>, files: Arc<Files>, is_new_mount: bool) {
+        self.guards.get_or_init(|| Guards::new(context, &self.coordinator, files, is_new_mount));
+        context.tasks.spawn(revert_abandoned(
+            Arc::clone(&self.coordinator),
+            context.config.api.socket.clone(),
+        ));
     }
 
     /// Tells the instances on this machine to stop, and waits until their grants are released. It is called before the mount
@@ -122,17 +115,17 @@ impl ApplicationService {
     }
 
     pub fn list(&self) -> Vec<ApplicationStatus> {
-        let all = self.leader.applications();
-        let known = self.peers.known();
+        let all = self.coordinator.applications();
+        let known = self.context.peers.known();
         all.all()
-            .map(|(name, one)| status::describe(&all, (name, one), &known, self.port_of(name)))
+            .map(|(name, one)| describe_application(&all, name, one, &known, self.port_of(name)))
             .collect()
     }
 
     /// The names of the drained members.
     pub fn drained(&self) -> Vec<String> {
-        let all = self.leader.applications();
-        let known = self.peers.known();
+        let all = self.coordinator.applications();
+        let known = self.context.peers.known();
         all.drained()
             .iter()
             .filter_map(|node| Some(known.members.get(node)?.name.clone()))
@@ -151,16 +144,16 @@ impl ApplicationService {
 
     /// Answers a request that another node has sent to this one as its leader.
     pub async fn answer(&self, request: &[u8]) -> std::result::Result<Bytes, HandlerError> {
-        self.leader.answer(request).await
+        self.coordinator.answer(request).await
     }
 
     pub async fn restart_here(&self, request: &RestartRequest) -> Result<()> {
-        request.carry_out(&self.leader, self.guards()?).await
+        request.carry_out(&self.coordinator, self.guards()?).await
     }
 
     /// Records a step of an operation that another node has sent to this one as its leader.
-    pub async fn operate_as_leader(&self, request: &Operate) -> Result<Logged> {
-        self.leader.operate(request).await
+    pub async fn operate_as_leader(&self, request: &StepRequest) -> Result<ChangeCommitted> {
+        self.coordinator.handle_step(request).await
     }
 
     fn port_of(&self, name: &str) -> Option<u16> {
@@ -174,31 +167,42 @@ impl ApplicationService {
     fn describe(&self, all: &Applications, name: &str) -> Result<ApplicationStatus> {
         let application =
             all.get(name).ok_or_else(|| ApplicationError::Unknown(name.to_owned()))?;
-        Ok(status::describe(all, (name, application), &self.peers.known(), self.port_of(name)))
+        Ok(describe_application(
+            all,
+            name,
+            application,
+            &self.context.peers.known(),
+            self.port_of(name),
+        ))
     }
 
     /// Waits until this node has applied the change that the leader has confirmed.
-    async fn catch_up(&self, Logged::Done { index }: Logged, deadline: Instant) -> Result<()> {
-        let mut applied = self.databases.applied();
+    async fn catch_up(
+        &self,
+        ChangeCommitted::Done { index }: ChangeCommitted,
+        deadline: Instant,
+    ) -> Result<()> {
+        let mut applied = self.context.databases.applied();
         let reached = timeout_at(deadline, applied.wait_for(|entry| entry.index >= index)).await;
         reached.map(drop).map_err(|_| unavailable("this node is behind its leader"))
     }
 
     /// Carries out an operator's action, and waits up to `time` for the application to settle. Returns its status, or `None`
     /// if it was forgotten.
-    async fn steer(
+    async fn run_action(
         &self,
         name: &str,
         action: ApplicationAction,
         time: Duration,
     ) -> Result<Option<ApplicationStatus>> {
         let deadline = Instant::now() + time;
-        let logged = self.leader.ask_to_act(&Act { name: name.to_owned(), action }).await?;
+        let logged =
+            self.coordinator.send_action(&ActionRequest { name: name.to_owned(), action }).await?;
         self.catch_up(logged, deadline).await?;
         let settles = |all: &Applications| is_settled(all, name);
         // After a timeout, the returned status shows the progress.
-        let _ = timeout_at(deadline, self.leader.until(settles)).await;
-        let all = self.leader.applications();
+        let _ = timeout_at(deadline, self.coordinator.until(settles)).await;
+        let all = self.coordinator.applications();
         if let Some(stopped) =
             all.get(name).filter(|one| one.goal == Goal::Stop && !one.is_granted())
         {
@@ -210,7 +214,7 @@ impl ApplicationService {
     /// Fails unless root has issued this ticket, which is a file with a secret name in the data directory. Access to the API
     /// must not be enough to run code as root.
     async fn require_root(&self, ticket: String, action: &str) -> Result<()> {
-        let data_dir = self.data_dir.clone();
+        let data_dir = self.context.config.data_dir.clone();
         let redeemed = tokio::task::spawn_blocking(move || RootTicket::redeem(&data_dir, &ticket));
         if redeemed.await.unwrap_or(false) {
             return Ok(());
@@ -235,14 +239,16 @@ impl ApplicationService {
         }
         let deadline = Instant::now() + time;
         let is_pause = action == OperationAction::Pause;
-        let worker = Worker { node: self.peers.me(), number: worker };
-        let logged =
-            self.leader.ask_to_operate(&Operate { name: name.to_owned(), worker, action }).await?;
+        let worker = Worker { node: self.context.peers.me(), number: worker };
+        let logged = self
+            .coordinator
+            .send_step(&StepRequest { name: name.to_owned(), worker, action })
+            .await?;
         self.catch_up(logged, deadline).await?;
         let has_stopped = |all: &Applications| !all.get(name).is_some_and(Application::is_granted);
         // After a timeout, the worker asks again.
         if is_pause
-            && let Ok(all) = timeout_at(deadline, self.leader.until(has_stopped)).await
+            && let Ok(all) = timeout_at(deadline, self.coordinator.until(has_stopped)).await
             && let Some(stopped) = all.get(name)
         {
             self.guards()?.close_epoch(&stopped.options.directory).await?;
@@ -251,14 +257,14 @@ impl ApplicationService {
     }
 
     async fn drain_member(&self, member: &str, time: Duration) -> Result<Vec<ApplicationStatus>> {
-        let node = self.leader.member(member)?;
+        let node = self.coordinator.member(member)?;
         let deadline = Instant::now() + time;
-        let logged = self.leader.ask_to_drain(&Drain { node, is_drained: true }).await?;
+        let logged = self.coordinator.send_drain(&DrainRequest { node, is_drained: true }).await?;
         self.catch_up(logged, deadline).await?;
         let is_empty = |all: &Applications| {
             all.all().all(|(name, one)| one.grant_on(node).is_none() && is_settled(all, name))
         };
-        let emptied = timeout_at(deadline, self.leader.until(is_empty)).await;
+        let emptied = timeout_at(deadline, self.coordinator.until(is_empty)).await;
         emptied.map_err(|_| {
             unavailable("the applications are still moving; litefs-py app list shows them")
         })?;
@@ -267,24 +273,24 @@ impl ApplicationService {
     }
 
     async fn undrain_member(&self, member: &str, time: Duration) -> Result<Vec<ApplicationStatus>> {
-        let node = self.leader.member(member)?;
+        let node = self.coordinator.member(member)?;
         let deadline = Instant::now() + time;
-        let logged = self.leader.ask_to_drain(&Drain { node, is_drained: false }).await?;
+        let logged = self.coordinator.send_drain(&DrainRequest { node, is_drained: false }).await?;
         self.catch_up(logged, deadline).await?;
         Ok(self.list())
     }
 
     /// Moves the Raft leadership to another voter, if `node` has it.
     async fn take_leadership_from(&self, node: NodeId, time: Duration) -> Result<()> {
-        let others = self.peers.voters_except(node);
-        if self.membership.leader().ok() != Some(node) || others.is_empty() {
+        let others = self.context.peers.voters_except(node);
+        if self.context.membership.leader().ok() != Some(node) || others.is_empty() {
             return Ok(());
         }
         let asked = "litefs-py app drain";
-        let handed = if node == self.peers.me() {
-            self.membership.switch_over(None, asked.to_owned()).await
+        let handed = if node == self.context.peers.me() {
+            self.context.membership.switch_over(None, asked.to_owned()).await
         } else {
-            self.membership.ask_to_switch_over(node, None, asked, time).await
+            self.context.membership.ask_to_switch_over(node, None, asked, time).await
         };
         handed.map(drop).map_err(|error| unavailable(&error))
     }
@@ -301,8 +307,8 @@ impl api::Applications for ApplicationService {
             let has_changed =
                 |all: &Applications| all.get(name).is_none_or(|one| one.index > after);
             // Without a change, the answer is the present status.
-            let _ = timeout(time, self.leader.until(has_changed)).await;
-            self.describe(&self.leader.applications(), name)
+            let _ = timeout(time, self.coordinator.until(has_changed)).await;
+            self.describe(&self.coordinator.applications(), name)
         })
     }
 
@@ -312,17 +318,17 @@ impl api::Applications for ApplicationService {
         action: ApplicationAction,
         time: Duration,
     ) -> BoxedFuture<'a, Result<Option<ApplicationStatus>>> {
-        Box::pin(self.steer(name, action, time))
+        Box::pin(self.run_action(name, action, time))
     }
 
     fn history(&self, name: &str) -> ReleaseHistory {
-        status::describe_history(&self.leader.applications(), name, &self.peers.known())
+        describe_history(&self.coordinator.applications(), name, &self.context.peers.known())
     }
 
     fn operations(&self) -> BTreeMap<String, OperationStatus> {
-        let (all, known) = (self.leader.applications(), self.peers.known());
+        let (all, known) = (self.coordinator.applications(), self.context.peers.known());
         all.operations()
-            .map(|(name, one)| (name.clone(), status::describe_operation(one, &known)))
+            .map(|(name, one)| (name.clone(), describe_operation(one, &known)))
             .collect()
     }
 
@@ -374,8 +380,10 @@ impl api::Applications for ApplicationService {
         request: LogRequest,
     ) -> BoxedFuture<'a, Result<ApplicationLog>> {
         Box::pin(async move {
-            let node = member.map_or(Ok(self.peers.me()), |member| self.leader.member(member))?;
-            read_log(&self.peers, node, NamedLogRequest { name: name.to_owned(), request }).await
+            let node = member
+                .map_or(Ok(self.context.peers.me()), |member| self.coordinator.member(member))?;
+            read_log(&self.context.peers, node, NamedLogRequest { name: name.to_owned(), request })
+                .await
         })
     }
 
@@ -400,7 +408,7 @@ impl api::Applications for ApplicationService {
         name: &'a str,
         request: TunnelRequest,
     ) -> BoxedFuture<'a, Result<Tunnel>> {
-        Box::pin(tunnels::open(&self.leader, &self.spares, name, request))
+        Box::pin(tunnels::open(&self.coordinator, &self.spares, name, request))
     }
 
     fn restart<'a>(
@@ -410,16 +418,16 @@ impl api::Applications for ApplicationService {
     ) -> BoxedFuture<'a, Result<ApplicationStatus>> {
         Box::pin(async move {
             let deadline = Instant::now() + time;
-            for (request, node) in RestartRequest::for_instances(&self.leader, name, time)? {
-                if node == self.peers.me() {
+            for (request, node) in RestartRequest::for_instances(&self.coordinator, name, time)? {
+                if node == self.context.peers.me() {
                     self.restart_here(&request).await?;
                 } else {
-                    request.send(&self.leader, node).await?;
+                    request.send(&self.coordinator, node).await?;
                 }
             }
-            let settled = self.leader.until(|all| is_settled(all, name));
+            let settled = self.coordinator.until(|all| is_settled(all, name));
             let all = timeout_at(deadline, settled).await;
-            self.describe(&all.unwrap_or_else(|_| self.leader.applications()), name)
+            self.describe(&all.unwrap_or_else(|_| self.coordinator.applications()), name)
         })
     }
 
@@ -432,7 +440,7 @@ impl api::Applications for ApplicationService {
         let ticket = ticket.to_owned();
         Box::pin(async move {
             self.require_root(ticket, "run a command").await?;
-            exec::open(&self.leader, name, epoch).await
+            exec::open(&self.coordinator, name, epoch).await
         })
     }
 }
@@ -442,8 +450,66 @@ impl StreamHandler for ApplicationService {
         Box::pin(async move {
             if let Some(guards) = self.guards.get() {
                 // The other side sees that the connection has ended, which is all that it needs to know.
-                let _ = tunnels::serve(&self.leader, guards, connection).await;
+                let _ = tunnels::serve(&self.coordinator, guards, connection).await;
             }
         })
+    }
+}
+
+/// Converts an application's replicated state into its status. `proven_on` and `machines` stay empty, because the module
+/// `safety` fills them from the members' reports.
+fn describe_application(
+    all: &Applications,
+    name: &str,
+    application: &Application,
+    members: &Known,
+    port: Option<u16>,
+) -> ApplicationStatus {
+    let name_of = |node: &NodeId| members.name_of(*node);
+    let failure = application.last_failure.as_ref();
+    let newest = all.history(name).and_then(|history| history.all_releases().next_back());
+    ApplicationStatus {
+        name: name.to_owned(),
+        state: application.state(),
+        node: application.holder().as_ref().map(name_of),
+        epoch: application.active_grant().map(|grant| grant.epoch),
+        grants: application.grants,
+        guards: application.guards.keys().map(name_of).collect(),
+        standbys: all.standbys(application).iter().map(name_of).collect(),
+        version: application.version.clone(),
+        failure: failure.map(|(node, why)| format!("on {}, {why}", name_of(node))),
+        options: application.options.clone(),
+        port,
+        index: application.index,
+        proven_on: Vec::new(),
+        machines: BTreeMap::new(),
+        release: newest.map(|release| Release { software: String::new(), ..release.clone() }),
+        operation: all.operation(name).map(|operation| describe_operation(operation, members)),
+        is_halted: application.goal == Goal::Halt,
+        instances: all
+            .instance_statuses(name)
+            .map(|by_node| by_node.iter().map(|(node, one)| (name_of(node), *one)).collect()),
+    }
+}
+
+fn describe_operation(operation: &Operation, members: &Known) -> OperationStatus {
+    OperationStatus {
+        release: operation.release.number,
+        kind: operation.release.kind,
+        phase: operation.phase,
+        node: operation.release.node.clone(),
+        worker: operation.worker.map(|worker| members.name_of(worker.node)),
+        definition: operation.offer.as_ref().map(|offer| offer.definition.clone()),
+        fetched: operation.fetched.iter().map(|node| members.name_of(*node)).collect(),
+        before: operation.before,
+        trouble: operation.obstacle(),
+    }
+}
+
+fn describe_history(all: &Applications, name: &str, members: &Known) -> ReleaseHistory {
+    ReleaseHistory {
+        releases: all.history(name).iter().flat_map(|it| it.all_releases()).cloned().collect(),
+        saved: all.history(name).map_or_default(|it| it.saved.clone()),
+        operation: all.operation(name).map(|operation| describe_operation(operation, members)),
     }
 }

@@ -24,25 +24,24 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::peers::{ANSWER_TIMEOUT, PeerError};
-use super::reader::Reader;
-use crate::bookmarks::Bookmarks;
+use super::messages::{ANSWER_TIMEOUT, PeerError};
 use crate::health::HealthView;
-use crate::parts::Parts;
+use crate::leader_metadata::LeaderMetadata;
+use crate::parts::NodeContext;
 use crate::safety::Clock;
 use litefs_py_backup::{
-    BackupError, BlockList, Claim, Claims, Cluster, Committed, Pause, Version, Watch,
+    BackupError, BlockList, Claim, Claims, Cluster, Committed, Image, Pause, Version, Watch,
     agreed_offset_ms,
 };
 use litefs_py_base::clock::{signed_unix_ms, since_boot};
 use litefs_py_base::{DatabaseName, QuorumSet};
-use litefs_py_blocks::{Block, Blocks, Content};
+use litefs_py_blocks::{Block, Content};
 use litefs_py_commit::AllDatabases;
 use litefs_py_commit::peers::Group;
-use litefs_py_files::{BlockRows, Files, TreeCopy};
+use litefs_py_files::{BlockRows, Files, Hold, TreeCopy};
 use litefs_py_logic::cluster::{DatabaseState, State};
-use litefs_py_members::{LateFiles, NodeGroup, Peers};
 use litefs_py_raft::RaftNode;
+use litefs_py_store::{Database, PageSet, PageWatch, Reading, StoreError};
 
 /// How long a pause waits for the transactions in the log to be committed, for readers to see them, and for the
 /// backup's read transactions to begin. Each usually takes about a millisecond.
@@ -58,16 +57,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The node as the source of a backup, for one term of its leadership.
 #[derive(Clone)]
-pub struct LedCluster {
-    name: String,
-    peers: Peers,
-    raft: Arc<RaftNode>,
-    group: Arc<NodeGroup>,
-    databases: Arc<AllDatabases>,
-    blocks: Arc<Blocks>,
-    files: LateFiles,
+pub struct BackupCluster {
+    context: Arc<NodeContext>,
     health: Arc<HealthView>,
-    bookmarks: Bookmarks,
+    leader_metadata: LeaderMetadata,
     /// The term that this node leads, or 0 in the template from which [`Self::in_term`] makes copies.
     term: u64,
     runtime: Handle,
@@ -88,19 +81,17 @@ impl AgreedTime {
     }
 }
 
-impl LedCluster {
+impl BackupCluster {
     /// Creates the template for [`Self::in_term`].
-    pub fn new(parts: &Parts, health: &Arc<HealthView>, bookmarks: &Bookmarks) -> Self {
+    pub fn new(
+        context: &Arc<NodeContext>,
+        health: &Arc<HealthView>,
+        leader_metadata: &LeaderMetadata,
+    ) -> Self {
         Self {
-            name: parts.config.cluster.clone(),
-            peers: parts.peers.clone(),
-            raft: Arc::clone(&parts.raft),
-            group: Arc::clone(&parts.group),
-            databases: Arc::clone(&parts.databases),
-            blocks: Arc::clone(&parts.blocks),
-            files: Arc::clone(&parts.files),
+            context: Arc::clone(context),
             health: Arc::clone(health),
-            bookmarks: bookmarks.clone(),
+            leader_metadata: leader_metadata.clone(),
             term: 0,
             runtime: Handle::current(),
             time: Arc::new(Mutex::new(AgreedTime::new(0))),
@@ -114,22 +105,22 @@ impl LedCluster {
     }
 
     fn files(&self) -> Result<&Arc<Files>, BackupError> {
-        self.files.get().ok_or_else(tree_is_busy)
+        self.context.files.get().ok_or_else(tree_is_busy)
     }
 
     /// Returns the replicated state, and the index of the first entry whose records are not folded into the tree yet.
     fn state(&self) -> (Arc<State>, Option<u64>) {
-        if let Some(files) = self.files.get() {
-            return files.first_unfolded(|| self.raft.state());
+        if let Some(files) = self.context.files.get() {
+            return files.first_unfolded(|| self.context.raft.state());
         }
-        let state = self.raft.state();
+        let state = self.context.raft.state();
         let index = state.batches().next().map(|batch| batch.index);
         (state, index)
     }
 
     /// Returns the file system, if it has records to fold.
     fn files_with_records(&self) -> Option<&Arc<Files>> {
-        let files = self.files.get()?;
+        let files = self.context.files.get()?;
         let (_, unfolded_index) = self.state();
         unfolded_index.is_some().then_some(files)
     }
@@ -145,13 +136,13 @@ impl LedCluster {
     }
 }
 
-impl Cluster for LedCluster {
+impl Cluster for BackupCluster {
     fn name(&self) -> String {
-        self.name.clone()
+        self.context.config.cluster.clone()
     }
 
     fn addresses(&self) -> Vec<String> {
-        let known = self.peers.known();
+        let known = self.context.peers.known();
         known.members.values().map(|member| member.address.clone()).collect()
     }
 
@@ -172,15 +163,16 @@ impl Cluster for LedCluster {
         self.runtime.spawn(async move {
             // With write-behind, commits return before they are in the log. The restore point has to include those, and its fold
             // must not wait for later ones.
-            let shared = this.databases.shared();
+            let shared = this.context.databases.shared();
             let _no_tail = shared.pending.suspend(None);
             let _either = shared.commit_pending(b"", FOLD_TIMEOUT).await;
-            let _paused = this.group.pause.begin().await;
-            drain(&this.raft, &this.databases).await;
-            if this.raft.state().batches().next().is_some() {
+            let _paused = this.context.group.pause.begin().await;
+            drain(&this.context.raft, &this.context.databases).await;
+            if this.context.raft.state().batches().next().is_some() {
                 let fold = move || {
-                    this.files_with_records()
-                        .map(|files| this.group.pause.admitting_own_tree(|| files.fold_now()))
+                    this.files_with_records().map(|files| {
+                        this.context.group.pause.admitting_own_tree(|| files.fold_now())
+                    })
                 };
                 let _either = timeout(FOLD_TIMEOUT, tokio::task::spawn_blocking(fold)).await;
             }
@@ -194,7 +186,7 @@ impl Cluster for LedCluster {
     }
 
     fn index(&self) -> u64 {
-        self.raft.state().applied().index
+        self.context.raft.state().applied().index
     }
 
     fn committed(&self) -> Committed {
@@ -214,10 +206,10 @@ impl Cluster for LedCluster {
 
     /// Adopts the time on which a quorum of the voters agrees. A witness, which votes but stores no data, counts as one.
     fn compare_clocks(&self) -> Result<(), BackupError> {
-        let known = self.peers.known();
-        let others = known.voters.iter().filter(|node| **node != self.peers.me());
-        let witness = self.raft.witness_unix_ms().map(Clock::at);
-        let clocks = others.filter_map(|node| self.health.of(*node).clock).chain(witness);
+        let known = self.context.peers.known();
+        let others = known.voters.iter().filter(|node| **node != self.context.peers.me());
+        let witness = self.context.raft.witness_unix_ms().map(Clock::at);
+        let clocks = others.filter_map(|node| self.health.member(*node).clock).chain(witness);
         let others_ms: Vec<_> = clocks.map(Clock::ahead_ms).collect();
         let voters = known.voters.len() + usize::from(witness.is_some());
         if others_ms.len() + 1 < QuorumSet::size(voters) {
@@ -232,13 +224,13 @@ impl Cluster for LedCluster {
     fn confirm(&self) -> Result<Claims, BackupError> {
         let this = self.clone();
         self.wait(async move {
-            let applied = this.databases.visibility().until_applied(ANSWER_TIMEOUT).await;
+            let applied = this.context.databases.visibility().until_applied(ANSWER_TIMEOUT).await;
             applied.map_err(|why| PeerError::NotCaughtUp(why.into()))?;
-            let now = *this.group.leadership().borrow();
+            let now = *this.context.group.leadership().borrow();
             if !now.ready || now.term != this.term {
                 return Err(PeerError::NotLeading);
             }
-            Ok(this.bookmarks.claims().await?)
+            Ok(this.leader_metadata.claims().await?)
         })
     }
 
@@ -249,12 +241,12 @@ impl Cluster for LedCluster {
 
     fn store_claims(&self, claims: Claims) -> Result<(), BackupError> {
         let this = self.clone();
-        self.wait(async move { Ok(this.bookmarks.add_claims(this.term, claims).await?) })
+        self.wait(async move { Ok(this.leader_metadata.add_claims(this.term, claims).await?) })
     }
 
     fn watch(&self, name: &DatabaseName) -> Result<Box<dyn Watch>, BackupError> {
         let files = name.is_tree().then(|| self.files().cloned()).transpose()?;
-        Ok(Box::new(Reader::open(&self.databases, name, files)?))
+        Ok(Box::new(DatabaseReader::open(&self.context.databases, name, files)?))
     }
 
     fn list_blocks(
@@ -265,7 +257,7 @@ impl Cluster for LedCluster {
         let files = self.files()?;
         let rows = files.retention.block_rows(published_after).map_err(|_| tree_is_busy())?;
         let Some(BlockRows { blocks, last_number }) = rows else { return Ok(None) };
-        let pin = self.blocks.pin(blocks.iter().map(|(_, block)| block.id).collect());
+        let pin = self.context.blocks.pin(blocks.iter().map(|(_, block)| block.id).collect());
         // The rows are newer than the state that is backed up. But unless too much time has passed, none of that state's blocks
         // can have expired, because its reader holds them.
         if since_boot().saturating_sub(read_at) > files.retention.expiry() / 2 {
@@ -281,7 +273,10 @@ impl Cluster for LedCluster {
             Err(_) if !files.retention.has_block(block.id).unwrap_or(false) => Err(tree_is_busy()),
             // A block that nobody provides is skipped, or it would keep all later files out of the backup. A leader that is cut
             // off leaves the block to its successor.
-            Err(error) if error.absence().is_some() && self.databases.shared().hears_majority() => {
+            Err(error)
+                if error.absence().is_some()
+                    && self.context.databases.shared().hears_majority() =>
+            {
                 Ok(None)
             }
             fetched => Ok(Some(fetched?)),
@@ -307,5 +302,104 @@ async fn drain(raft: &RaftNode, databases: &AllDatabases) {
     };
     if let Ok(Some(index)) = timeout(DRAIN_TIMEOUT, applied).await {
         let _either = timeout(SHOW_TIMEOUT, databases.visibility().until_all_show(index)).await;
+    }
+}
+
+/// A writer often blocks the reader for a moment, so the reader retries this many times, with this delay.
+const ATTEMPTS: u32 = 100;
+const RETRY_DELAY: Duration = Duration::from_millis(1);
+
+/// Reads one database for the backup, and tracks which of its pages change between two reads.
+pub struct DatabaseReader {
+    databases: Arc<AllDatabases>,
+    store: Arc<Database>,
+    pages: PageWatch,
+    /// The files, if the database is their tree.
+    files: Option<Arc<Files>>,
+}
+
+impl DatabaseReader {
+    pub fn open(
+        databases: &Arc<AllDatabases>,
+        name: &DatabaseName,
+        files: Option<Arc<Files>>,
+    ) -> Result<Self, BackupError> {
+        let store = store_of(databases, name).ok_or_else(|| BackupError::Busy(name.clone()))?;
+        Ok(Self {
+            databases: Arc::clone(databases),
+            pages: store.history().watch_pages(),
+            store,
+            files,
+        })
+    }
+}
+
+/// Returns the storage of a database, unless that is missing, empty or damaged.
+fn store_of(databases: &AllDatabases, name: &DatabaseName) -> Option<Arc<Database>> {
+    let database =
+        databases.find(name).filter(|found| !found.state().is_lost() && found.store().pages() > 0);
+    database.map(|database| Arc::clone(database.store()))
+}
+
+impl Watch for DatabaseReader {
+    fn read(
+        &self,
+        changed: &mut PageSet,
+        mut sums: Option<&mut Vec<u64>>,
+    ) -> Result<Option<Box<dyn Image + '_>>, BackupError> {
+        let name = self.store.name();
+        let hold = self.files.as_ref().map(|files| files.retention.hold());
+        for _ in 0..ATTEMPTS {
+            if !store_of(&self.databases, name).is_some_and(|now| Arc::ptr_eq(&now, &self.store)) {
+                return Ok(None);
+            }
+            match self.store.readers().read_changed(&self.pages, changed, sums.as_deref_mut()) {
+                Err(StoreError::Busy { .. } | StoreError::Unpublished { .. }) => {
+                    std::thread::sleep(RETRY_DELAY);
+                }
+                reading => {
+                    return Ok(Some(Box::new(Transaction {
+                        reader: self,
+                        reading: reading?,
+                        _hold: hold,
+                    })));
+                }
+            }
+        }
+        Err(BackupError::Busy(name.clone()))
+    }
+}
+
+/// A read transaction, which shows one version of the database.
+struct Transaction<'a> {
+    reader: &'a DatabaseReader,
+    reading: Reading<'a>,
+    /// Keeps the blocks of this version of the tree, until the backup has listed and pinned them.
+    _hold: Option<Hold>,
+}
+
+impl Image for Transaction<'_> {
+    fn version(&self) -> Version {
+        let reading = &self.reading;
+        Version {
+            incarnation: reading.incarnation().unwrap_or_default(),
+            position: reading.position(),
+            page_size: reading.page_size(),
+            pages: reading.pages(),
+        }
+    }
+
+    /// Reads a page. A corrupt one is queued for repair, and is never backed up.
+    fn page(&self, pgno: u32, page: &mut Vec<u8>) -> Result<(), BackupError> {
+        if self.reading.page(pgno, page)? {
+            return Ok(());
+        }
+        let DatabaseReader { databases, store, .. } = self.reader;
+        let name = store.name().clone();
+        if !store.scrubber().is_corrupt(pgno).unwrap_or(false) {
+            return Err(BackupError::Busy(name));
+        }
+        databases.shared().corrupt.add((name.clone(), self.version().incarnation, pgno));
+        Err(BackupError::CorruptPage { name, pgno })
     }
 }

@@ -15,17 +15,15 @@ use rand::seq::SliceRandom;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::peers::{ANSWER_TIMEOUT, DrillCall, DrillOrder, Stage};
-use crate::parts::Parts;
+use super::messages::{ANSWER_TIMEOUT, DrillCall, DrillOrder, DrillStage};
+use crate::parts::NodeContext;
 use litefs_py_backup::{
     BackupError, BlockCheck, Catalog, Cluster, Findings, Progress, Target, Uploader, drill,
 };
 use litefs_py_base::{DatabaseName, NodeId, panics};
 use litefs_py_config::{BackupSettings, BackupTarget};
 use litefs_py_files::TreeCopy;
-use litefs_py_members::Peers;
 use litefs_py_mesh::Call;
-use litefs_py_raft::RaftNode;
 
 /// How often the leader checks whether a drill is due or has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -44,8 +42,7 @@ enum DrillError {
 
 /// Orders drills while this node leads, and runs those that it is ordered to.
 pub struct Drills {
-    peers: Peers,
-    raft: Arc<RaftNode>,
+    context: Arc<NodeContext>,
     /// The directory into which databases are restored.
     scratch: PathBuf,
     settings: watch::Receiver<BackupSettings>,
@@ -56,22 +53,16 @@ pub struct Drills {
 /// A drill that this node runs, or has run.
 struct LastDrill {
     order_id: u64,
-    stage: Stage,
+    stage: DrillStage,
 }
 
 impl Drills {
     pub fn new(
-        parts: &Parts,
+        context: &Arc<NodeContext>,
         scratch: PathBuf,
         settings: watch::Receiver<BackupSettings>,
     ) -> Arc<Self> {
-        Arc::new(Self {
-            peers: parts.peers.clone(),
-            raft: Arc::clone(&parts.raft),
-            scratch,
-            settings,
-            last: Mutex::default(),
-        })
+        Arc::new(Self { context: Arc::clone(context), scratch, settings, last: Mutex::default() })
     }
 
     /// Orders the drills of one target, and records their results. Runs on the leader, for as long as it uploads there.
@@ -89,7 +80,7 @@ impl Drills {
                 continue;
             };
             let (node, findings) = self.order(&order).await;
-            let node = self.peers.name_of(node);
+            let node = self.context.peers.name_of(node);
             if let Some(why) = &findings.failure {
                 tracing::error!(url, node, why, "a test restore of the backup has failed");
             } else {
@@ -138,7 +129,7 @@ impl Drills {
         if interval.is_zero() || age(last.ended_ms) < interval || progress.index == last.index {
             return None;
         }
-        let state = self.raft.state();
+        let state = self.context.raft.state();
         let changed = state
             .databases()
             .filter(|(name, at)| at.index > last.index && !settings.excludes(name));
@@ -149,8 +140,8 @@ impl Drills {
     /// Asks the other nodes in random order, and then this one, until one has done the drill. Returns that node and its
     /// findings.
     async fn order(self: &Arc<Self>, order: &DrillOrder) -> (NodeId, Findings) {
-        let me = self.peers.me();
-        let mut nodes = self.peers.others();
+        let me = self.context.peers.me();
+        let mut nodes = self.context.peers.others();
         nodes.shuffle(&mut rand::rng());
         let mut failure = None;
         for node in nodes.into_iter().chain([me]) {
@@ -158,14 +149,14 @@ impl Drills {
                 let stage = if node == me {
                     self.stage(order)
                 } else {
-                    DrillCall::call(&self.peers, node, order, ANSWER_TIMEOUT)
+                    DrillCall::call(&self.context.peers, node, order, ANSWER_TIMEOUT)
                         .await
-                        .unwrap_or_else(Stage::impossible)
+                        .unwrap_or_else(DrillStage::impossible)
                 };
                 match stage {
-                    Stage::Running => sleep(POLL_INTERVAL).await,
-                    Stage::Ended(findings) => return (node, findings),
-                    Stage::Impossible(why) => break Some(why),
+                    DrillStage::Running => sleep(POLL_INTERVAL).await,
+                    DrillStage::Ended(findings) => return (node, findings),
+                    DrillStage::Impossible(why) => break Some(why),
                 }
             };
             tracing::warn!(
@@ -180,26 +171,27 @@ impl Drills {
 
     /// Begins the drill on this node, or returns how far it is. While a drill from an earlier leader still runs, the new one
     /// is reported as running too, and begins at a later call.
-    pub fn stage(self: &Arc<Self>, order: &DrillOrder) -> Stage {
+    pub fn stage(self: &Arc<Self>, order: &DrillOrder) -> DrillStage {
         let mut last = self.last.lock();
         if let Some(LastDrill { order_id, stage }) = last.get(&order.url)
-            && (*order_id == order.id || matches!(stage, Stage::Running))
+            && (*order_id == order.id || matches!(stage, DrillStage::Running))
         {
             return stage.clone();
         }
         let target =
             self.settings.borrow().targets.iter().find(|target| target.url == order.url).cloned();
         let Some(target) = target else {
-            return Stage::Impossible("its backup.targets lack this target".into());
+            return DrillStage::Impossible("its backup.targets lack this target".into());
         };
         let this = Arc::clone(self);
         let ordered = order.clone();
         let drill = panics::watch(move || {
-            let stage = this.run(&target, &ordered).map_or_else(Stage::impossible, Stage::Ended);
+            let stage =
+                this.run(&target, &ordered).map_or_else(DrillStage::impossible, DrillStage::Ended);
             this.last.lock().insert(ordered.url, LastDrill { order_id: ordered.id, stage });
         });
         let thread = std::thread::Builder::new().name("drill".into()).spawn(drill);
-        let stage = thread.map_or_else(Stage::impossible, |_| Stage::Running);
+        let stage = thread.map_or_else(DrillStage::impossible, |_| DrillStage::Running);
         last.insert(order.url.clone(), LastDrill { order_id: order.id, stage: stage.clone() });
         stage
     }
@@ -213,7 +205,7 @@ impl Drills {
         }
         // This node's own position of a database, if the backup has the same database and not an earlier one of that name.
         let position_of = |name: &DatabaseName| {
-            let own = *self.raft.state().database(name)?;
+            let own = *self.context.raft.state().database(name)?;
             let line = catalog.live_line(name).filter(|line| !line.is_stale)?;
             (line.incarnation == own.incarnation).then_some(own.position)
         };

@@ -10,10 +10,8 @@
 
 mod cluster;
 mod drills;
-mod peers;
-mod reader;
-mod repair;
+mod messages;
 mod service;
 
-pub use peers::BACKUP_METHOD;
+pub use messages::BACKUP_METHOD;
 pub use service::Backups;

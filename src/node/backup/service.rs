@@ -17,22 +17,23 @@ use futures::future::{join_all, select_ok, try_join_all};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::cluster::LedCluster;
+use super::cluster::BackupCluster;
 use super::drills::Drills;
-use super::peers::{
-    ANSWER_TIMEOUT, BACKUP_METHOD, DrillCall, Now, NowCall, PeerError, Report, StatusCall,
+use super::messages::{
+    ANSWER_TIMEOUT, BACKUP_METHOD, BackUpNowRequest, DrillCall, NowCall, PeerError, StatusCall,
+    TargetReport,
 };
-use super::repair::read_from_any;
-use crate::bookmarks::Bookmarks;
 use crate::health::HealthView;
-use crate::parts::Parts;
-use litefs_py_backup::{BackupError, HANDOVER_TIMEOUT, Progress, Uploader, check_target};
+use crate::leader_metadata::LeaderMetadata;
+use crate::parts::NodeContext;
+use litefs_py_backup::{
+    BackupError, HANDOVER_TIMEOUT, Progress, Target, Uploader, check_target, read_block,
+};
 use litefs_py_base::NodeId;
 use litefs_py_base::engine::{BackupRefusal, BackupRequest, BackupStatus, Naming};
-use litefs_py_commit::AllDatabases;
+use litefs_py_blocks::{Block, BlockError, Content};
 use litefs_py_commit::peers::Group;
 use litefs_py_config::{BackupSettings, BackupTarget, ChangeError};
-use litefs_py_members::{Membership, NodeGroup, Peers};
 use litefs_py_mesh::{Call, HandlerError, Json};
 
 /// How often a follower asks the leader how far the backup is.
@@ -49,12 +50,9 @@ const NAMING_TIMEOUT_MIN: Duration = Duration::from_secs(4);
 
 /// The backup service of a node.
 pub struct Backups {
-    peers: Peers,
-    membership: Arc<Membership>,
-    group: Arc<NodeGroup>,
-    databases: Arc<AllDatabases>,
+    context: Arc<NodeContext>,
     /// The template of what the uploaders see of the cluster.
-    cluster: LedCluster,
+    cluster: BackupCluster,
     /// The directory for files on their way to or from a target.
     scratch: PathBuf,
     settings: watch::Sender<BackupSettings>,
@@ -76,24 +74,25 @@ struct LeaderReport {
 }
 
 impl Backups {
-    pub fn new(parts: &Parts, health: &Arc<HealthView>, bookmarks: &Bookmarks) -> Arc<Self> {
+    pub fn new(
+        context: &Arc<NodeContext>,
+        health: &Arc<HealthView>,
+        leader_metadata: &LeaderMetadata,
+    ) -> Arc<Self> {
         let settings = watch::Sender::<BackupSettings>::default();
-        let scratch = parts.config.data_dir.join("backup");
+        let scratch = context.config.data_dir.join("backup");
         // The previous daemon may have ended during a drill. A failure to clean up does no harm.
         let _ = std::fs::remove_dir_all(&scratch);
-        let drills = Drills::new(parts, scratch.clone(), settings.subscribe());
+        let drills = Drills::new(context, scratch.clone(), settings.subscribe());
         let current = settings.subscribe();
         // The backup is the last resort for a block that no node has. This cannot fail, because nothing else sets the hook.
-        let _ = parts.blocks.backup.set(Box::new(move |block| {
+        let _ = context.blocks.backup.set(Box::new(move |block| {
             let targets = current.borrow().targets.clone();
             read_from_any(&targets, block)
         }));
         Arc::new(Self {
-            peers: parts.peers.clone(),
-            membership: Arc::clone(&parts.membership),
-            group: Arc::clone(&parts.group),
-            databases: Arc::clone(&parts.databases),
-            cluster: LedCluster::new(parts, health, bookmarks),
+            context: Arc::clone(context),
+            cluster: BackupCluster::new(context, health, leader_metadata),
             scratch,
             settings,
             drills,
@@ -115,7 +114,7 @@ impl Backups {
     /// Uploads while this node leads, and polls the leader otherwise. Runs until the node stops.
     pub async fn run(self: Arc<Self>) {
         let mut settings = self.settings.subscribe();
-        let mut leadership = self.group.leadership();
+        let mut leadership = self.context.group.leadership();
         loop {
             let targets = settings.borrow().targets.clone();
             let now = *leadership.borrow();
@@ -200,8 +199,8 @@ impl Backups {
             return self.leader_reports.lock().clear();
         }
         loop {
-            let reports = match leader.filter(|id| *id != self.peers.me()) {
-                Some(leader) => StatusCall::call(&self.peers, leader, &(), ANSWER_TIMEOUT)
+            let reports = match leader.filter(|id| *id != self.context.peers.me()) {
+                Some(leader) => StatusCall::call(&self.context.peers, leader, &(), ANSWER_TIMEOUT)
                     .await
                     .map_err(PeerError::Call),
                 None => Err(PeerError::NoLeader),
@@ -212,7 +211,11 @@ impl Backups {
     }
 
     /// Stores the result of a poll. A target without a report keeps its last status, with the reason as its failure.
-    fn record_reports(&self, targets: &[BackupTarget], reports: Result<&[Report], &PeerError>) {
+    fn record_reports(
+        &self,
+        targets: &[BackupTarget],
+        reports: Result<&[TargetReport], &PeerError>,
+    ) {
         let mut known = self.leader_reports.lock();
         let one = |BackupTarget { url, .. }: &BackupTarget| {
             let why = match reports.map(|all| all.iter().find(|(status, _)| status.url == *url)) {
@@ -223,7 +226,8 @@ impl Backups {
                 }
                 Err(why) => format!("the leader cannot be asked: {why}"),
             };
-            let last = known.iter().find(|last| last.status.url == *url).cloned().unwrap_or_default();
+            let last =
+                known.iter().find(|last| last.status.url == *url).cloned().unwrap_or_default();
             LeaderReport {
                 status: BackupStatus { url: url.clone(), failure: Some(why), ..last.status },
                 missing_since: last.missing_since.or(Some(Instant::now())),
@@ -253,7 +257,7 @@ impl Backups {
     }
 
     /// The status of this node's own uploaders. There are none on a follower.
-    fn reports(&self) -> Vec<Report> {
+    fn reports(&self) -> Vec<TargetReport> {
         let one = |(target, uploader): &(BackupTarget, Arc<Uploader>)| {
             let Progress {
                 behind_since,
@@ -293,20 +297,24 @@ impl Backups {
         request: BackupRequest,
         timeout: Duration,
     ) -> Result<Vec<BackupStatus>, BackupRefusal> {
-        let leader =
-            self.membership.leader().map_err(|why| BackupRefusal::Unavailable(why.to_string()))?;
-        if leader == self.peers.me() {
-            return self.now_as_leader(request, timeout).await;
+        let leader = self
+            .context
+            .membership
+            .leader()
+            .map_err(|why| BackupRefusal::Unavailable(why.to_string()))?;
+        if leader == self.context.peers.me() {
+            return self.back_up_as_leader(request, timeout).await;
         }
         let BackupRequest { take_over: takes_over, any_target, point } = request;
-        let request = Now { takes_over, timeout, any_target, point };
-        let answer = NowCall::call(&self.peers, leader, &request, timeout + ANSWER_TIMEOUT).await;
+        let request = BackUpNowRequest { takes_over, timeout, any_target, point };
+        let answer =
+            NowCall::call(&self.context.peers, leader, &request, timeout + ANSWER_TIMEOUT).await;
         answer.map_err(|why| BackupRefusal::Unavailable(why.to_string()))?
     }
 
     /// Does the work of [`Self::back_up_now`] on the leader, and then gives or forgets the name of a restore point if the
     /// request has one.
-    pub async fn now_as_leader(
+    pub async fn back_up_as_leader(
         &self,
         request: BackupRequest,
         timeout: Duration,
@@ -321,7 +329,7 @@ impl Backups {
             BackupRefusal::Unavailable("the leader or its targets have changed; try again".into())
         };
         let sent = async {
-            let applied = self.databases.visibility().until_applied(ANSWER_TIMEOUT);
+            let applied = self.context.databases.visibility().until_applied(ANSWER_TIMEOUT);
             let index =
                 applied.await.map_err(|error| BackupRefusal::Unavailable(error.to_string()))?;
             let mut uploaders = self.uploaders.subscribe();
@@ -329,7 +337,7 @@ impl Backups {
                 uploaders.wait_for(|all| all.iter().map(|(target, _)| target).eq(&targets));
             let asked = Some(Instant::now());
             // Begins a round of one uploader, and waits until the target has `index`, or until that round has failed.
-            let hurry = |(target, uploader): &(BackupTarget, Arc<Uploader>)| {
+            let upload_now = |(target, uploader): &(BackupTarget, Arc<Uploader>)| {
                 let url = target.url.clone();
                 let mut progress = uploader.hurry(request.take_over);
                 Box::pin(async move {
@@ -343,7 +351,7 @@ impl Backups {
                     Err(BackupRefusal::Failed(end.failure.clone().unwrap_or_default()))
                 })
             };
-            let all: Vec<_> = started.await.map_err(changed)?.iter().map(hurry).collect();
+            let all: Vec<_> = started.await.map_err(changed)?.iter().map(upload_now).collect();
             if request.any_target {
                 let (url, _) = select_ok(all).await?;
                 return Ok(self.status().into_iter().filter(|target| target.url == url).collect());
@@ -425,10 +433,10 @@ impl Backups {
                 StatusCall::write_answer(&self.reports())
             }
             NowCall::TAG => {
-                let Now { takes_over, timeout, any_target, point } =
+                let BackUpNowRequest { takes_over, timeout, any_target, point } =
                     NowCall::read_request(request)?;
                 let request = BackupRequest { take_over: takes_over, any_target, point };
-                NowCall::write_answer(&self.now_as_leader(request, timeout).await)
+                NowCall::write_answer(&self.back_up_as_leader(request, timeout).await)
             }
             DrillCall::TAG => {
                 DrillCall::write_answer(&self.drills.stage(&DrillCall::read_request(request)?))
@@ -440,4 +448,32 @@ impl Backups {
 
 fn elapsed_ms(since: Option<Instant>) -> u64 {
     since.map_or(0, |since| since.elapsed().as_millis() as u64)
+}
+
+/// Reads a block of a large file from the backup, for when no node can provide it. Returns `None` if every target has
+/// answered and none has an intact copy. This call blocks.
+pub fn read_from_any(
+    targets: &[BackupTarget],
+    block: &Block,
+) -> Result<Option<Content>, BlockError> {
+    let mut failure = None;
+    for target in targets {
+        match Target::open(target).and_then(|opened| read_block(&opened, block)) {
+            Ok(content) => {
+                let url = &target.url;
+                let block = block.file_name();
+                tracing::warn!(
+                    url,
+                    block,
+                    "no other node could provide a block; it comes from the backup"
+                );
+                return Ok(Some(content));
+            }
+            Err(error) if error.is_damage() => {}
+            Err(error) => {
+                failure = Some(BlockError::Backup { block: *block, why: error.to_string() });
+            }
+        }
+    }
+    failure.map_or(Ok(None), Err)
 }

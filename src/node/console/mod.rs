@@ -13,11 +13,10 @@ use commands::Commands;
 use crate::events::{EventSource, subscribe};
 use crate::health::{HealthExchange, collect_reports};
 use crate::incidents::IncidentService;
-use crate::parts::Parts;
+use crate::parts::NodeContext;
 use crate::runtime_config::RuntimeConfig;
 use crate::services::Services;
-use litefs_py_api::Console;
-use litefs_py_api::Engine;
+use litefs_py_api::{Console, Engine};
 use litefs_py_backup::{BackupError, SharedDirectory};
 use litefs_py_base::console::{
     BackupContents, Check, ContentsRequest, EventFilter, EventStart, EventStream, Incident,
@@ -43,17 +42,21 @@ pub struct NodeConsole {
 impl NodeConsole {
     /// Creates the console. It also starts the two tasks that need the engine: one measures this node's health for the other
     /// members, and one records problems as incidents.
-    pub fn new(engine: Arc<dyn Engine>, parts: &Parts, services: &Services) -> Arc<Self> {
+    pub fn new(
+        engine: Arc<dyn Engine>,
+        context: &Arc<NodeContext>,
+        services: &Services,
+    ) -> Arc<Self> {
         let Services { events, exchange, incidents, .. } = services;
-        exchange.own.start(parts, &engine);
-        parts.tasks.spawn(Arc::clone(incidents).observe(Arc::clone(&engine)));
+        exchange.own.start(context, &engine);
+        context.tasks.spawn(Arc::clone(incidents).observe(Arc::clone(&engine)));
         Arc::new(Self {
             engine,
             events: Arc::clone(events),
-            peers: parts.peers.clone(),
+            peers: context.peers.clone(),
             exchange: Arc::clone(exchange),
             incidents: Arc::clone(incidents),
-            commands: Commands::new(&parts.config.api.socket, parts.tasks.clone()),
+            commands: Commands::new(&context.config.api.socket, context.tasks.clone()),
             config: Arc::clone(&services.runtime_config),
         })
     }

@@ -6,7 +6,6 @@
 //! - [`subscribe`] makes a stream for one client of `GET /events`, and [`Webhooks`] posts such streams to URLs.
 //! - [`polling`] finds the events that are not in the log: this node's health, and all changes with LiteFS as the engine.
 
-mod incidents;
 mod polling;
 mod recorder;
 mod source;

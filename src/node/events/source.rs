@@ -11,19 +11,15 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::recorder::Recorder;
-use crate::parts::Parts;
+use crate::parts::NodeContext;
 use litefs_py_base::console::{
     ApplicationPlace, ClusterState, DatabasePosition, Event, EventBatch, EventData, EventFilter,
     EventMember,
 };
 use litefs_py_base::{DatabaseName, Position};
-use litefs_py_commit::AllDatabases;
 use litefs_py_commit::peers::Group;
-use litefs_py_config::EngineKind;
 use litefs_py_events::{Fact, Placement, Record, Records};
-use litefs_py_members::{Leaders, NodeGroup, Peers};
 use litefs_py_mesh::{Call, calls};
-use litefs_py_raft::RaftNode;
 
 /// How many events are read at once, and sent to a webhook in one request.
 const BATCH_EVENTS_MAX: usize = 1000;
@@ -53,26 +49,13 @@ pub enum Missed {
 
 /// Gives access to the events of the log, wherever they still exist.
 pub struct EventSource {
-    pub(super) engine: EngineKind,
-    peers: Peers,
-    raft: Arc<RaftNode>,
-    group: Arc<NodeGroup>,
-    pub(super) leaders: Arc<Leaders>,
-    databases: Arc<AllDatabases>,
+    pub(super) context: Arc<NodeContext>,
     recorder: Arc<Recorder>,
 }
 
 impl EventSource {
-    pub fn new(parts: &Parts, recorder: Arc<Recorder>) -> Arc<Self> {
-        Arc::new(Self {
-            engine: parts.config.engine,
-            peers: parts.peers.clone(),
-            raft: Arc::clone(&parts.raft),
-            group: Arc::clone(&parts.group),
-            leaders: Arc::clone(&parts.leaders),
-            databases: Arc::clone(&parts.databases),
-            recorder,
-        })
+    pub fn new(context: &Arc<NodeContext>, recorder: Arc<Recorder>) -> Arc<Self> {
+        Arc::new(Self { context: Arc::clone(context), recorder })
     }
 
     /// The id up to which the backlog is complete.
@@ -82,8 +65,8 @@ impl EventSource {
 
     /// Returns the current databases, leader, members and applications as one event.
     pub fn state(&self, filter: &EventFilter, missed: Missed) -> EventBatch {
-        let state = self.raft.state();
-        let known = self.peers.known();
+        let state = self.context.raft.state();
+        let known = self.context.peers.known();
         let databases = state.databases().filter(|(name, _)| filter.has_database(name));
         let databases = databases.map(|(name, at)| DatabasePosition {
             database: name.clone(),
@@ -114,7 +97,7 @@ impl EventSource {
     /// is too old, or never existed.
     pub async fn id_of(&self, name: &DatabaseName, position: Position) -> Option<u64> {
         let find = || {
-            let state = self.raft.state();
+            let state = self.context.raft.state();
             if state.database(name).is_some_and(|now| now.position == position) {
                 return Some(state.applied().index);
             }
@@ -124,14 +107,14 @@ impl EventSource {
             return found;
         }
         // The client may have read it on a node that is ahead of this one.
-        self.databases.visibility().until_applied(ANSWER_TIMEOUT).await.ok()?;
+        self.context.databases.visibility().until_applied(ANSWER_TIMEOUT).await.ok()?;
         find()
     }
 
     /// Waits until the log has entries after `id`, and returns their events. Returns `None` if no node has these, or if the id
     /// is beyond all that is committed, and so from another cluster's history.
     pub async fn records_after(&self, id: u64) -> Option<Records> {
-        let databases = &self.databases;
+        let databases = &self.context.databases;
         while id > databases.applied().borrow().index {
             match databases.visibility().until_applied(ANSWER_TIMEOUT).await {
                 Ok(committed) if committed < id && self.last_id() < id => return None,
@@ -155,11 +138,11 @@ impl EventSource {
     /// Asks the other nodes for the events after `id`, until one has them, all have denied it, or the time is up.
     async fn fetch_records_after(&self, id: u64) -> Option<Records> {
         let mut deadline = Instant::now() + MEMBER_TIMEOUT;
-        let mut unanswered = self.peers.others();
+        let mut unanswered = self.context.peers.others();
         while !unanswered.is_empty() && Instant::now() < deadline {
             for node in std::mem::take(&mut unanswered) {
-                let answer = if self.peers.is_up(node) {
-                    EventsCall::call(&self.peers, node, &id.to_be_bytes(), ANSWER_TIMEOUT)
+                let answer = if self.context.peers.is_up(node) {
+                    EventsCall::call(&self.context.peers, node, &id.to_be_bytes(), ANSWER_TIMEOUT)
                         .await
                         .ok()
                 } else {
@@ -173,7 +156,7 @@ impl EventSource {
                 }
             }
             // During a network partition, missing answers say nothing about the other nodes.
-            if !self.group.in_touch() {
+            if !self.context.group.in_touch() {
                 deadline = Instant::now() + MEMBER_TIMEOUT;
             }
             sleep(RETRY_DELAY).await;
@@ -206,13 +189,13 @@ impl EventSource {
 
     fn place_of(&self, Placement { name, state, grant }: Placement) -> ApplicationPlace {
         let (node, epoch) = grant.unzip();
-        let node = node.map(|node| self.peers.name_of(node));
+        let node = node.map(|node| self.context.peers.name_of(node));
         ApplicationPlace { application: name, state, node, epoch }
     }
 
     /// Finds the name of a term's leader in the history of leaders, because the log does not name them.
     fn leader_of(&self, term: u64) -> Option<String> {
-        let history = self.leaders.history.changes();
+        let history = self.context.leaders.history.changes();
         history.into_iter().find(|change| change.term == term).map(|change| change.leader)
     }
 
@@ -223,7 +206,7 @@ impl EventSource {
             EventData::Position(position) => std::slice::from_ref(position),
             _ => return,
         };
-        let databases = &self.databases;
+        let databases = &self.context.databases;
         let index = event.id.unwrap_or_default();
         // It fails only when the node stops.
         let _ = databases.applied().wait_for(|entry| entry.index >= index).await;

@@ -11,11 +11,14 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 
+use super::polling;
 use super::source::{EventSource, Missed};
-use super::{incidents, polling};
 use litefs_py_api::Engine;
-use litefs_py_base::console::{EventBatch, EventFilter, EventStart, EventStream, EventType};
+use litefs_py_base::console::{
+    Event, EventBatch, EventData, EventFilter, EventStart, EventStream, EventType, Incident,
+};
 use litefs_py_config::EngineKind;
+use litefs_py_members::History;
 
 /// The pause between two batches of a client that keeps up. Without it, each COMMIT would wake every client.
 const BATCH_INTERVAL: Duration = Duration::from_millis(10);
@@ -28,9 +31,9 @@ pub async fn subscribe(
     filter: EventFilter,
 ) -> EventStream {
     let health = filter.has_type(EventType::Health).then(|| polling::health(Arc::clone(engine)));
-    let history = Arc::clone(&source.leaders.history);
-    let incidents = filter.has_type(EventType::Incident).then(|| incidents::follow(history));
-    let changes = match source.engine {
+    let history = Arc::clone(&source.context.leaders.history);
+    let incidents = filter.has_type(EventType::Incident).then(|| follow_incidents(history));
+    let changes = match source.context.config.engine {
         EngineKind::Embedded => from_log(Arc::clone(source), start, filter).await,
         EngineKind::Litefs => {
             polling::changes(Arc::clone(engine), filter, start != EventStart::Now)
@@ -96,4 +99,26 @@ impl Subscription {
         }
         EventBatch { events, cursor: Some(records.until) }
     }
+}
+
+/// Returns a stream of the incidents that are open, and then of each one that begins, changes or ends.
+fn follow_incidents(history: Arc<History>) -> EventStream {
+    let news = history.news();
+    let known = history.incidents();
+    let open = incident_batch(known.iter().filter(|incident| incident.is_open()));
+    let later = stream::unfold((history, news, known), async |(history, mut news, known)| {
+        news.changed().await.ok()?;
+        let all = history.incidents();
+        Some((
+            incident_batch(all.iter().filter(|incident| !known.contains(incident))),
+            (history, news, all),
+        ))
+    });
+    stream::iter([open]).chain(later).boxed()
+}
+
+fn incident_batch<'a>(incidents: impl Iterator<Item = &'a Incident>) -> EventBatch {
+    let event =
+        |incident: &Incident| Event { id: None, data: EventData::Incident(incident.clone()) };
+    EventBatch { events: incidents.map(event).collect(), cursor: None }
 }

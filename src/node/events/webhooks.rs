@@ -16,8 +16,8 @@ use tokio::sync::watch;
 
 use super::source::EventSource;
 use super::subscription::subscribe;
-use crate::bookmarks::{BookmarkError, Bookmarks};
-use crate::parts::Parts;
+use crate::leader_metadata::{LeaderMetadata, LeaderMetadataError};
+use crate::parts::NodeContext;
 use litefs_py_api::Engine;
 use litefs_py_base::Backoff;
 use litefs_py_base::console::{Event, EventFilter, EventStart};
@@ -26,7 +26,6 @@ use litefs_py_commit::peers::Group;
 use litefs_py_config::{WebhookSettings, without_tokens};
 use litefs_py_events::{Webhook, WebhookError};
 use litefs_py_logic::cluster::Cursors;
-use litefs_py_members::NodeGroup;
 
 /// The pause after a failure. It doubles with each further one.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
@@ -41,11 +40,9 @@ const IDLE_ENTRIES_MAX: u64 = 100;
 
 /// The service that delivers to all webhooks.
 pub struct Webhooks {
-    /// The name of the cluster.
-    cluster: String,
-    group: Arc<NodeGroup>,
+    context: Arc<NodeContext>,
     source: Arc<EventSource>,
-    bookmarks: Bookmarks,
+    leader_metadata: LeaderMetadata,
     /// The configured webhooks.
     settings: watch::Sender<Vec<Configured>>,
     /// The cursors that this node has moved as the leader, until they are stored.
@@ -71,17 +68,20 @@ struct Progress {
 }
 
 impl Webhooks {
-    pub fn new(parts: &Parts, source: &Arc<EventSource>, bookmarks: &Bookmarks) -> Arc<Self> {
+    pub fn new(
+        context: &Arc<NodeContext>,
+        source: &Arc<EventSource>,
+        leader_metadata: &LeaderMetadata,
+    ) -> Arc<Self> {
         let webhooks = Arc::new(Self {
-            cluster: parts.config.cluster.clone(),
-            group: Arc::clone(&parts.group),
+            context: Arc::clone(context),
             source: Arc::clone(source),
-            bookmarks: bookmarks.clone(),
+            leader_metadata: leader_metadata.clone(),
             settings: watch::Sender::default(),
             moved: Mutex::default(),
             progress: Mutex::default(),
         });
-        webhooks.set(&parts.config.webhooks);
+        webhooks.set(&context.config.webhooks);
         webhooks
     }
 
@@ -92,7 +92,8 @@ impl Webhooks {
                 let before = known.iter().find(|before| before.settings.url == settings.url);
                 Configured {
                     settings: settings.clone(),
-                    first_id: before.map_or_else(|| self.source.last_id(), |before| before.first_id),
+                    first_id: before
+                        .map_or_else(|| self.source.last_id(), |before| before.first_id),
                 }
             };
             *known = all.iter().map(with_first_id).collect();
@@ -112,7 +113,7 @@ impl Webhooks {
     /// stops.
     pub async fn run(self: Arc<Self>, engine: Arc<dyn Engine>) {
         let mut settings = self.settings.subscribe();
-        let mut leadership = self.group.leadership();
+        let mut leadership = self.context.group.leadership();
         let mut term = 0;
         loop {
             self.progress.lock().clear();
@@ -147,7 +148,7 @@ impl Webhooks {
         let mut noted = self.retry(url, || self.resume(url, term, new)).await;
         let filter = EventFilter { databases: databases.clone(), types: types.clone() };
         let mut batches = subscribe(&self.source, engine, EventStart::AfterId(noted), filter).await;
-        let webhook = Webhook::new(&self.cluster, settings);
+        let webhook = Webhook::new(&self.context.config.cluster, settings);
         while let Some(batch) = batches.next().await {
             let events: Arc<[Event]> = batch.events.into();
             let mut sent = 0;
@@ -164,12 +165,12 @@ impl Webhooks {
 
     /// Returns the id after which a webhook continues, which is `new` if it has no cursor yet. The cursor is stored when this
     /// returns, so no later leader treats the webhook as new and skips events.
-    async fn resume(&self, url: &str, term: u64, new: u64) -> Result<u64, BookmarkError> {
+    async fn resume(&self, url: &str, term: u64, new: u64) -> Result<u64, LeaderMetadataError> {
         let moved = self.moved.lock().get(url).copied();
-        if let Some(id) = moved.or(self.bookmarks.cursor(url).await?) {
+        if let Some(id) = moved.or(self.leader_metadata.cursor(url).await?) {
             return Ok(id);
         }
-        self.bookmarks.move_cursors(term, [(url.to_owned(), new)].into()).await.map(|()| new)
+        self.leader_metadata.move_cursors(term, [(url.to_owned(), new)].into()).await.map(|()| new)
     }
 
     /// Writes the cursors that have moved into the log, at intervals, for as long as this node leads.
@@ -177,7 +178,9 @@ impl Webhooks {
         loop {
             tokio::time::sleep(STORE_INTERVAL).await;
             let moved = self.moved.lock().clone();
-            if !moved.is_empty() && self.bookmarks.move_cursors(term, moved.clone()).await.is_ok() {
+            if !moved.is_empty()
+                && self.leader_metadata.move_cursors(term, moved.clone()).await.is_ok()
+            {
                 self.moved.lock().retain(|url, id| moved.get(url) != Some(id));
             }
         }

@@ -6,19 +6,20 @@
 //!
 //! [`Traffic`] tells a disk that other programs keep busy from one that is failing.
 
+use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
-use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use parking_lot::Mutex;
 
-use super::traffic::Traffic;
-use crate::parts::Parts;
+use crate::parts::NodeContext;
 use litefs_py_base::engine::DiskCondition;
+use litefs_py_base::procfs::{mounts, own_disk_bytes};
 use litefs_py_base::report::size;
 use litefs_py_blocks::{RESERVE_BYTES, reserve_on};
 use litefs_py_mount::MountWatch;
@@ -46,11 +47,11 @@ struct Sector([u8; 4096]);
 
 /// How thoroughly a node checks itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Effort {
+pub enum CheckDepth {
     /// It does only what is cheap, or overdue.
     Routine,
     /// It does what it would have to do if another node stopped, such as writing to its disk.
-    Exercise,
+    SelfTest,
 }
 
 /// The state of this node's disk and mount, which background tasks keep up to date.
@@ -78,15 +79,15 @@ struct FaultState {
 }
 
 impl DiskWatch {
-    pub(super) fn new(parts: &Parts) -> Self {
+    pub(super) fn new(context: &Arc<NodeContext>) -> Self {
         Self {
-            path: parts.directory.part("identity"),
-            reserve_bytes: if parts.config.has_files() {
+            path: context.config.data_dir.join("identity"),
+            reserve_bytes: if context.config.has_files() {
                 RESERVE_BYTES
             } else {
                 LITEFS_RESERVE_BYTES
             },
-            raft: Arc::clone(&parts.raft),
+            raft: Arc::clone(&context.raft),
             probe_timer: SyncTimer::default(),
             must_write: Arc::default(),
             fault: Mutex::default(),
@@ -157,7 +158,7 @@ impl DiskWatch {
 
     /// Samples the disk's traffic until the node stops. This is a task of its own, because [`Self::run`] waits for the disk.
     pub(super) async fn watch_traffic(self: Arc<Self>) {
-        let mut traffic = Traffic::of(&self.path);
+        let mut traffic = Traffic::for_path(&self.path);
         loop {
             self.is_busy.store(traffic.sample(), Ordering::Relaxed);
             tokio::time::sleep(TRAFFIC_INTERVAL).await;
@@ -167,15 +168,15 @@ impl DiskWatch {
     /// Probes the disk at intervals, until the node stops.
     pub(super) async fn run(self: Arc<Self>) {
         loop {
-            self.inspect(Effort::Routine).await;
+            self.inspect(CheckDepth::Routine).await;
             tokio::time::sleep(PROBE_INTERVAL).await;
         }
     }
 
     /// Updates the condition. If the disk hangs, this keeps one thread waiting.
-    pub(super) async fn inspect(self: &Arc<Self>, effort: Effort) {
+    pub(super) async fn inspect(self: &Arc<Self>, depth: CheckDepth) {
         let mut must_write = Arc::clone(&self.must_write).lock_owned().await;
-        *must_write |= effort == Effort::Exercise;
+        *must_write |= depth == CheckDepth::SelfTest;
         let this = Arc::clone(self);
         let inspect = move || {
             let fault = this.find_fault(&mut must_write);
@@ -231,6 +232,87 @@ fn probe(path: &Path) -> io::Result<()> {
     file.sync_data()
 }
 
+/// Even a slow SD card transfers this much, and a failing disk does not.
+const BUSY_BYTES_PER_SECOND: u128 = 1 << 20;
+
+/// The traffic is averaged over this time, because a card pauses while it erases.
+const WINDOW: Duration = Duration::from_secs(4);
+
+/// The kernel counts in this unit on every device (`Documentation/block/stat.rst`).
+const SECTOR_BYTES: u64 = 512;
+
+/// Tells a disk that is busy with the work of other programs from one that is failing, by how much it transfers.
+pub struct Traffic {
+    /// The statistics of the whole device. There are none for a file system such as tmpfs or ZFS.
+    statistics: Option<PathBuf>,
+    /// The samples of the last [`WINDOW`], oldest first.
+    samples: VecDeque<Sample>,
+}
+
+/// The bytes transferred so far by the whole device, and by this process.
+struct Sample {
+    at: Instant,
+    device_bytes: u64,
+    own_bytes: u64,
+}
+
+/// Finds the sysfs file with the statistics of the block device that holds `path`.
+fn statistics_of(path: &Path) -> Option<PathBuf> {
+    let by_number = |device: u64| {
+        let name = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
+        Path::new("/sys/dev/block").join(name).canonicalize().ok()
+    };
+    // The files of btrfs have no real device number.
+    let by_source = || {
+        let path = path.canonicalize().ok()?;
+        let above = mounts().ok()?.into_iter().filter(|mount| path.starts_with(&mount.point));
+        let mount = above.max_by_key(|mount| mount.point.as_os_str().len())?;
+        by_number(fs::metadata(mount.source).ok()?.rdev())
+    };
+    let device = by_number(path.metadata().ok()?.dev()).or_else(by_source)?;
+    let whole = if device.join("partition").exists() { device.parent()? } else { &device };
+    Some(whole.join("stat"))
+}
+
+/// Reads how many bytes a device has transferred. The third field of its statistics has the sectors that were read, and the
+/// seventh those that were written.
+fn device_bytes(statistics: &Path) -> Option<u64> {
+    let text = fs::read_to_string(statistics).ok()?;
+    let sectors = |field: usize| text.split_whitespace().nth(field)?.parse::<u64>().ok();
+    Some((sectors(2)? + sectors(6)?) * SECTOR_BYTES)
+}
+
+impl Traffic {
+    pub fn for_path(path: &Path) -> Self {
+        Self { statistics: statistics_of(path), samples: VecDeque::new() }
+    }
+
+    /// Takes a sample, and returns whether other programs keep the disk busy. It never waits for the disk.
+    pub fn sample(&mut self) -> bool {
+        let Some(device_bytes) = self.statistics.as_deref().and_then(device_bytes) else {
+            return false;
+        };
+        self.add(Sample {
+            at: Instant::now(),
+            device_bytes,
+            own_bytes: own_disk_bytes().unwrap_or_default(),
+        })
+    }
+
+    fn add(&mut self, now: Sample) -> bool {
+        while self.samples.get(1).is_some_and(|next| now.at - next.at >= WINDOW) {
+            self.samples.pop_front();
+        }
+        let is_busy = self.samples.front().is_some_and(|first| {
+            let all = now.device_bytes.saturating_sub(first.device_bytes);
+            let others = all.saturating_sub(now.own_bytes.saturating_sub(first.own_bytes));
+            u128::from(others) * 1000 > BUSY_BYTES_PER_SECOND * (now.at - first.at).as_millis()
+        });
+        self.samples.push_back(now);
+        is_busy
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -243,5 +325,20 @@ mod tests {
         probe(file.path()).unwrap();
         assert_eq!(std::fs::read(&file).unwrap(), b"identity");
         assert_eq!(file.path().metadata().unwrap().modified().unwrap(), std::time::UNIX_EPOCH);
+    }
+
+    #[test]
+    fn only_the_recent_traffic_of_other_programs_makes_a_disk_busy() {
+        let mut traffic = Traffic { statistics: None, samples: VecDeque::new() };
+        let began = Instant::now();
+        let mut is_busy = |second: u64, device_mib: u64, own_mib: u64| {
+            let at = began + Duration::from_secs(second);
+            traffic.add(Sample { at, device_bytes: device_mib << 20, own_bytes: own_mib << 20 })
+        };
+        assert!(!is_busy(0, 0, 0));
+        assert!(!is_busy(1, 15, 15), "the node itself has written that");
+        assert!(is_busy(2, 30, 15));
+        assert!(is_busy(4, 30, 15), "the card may be erasing");
+        assert!(!is_busy(7, 30, 15));
     }
 }

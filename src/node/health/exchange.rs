@@ -19,25 +19,23 @@ use futures::future::join_all;
 use serde_json::Value;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
-use super::comparison::Comparison;
-use super::messages::{Answer, HOLD_TIME, Health, HealthCall, Question};
+use super::messages::{
+    HOLD_TIME, Health, HealthCall, HealthRequest, HealthResponse, NodeInfoCall, NodeInfoMessage,
+    RestartSupport,
+};
 use super::own::OwnHealth;
 use super::view::HealthView;
 use crate::cluster_settings::ClusterSettings;
-use crate::parts::Parts;
+use crate::parts::NodeContext;
 use crate::safety::{Clock, Conditions, MemberHealth, NoCondition, check_stop};
-use crate::standing::{Message, Restart, StandingCall};
 use litefs_py_api::Engine;
 use litefs_py_base::NodeId;
-use litefs_py_base::engine::{DiskCondition, StopCheck};
-use litefs_py_commit::Arbiter;
+use litefs_py_base::engine::{DataDifference, DiskCondition, StopCheck};
 use litefs_py_config::ChangeError;
-use litefs_py_logic::cluster::{CRASH_RETURN_TIME, Fingerprint, RETURN_TIME};
-use litefs_py_members::Peers;
-use litefs_py_mesh::{Call, PeerEvent};
-use litefs_py_raft::RaftNode;
+use litefs_py_logic::cluster::{CRASH_RETURN_TIME, Fingerprint, Positions, RETURN_TIME};
+use litefs_py_mesh::{Call, PeerEvent, calls};
 
 /// How often new members are looked for.
 const MEMBERS_INTERVAL: Duration = Duration::from_millis(500);
@@ -53,9 +51,7 @@ const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Polls the members' health. It also holds this node's own, with which the calls of the others are answered.
 pub struct HealthExchange {
-    peers: Peers,
-    raft: Arc<RaftNode>,
-    arbiter: Arc<Arbiter>,
+    context: Arc<NodeContext>,
     view: Arc<HealthView>,
     pub own: Arc<OwnHealth>,
     settings: Arc<ClusterSettings>,
@@ -65,21 +61,21 @@ pub struct HealthExchange {
 /// The outcome of one request for a member's health.
 struct HealthSample {
     member: MemberHealth,
-    message: Message,
+    message: NodeInfoMessage,
     /// The stamp for the next long poll. `None` if the member has not answered.
     stamp: Option<u64>,
     /// The member's last log entry, with a digest of its databases. `None` if the member has not answered.
     data: Option<Fingerprint>,
 }
 
-impl Heard {
+impl HealthSample {
     fn unanswered(why: NoCondition) -> Self {
         let member = MemberHealth::unknown(why);
-        Self { member, message: Message::default(), stamp: None, data: None }
+        Self { member, message: NodeInfoMessage::default(), stamp: None, data: None }
     }
 
     /// `took` is the duration of the call. A response leaves an unchanged health out, which then comes from `last`.
-    fn from_response(response: Answer, took: Duration, last: Option<Self>) -> Self {
+    fn from_response(response: HealthResponse, took: Duration, last: Option<Self>) -> Self {
         let last =
             last.map(|last| Health { message: last.message, condition: last.member.condition });
         let round_trip = took.saturating_sub(Duration::from_millis(response.held_ms));
@@ -108,26 +104,26 @@ impl Heard {
 impl HealthExchange {
     /// Starts a task for each member, also for those that join later. The tasks run until this node stops.
     pub fn start(
-        parts: &Parts,
+        context: &Arc<NodeContext>,
         view: &Arc<HealthView>,
         own: Arc<OwnHealth>,
         settings: &Arc<ClusterSettings>,
     ) -> Arc<Self> {
         let exchange = Arc::new(Self {
-            peers: parts.peers.clone(),
-            raft: Arc::clone(&parts.raft),
-            arbiter: Arc::clone(&parts.arbiter),
+            context: Arc::clone(context),
             view: Arc::clone(view),
             own,
             settings: Arc::clone(settings),
-            comparison: Comparison::new(parts, view),
+            comparison: Comparison::new(context, view),
         });
         let this = Arc::clone(&exchange);
-        let tasks = parts.tasks.clone();
-        parts.tasks.spawn(async move {
+        let tasks = context.tasks.clone();
+        context.tasks.spawn(async move {
             let mut followed = BTreeSet::new();
             loop {
-                for node in this.peers.others().into_iter().filter(|node| followed.insert(*node)) {
+                for node in
+                    this.context.peers.others().into_iter().filter(|node| followed.insert(*node))
+                {
                     tasks.spawn(Arc::clone(&this).follow(node));
                 }
                 sleep(MEMBERS_INTERVAL).await;
@@ -138,12 +134,12 @@ impl HealthExchange {
 
     /// Polls one member whenever it is connected, and forgets its health each time the connection changes.
     async fn follow(self: Arc<Self>, node: NodeId) {
-        let mut events = self.peers.events();
+        let mut events = self.context.peers.events();
         loop {
             tokio::select! {
                 biased;
                 () = connection_change(&mut events, node) => {}
-                () = self.follow_connection(node), if self.peers.is_up(node) => {}
+                () = self.follow_connection(node), if self.context.peers.is_up(node) => {}
             }
             // A response holds only for its connection, because the member may come back with an empty disk.
             self.view.note(node, MemberHealth::unknown(NoCondition::NoAnswer), None);
@@ -151,10 +147,11 @@ impl HealthExchange {
     }
 
     async fn follow_connection(&self, node: NodeId) {
-        let mut last: Option<Heard> = None;
+        let mut last: Option<HealthSample> = None;
         loop {
             let stamp = last.as_ref().and_then(|last| last.stamp);
-            let sample = self.ask(node, stamp.map_or(Question::Now, Question::Change), last).await;
+            let sample =
+                self.ask(node, stamp.map_or(HealthRequest::Now, HealthRequest::Change), last).await;
             self.apply_sample(node, &sample).await;
             if sample.stamp.is_none() {
                 sleep(POLL_INTERVAL).await;
@@ -164,31 +161,36 @@ impl HealthExchange {
     }
 
     /// Sends one request to a member, which may be this node.
-    async fn ask(&self, node: NodeId, question: Question, last: Option<Heard>) -> Heard {
-        if !self.peers.is_up(node) {
-            return Heard::unanswered(NoCondition::Unreachable);
+    async fn ask(
+        &self,
+        node: NodeId,
+        request: HealthRequest,
+        last: Option<HealthSample>,
+    ) -> HealthSample {
+        if !self.context.peers.is_up(node) {
+            return HealthSample::unanswered(NoCondition::Unreachable);
         }
         let sent = Instant::now();
-        let answer = if node == self.peers.me() {
-            Ok(self.own.answer(question).await)
+        let answer = if node == self.context.peers.me() {
+            Ok(self.own.answer(request).await)
         } else {
-            let held = if question == Question::Now { Duration::ZERO } else { HOLD_TIME };
-            HealthCall::call(&self.peers, node, &question, held + ANSWER_TIMEOUT).await
+            let held = if request == HealthRequest::Now { Duration::ZERO } else { HOLD_TIME };
+            HealthCall::call(&self.context.peers, node, &request, held + ANSWER_TIMEOUT).await
         };
         match answer {
-            Ok(response) => Heard::from_response(response, sent.elapsed(), last),
-            Err(error) => Heard::unanswered(error.into()),
+            Ok(response) => HealthSample::from_response(response, sent.elapsed(), last),
+            Err(error) => HealthSample::unanswered(error.into()),
         }
     }
 
     /// Records a sample, and acts on it.
-    async fn apply_sample(&self, node: NodeId, sample: &Heard) {
+    async fn apply_sample(&self, node: NodeId, sample: &HealthSample) {
         self.view.note(node, sample.member.clone(), sample.message.standing.clone());
         self.own.limit_files();
         let is_stalled = sample.member.disk.as_ref().is_some_and(DiskCondition::is_stalled);
         if is_stalled && !self.view.disk.condition().is_slow() {
             // The member still answers, but it can finish no transaction, and so would never return its write locks.
-            self.arbiter.node_lost(node);
+            self.context.arbiter.node_lost(node);
         }
         self.update_return_time(node, &sample.message);
         if let Some(data) = sample.data {
@@ -197,14 +199,14 @@ impl HealthExchange {
     }
 
     /// Tells the arbiter how long to keep a node's write locks for its next daemon, if the present one ends.
-    pub fn update_return_time(&self, node: NodeId, message: &Message) {
+    pub fn update_return_time(&self, node: NodeId, message: &NodeInfoMessage) {
         if let Some(standing) = &message.standing {
             let return_time = match standing.restart {
-                Restart::Impossible => Duration::ZERO,
-                Restart::Possible => CRASH_RETURN_TIME,
-                Restart::Announced => RETURN_TIME,
+                RestartSupport::Impossible => Duration::ZERO,
+                RestartSupport::Possible => CRASH_RETURN_TIME,
+                RestartSupport::Announced => RETURN_TIME,
             };
-            self.arbiter.set_return_time(node, return_time);
+            self.context.arbiter.set_return_time(node, return_time);
         }
     }
 
@@ -212,8 +214,10 @@ impl HealthExchange {
     pub async fn announce_restart(&self) {
         self.own.begin_restart();
         let message = self.own.message();
-        let others = self.peers.others().into_iter().filter(|node| self.peers.is_up(*node));
-        let tell = |node| StandingCall::call(&self.peers, node, &message, ANNOUNCEMENT_TIMEOUT);
+        let others =
+            self.context.peers.others().into_iter().filter(|node| self.context.peers.is_up(*node));
+        let tell =
+            |node| NodeInfoCall::call(&self.context.peers, node, &message, ANNOUNCEMENT_TIMEOUT);
         join_all(others.map(tell).collect::<Vec<_>>()).await;
     }
 
@@ -221,7 +225,7 @@ impl HealthExchange {
     pub async fn change_everywhere(&self, patch: Value) -> Result<(), ChangeError> {
         self.settings.change(patch).await?;
         // With fresh digests of the members' settings, the next status tells where the change has failed.
-        self.ask_all(Question::Now).await;
+        self.ask_all(HealthRequest::Now).await;
         Ok(())
     }
 
@@ -234,13 +238,13 @@ impl HealthExchange {
         name: &str,
         wipe: bool,
     ) -> Option<StopCheck> {
-        let conditions = self.ask_all(Question::Exercise).await;
+        let conditions = self.ask_all(HealthRequest::Exercise).await;
         let status = engine.status();
         let member = status.members.iter().find(|one| one.name.eq_ignore_ascii_case(name));
         // Unless this node is ready and the voters are stable, its lists of members and applications may be out of date.
         let doubt = match conditions.ready(&status.name) {
             Err(why) => Some(why),
-            Ok(_) if self.raft.membership().borrow().joint => {
+            Ok(_) if self.context.raft.membership().borrow().joint => {
                 Some("the voters are changing".to_owned())
             }
             Ok(_) => None,
@@ -256,15 +260,15 @@ impl HealthExchange {
     }
 
     /// Sends a request to all members at once, this node included, and returns their health by name.
-    async fn ask_all(&self, question: Question) -> Conditions {
+    async fn ask_all(&self, request: HealthRequest) -> Conditions {
         let ask = async |node: NodeId, name: String| {
-            let sample = self.ask(node, question, None).await;
-            if node != self.peers.me() {
+            let sample = self.ask(node, request, None).await;
+            if node != self.context.peers.me() {
                 self.apply_sample(node, &sample).await;
             }
             (name, sample.member)
         };
-        let known = self.peers.known();
+        let known = self.context.peers.known();
         let asked: Vec<_> =
             known.members.iter().map(|(id, one)| ask(*id, one.name.clone())).collect();
         Conditions(join_all(asked).await.into_iter().collect())
@@ -279,5 +283,60 @@ pub async fn connection_change(events: &mut Receiver<PeerEvent>, node: NodeId) {
             Ok(_) | Err(RecvError::Lagged(_)) => return,
             Err(RecvError::Closed) => std::future::pending().await,
         }
+    }
+}
+
+calls! {
+    /// Asks a node for the last transaction number and the checksum of each of its databases.
+    pub PositionsCall = 93: Postcard<()> => Postcard<Positions>;
+}
+
+/// How long this node may take to reach a member's entry. If it lags more, the member makes the comparison.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
+const POSITIONS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Compares a member's data with this node's, whenever the member answers. Otherwise two nodes with different rows would
+/// both look healthy.
+pub struct Comparison {
+    context: Arc<NodeContext>,
+    view: Arc<HealthView>,
+}
+
+impl Comparison {
+    pub(super) fn new(context: &Arc<NodeContext>, view: &Arc<HealthView>) -> Self {
+        Self { context: Arc::clone(context), view: Arc::clone(view) }
+    }
+
+    /// Answers a [`PositionsCall`].
+    pub fn positions(&self) -> Positions {
+        Positions::of(&self.context.raft.state())
+    }
+
+    /// Compares a member's digest of its databases with this node's digest at the same log entry, and logs when a difference
+    /// appears or ends. Nothing changes if this node has no digest for that entry.
+    pub(super) async fn compare(&self, node: NodeId, theirs: Fingerprint) {
+        let mut applied = self.context.raft.applied();
+        let reached =
+            applied.wait_for(|ours| ours.is_some_and(|it| it.index >= theirs.entry.index));
+        let _in_time = timeout(CATCH_UP_TIMEOUT, reached).await.is_ok();
+        let Some(agrees) = self.context.raft.agrees_with(theirs) else { return };
+        let found = if agrees { None } else { Some(self.describe(node).await) };
+        if self.view.note_difference(node, found.clone()) {
+            if let Some(difference) = found {
+                tracing::error!("{difference}");
+            } else {
+                tracing::info!(
+                    node = self.context.peers.name_of(node),
+                    "its data equals this node's again"
+                );
+            }
+        }
+    }
+
+    /// Finds out which databases differ. The list stays empty if the member does not answer.
+    async fn describe(&self, node: NodeId) -> DataDifference {
+        let theirs = PositionsCall::call(&self.context.peers, node, &(), POSITIONS_TIMEOUT).await;
+        let databases = theirs.map_or_default(|theirs| self.positions().differences(&theirs));
+        self.view.difference_from(node, databases)
     }
 }

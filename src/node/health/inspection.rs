@@ -11,7 +11,7 @@ use std::time::{Duration, Instant, SystemTime};
 use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 
-use crate::parts::Parts;
+use crate::parts::NodeContext;
 use crate::runtime_config::RuntimeConfig;
 use crate::scrub::Scrubber;
 use crate::setup;
@@ -76,14 +76,21 @@ struct MetricsSample {
 }
 
 impl Inspector {
-    pub fn new(parts: &Parts, config: &Arc<RuntimeConfig>, scrubber: &Scrubber) -> Arc<Self> {
+    pub fn new(
+        context: &Arc<NodeContext>,
+        config: &Arc<RuntimeConfig>,
+        scrubber: &Scrubber,
+    ) -> Arc<Self> {
         Arc::new(Self {
             config: Arc::clone(config),
-            certificates: Arc::clone(&parts.membership.certificates),
-            raft: Arc::clone(&parts.raft),
+            certificates: Arc::clone(&context.membership.certificates),
+            raft: Arc::clone(&context.raft),
             scrubber: scrubber.clone(),
             // The counters begin at zero.
-            samples: Arc::new(VecDeque::from([MetricsSample { at: Instant::now(), metrics: Metrics::default() }]).into()),
+            samples: Arc::new(
+                VecDeque::from([MetricsSample { at: Instant::now(), metrics: Metrics::default() }])
+                    .into(),
+            ),
             found: Mutex::default(),
         })
     }
@@ -152,7 +159,9 @@ impl Inspector {
         }
         if let Some(database) = self.scrubber.damaged_database() {
             add(Kind::PagesDamaged, format!("a damaged page of {database} could not be repaired"));
-        } else if let [first, .., last] = samples && first.rotten < last.rotten {
+        } else if let [first, .., last] = samples
+            && first.rotten < last.rotten
+        {
             add(Kind::PagesDamaged, "its disk has changed pages of a database".to_owned());
         }
         let is_slow =

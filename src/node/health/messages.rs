@@ -4,19 +4,20 @@
 //! it knows without waiting for its disk, and the [`Condition`], which it has to measure. The *stamp* is a hash of both,
 //! with which a poll says what it knows already. The *tree* is the internal database that stores the ordinary files.
 
+use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hasher};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::safety::{Condition, NoCondition};
-use crate::standing::{Message, Standing};
+use litefs_py_base::engine::DiskCondition;
 use litefs_py_logic::cluster::Fingerprint;
 use litefs_py_mesh::calls;
 
 calls! {
     /// Asks a node for its health.
-    pub HealthCall = 92: Json<Question> => Json<Answer>;
+    pub HealthCall = 92: Json<HealthRequest> => Json<HealthResponse>;
 }
 
 /// How long a node holds a long poll while its health does not change. It then answers, to show that it is alive.
@@ -27,7 +28,7 @@ const ROOM_STEP_BYTES: u64 = 256 << 10;
 
 /// When and how thoroughly a node is to answer with its health.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Question {
+pub enum HealthRequest {
     /// Answer at once.
     Now,
     /// Answer when the health no longer has this stamp, or after [`HOLD_TIME`].
@@ -38,7 +39,7 @@ pub enum Question {
 
 /// The response to a [`HealthCall`]. The fields beside `health` change all the time, so each response has them.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Answer {
+pub struct HealthResponse {
     /// `None` if the health still has the stamp of the request.
     pub health: Option<Health>,
     pub stamp: u64,
@@ -56,7 +57,7 @@ pub struct Answer {
 /// The part of a node's health that is sent only when it has changed.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Health {
-    pub message: Message,
+    pub message: NodeInfoMessage,
     pub condition: Result<Condition, NoCondition>,
 }
 
@@ -65,7 +66,7 @@ impl Health {
     /// hash need not be stable between releases.
     pub fn stamp(&self) -> u64 {
         let mut health = self.clone();
-        if let Some(Standing { room, disk, .. }) = &mut health.message.standing {
+        if let Some(NodeInfo { room, disk, .. }) = &mut health.message.standing {
             if let Some(room) = room {
                 room.tree_bytes_max /= ROOM_STEP_BYTES;
             }
@@ -78,25 +79,69 @@ impl Health {
     }
 }
 
+calls! {
+    /// Sends this node's [`NodeInfo`], and gets the other's in return. A node uses it to announce its restart.
+    pub NodeInfoCall = 86: Json<NodeInfoMessage> => Json<NodeInfoMessage>;
+}
+
+/// The envelope in which a [`NodeInfo`] is sent.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct NodeInfoMessage {
+    /// `None` if the node only asks, or has not answered.
+    pub standing: Option<NodeInfo>,
+    /// This is always empty, and is sent only because release 0.5.0 requires the field.
+    #[serde(default)]
+    pub settings: serde_json::Map<String, serde_json::Value>,
+}
+
+/// What a node can say about itself without waiting for its disk.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct NodeInfo {
+    /// A digest of each setting that has to be equal on all nodes.
+    pub digests: BTreeMap<String, String>,
+    /// Whether its mount holds ordinary files too.
+    pub has_files: bool,
+    #[serde(rename = "successor")]
+    pub restart: RestartSupport,
+    /// `None` if the file system does not report its size.
+    pub room: Option<Capacity>,
+    pub disk: DiskCondition,
+}
+
+/// Whether a next daemon can resume the node's applications when this one ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RestartSupport {
+    /// The node has no fd store.
+    Impossible,
+    Possible,
+    /// The daemon is restarting now.
+    Announced,
+}
+
+/// How much room a node's disk has for ordinary files.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Capacity {
+    /// The tree may grow to this size before the node's disk is down to its reserve.
+    pub tree_bytes_max: u64,
+    /// Something other than files has used up most of the reserve.
+    pub is_exhausted: bool,
+}
+
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use super::*;
-    use crate::standing::{Restart, Room};
-    use litefs_py_base::engine::DiskCondition;
 
-    fn stamp(change: fn(&mut Standing, &mut Condition)) -> u64 {
-        let mut standing = Standing {
+    fn stamp(change: fn(&mut NodeInfo, &mut Condition)) -> u64 {
+        let mut standing = NodeInfo {
             digests: BTreeMap::new(),
             has_files: true,
-            restart: Restart::Possible,
-            room: Some(Room { tree_bytes_max: 1 << 30, is_exhausted: false }),
+            restart: RestartSupport::Possible,
+            room: Some(Capacity { tree_bytes_max: 1 << 30, is_exhausted: false }),
             disk: DiskCondition { sync_ms: 3, fault: None },
         };
         let mut condition = Condition::default();
         change(&mut standing, &mut condition);
-        let message = Message { standing: Some(standing), ..Message::default() };
+        let message = NodeInfoMessage { standing: Some(standing), ..NodeInfoMessage::default() };
         Health { message, condition: Ok(condition) }.stamp()
     }
 

@@ -15,7 +15,7 @@
 //!   mount has a lasting fault, but only for a machine that is known to have none. Without it, an application stays on a
 //!   hung disk while two sound machines stand by, or circles through machines that are all slow.
 
-mod comparison;
+mod capacity;
 mod container;
 mod disk;
 mod exchange;
@@ -25,16 +25,14 @@ mod messages;
 mod own;
 mod reader;
 mod reports;
-mod room;
 mod targets;
-mod traffic;
 mod view;
 
-pub use comparison::PositionsCall;
 pub use container::{ContainerProblems, application_problem, is_application_problem};
+pub use exchange::PositionsCall;
 pub use exchange::{HealthExchange, connection_change};
 pub use handover::Handover;
-pub use messages::HealthCall;
+pub use messages::{HealthCall, NodeInfoCall};
 pub use own::OwnHealth;
 pub use reader::StateReader;
 pub use reports::{ReportCall, collect_reports, own_report};

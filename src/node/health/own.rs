@@ -7,38 +7,35 @@
 //! The node also derives from all members' free space how large the *tree* may grow, which is the internal database that
 //! stores the ordinary files. A *witness* is a third machine without data, which lets one of two nodes continue alone.
 
-use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
+use super::capacity::{CapacityMeter, MemberCapacity, size_limit};
 use super::container;
-use super::disk::Effort;
+use super::disk::CheckDepth;
 use super::inspection::Inspector;
-use super::messages::{Answer, HOLD_TIME, Health, Question};
-use super::room::{MemberRoom, RoomMeter, size_limit};
+use super::messages::{
+    Capacity, HOLD_TIME, Health, HealthRequest, HealthResponse, NodeInfo, NodeInfoMessage,
+    RestartSupport,
+};
 use super::targets::{NO_ANSWER, TargetWatch};
 use super::view::HealthView;
 use crate::applications::ApplicationService;
 use crate::fd_store;
 use crate::incidents::Notifier;
-use crate::parts::Parts;
+use crate::parts::NodeContext;
 use crate::runtime_config::RuntimeConfig;
 use crate::safety::{Clock, Condition, MemberHealth, NoCondition};
 use crate::scrub::Scrubber;
-use crate::standing::{Message, Restart, Room, Standing};
 use litefs_py_api::Engine;
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::engine::{BlockStatus, Disk, ProblemKind, SafetyProblem};
-use litefs_py_base::not_added;
 use litefs_py_base::upgrade::UpgradeClaim;
-use litefs_py_base::{DatabaseName, NodeId};
-use litefs_py_commit::AllDatabases;
+use litefs_py_base::{DatabaseName, NodeId, not_added};
 use litefs_py_config::shared_digests;
-use litefs_py_members::{LateFiles, Peers};
-use litefs_py_raft::RaftNode;
 
 const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -52,11 +49,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Collects this node's health from all its parts.
 pub struct OwnHealth {
-    peers: Peers,
-    raft: Arc<RaftNode>,
-    databases: Arc<AllDatabases>,
-    files: LateFiles,
-    data_dir: PathBuf,
+    context: Arc<NodeContext>,
     view: Arc<HealthView>,
     config: Arc<RuntimeConfig>,
     applications: Arc<ApplicationService>,
@@ -66,16 +59,16 @@ pub struct OwnHealth {
     /// The engine, which is set by [`Self::start`]. The other nodes can ask before that.
     engine: OnceLock<Weak<dyn Engine>>,
     /// Whether a next daemon can resume this one's mount, and whether that is about to happen.
-    restart: Mutex<Restart>,
+    restart: Mutex<RestartSupport>,
     /// With this lock, a disk that hangs blocks one thread instead of one for each measurement.
-    meter: Arc<tokio::sync::Mutex<RoomMeter>>,
+    meter: Arc<tokio::sync::Mutex<CapacityMeter>>,
     /// The result of the last measurement of the free space.
-    room: Mutex<Option<Room>>,
+    room: Mutex<Option<Capacity>>,
 }
 
 impl OwnHealth {
     pub fn new(
-        parts: &Parts,
+        context: &Arc<NodeContext>,
         view: &Arc<HealthView>,
         config: &Arc<RuntimeConfig>,
         applications: &Arc<ApplicationService>,
@@ -84,40 +77,40 @@ impl OwnHealth {
     ) -> Arc<Self> {
         let can_restart = fd_store::is_available();
         Arc::new(Self {
-            peers: parts.peers.clone(),
-            raft: Arc::clone(&parts.raft),
-            databases: Arc::clone(&parts.databases),
-            files: Arc::clone(&parts.files),
-            data_dir: parts.config.data_dir.clone(),
+            context: Arc::clone(context),
             view: Arc::clone(view),
             config: Arc::clone(config),
             applications: Arc::clone(applications),
-            targets: TargetWatch::new(parts, config),
-            inspector: Inspector::new(parts, config, scrubber),
+            targets: TargetWatch::new(context, config),
+            inspector: Inspector::new(context, config, scrubber),
             notifier: Arc::clone(notifier),
             engine: OnceLock::new(),
-            restart: Mutex::new(if can_restart { Restart::Possible } else { Restart::Impossible }),
+            restart: Mutex::new(if can_restart {
+                RestartSupport::Possible
+            } else {
+                RestartSupport::Impossible
+            }),
             meter: Arc::default(),
             room: Mutex::default(),
         })
     }
 
     /// Starts the tasks that measure this node until it stops.
-    pub fn start(self: &Arc<Self>, parts: &Parts, engine: &Arc<dyn Engine>) {
+    pub fn start(self: &Arc<Self>, context: &Arc<NodeContext>, engine: &Arc<dyn Engine>) {
         self.engine.get_or_init(|| Arc::downgrade(engine));
-        parts.tasks.spawn(Arc::clone(&self.targets).run());
-        parts.tasks.spawn(Arc::clone(&self.inspector).run(Arc::clone(engine)));
+        context.tasks.spawn(Arc::clone(&self.targets).run());
+        context.tasks.spawn(Arc::clone(&self.inspector).run(Arc::clone(engine)));
         let this = Arc::clone(self);
-        parts.tasks.spawn(async move {
+        context.tasks.spawn(async move {
             loop {
                 let condition = this.measure().await;
                 let health = MemberHealth {
                     condition,
                     clock: Some(Clock::at(signed_unix_ms())),
-                    witness_clock: this.raft.witness_unix_ms().map(Clock::at),
+                    witness_clock: this.context.raft.witness_unix_ms().map(Clock::at),
                     ..MemberHealth::unknown(NoCondition::NoAnswer)
                 };
-                this.view.note(this.peers.me(), health, this.message().standing);
+                this.view.note(this.context.peers.me(), health, this.message().standing);
                 this.limit_files();
                 sleep(MEASURE_INTERVAL).await;
             }
@@ -129,28 +122,28 @@ impl OwnHealth {
     }
 
     pub(super) fn begin_restart(&self) {
-        *self.restart.lock() = Restart::Announced;
+        *self.restart.lock() = RestartSupport::Announced;
     }
 
     /// Answers a request for this node's health. A long poll is held until the stamp, a hash of the health, differs from the
     /// one in the request.
-    pub async fn answer(self: &Arc<Self>, question: Question) -> Answer {
+    pub async fn answer(self: &Arc<Self>, request: HealthRequest) -> HealthResponse {
         let began = Instant::now();
-        let seen = if let Question::Change(stamp) = question { Some(stamp) } else { None };
+        let seen = if let HealthRequest::Change(stamp) = request { Some(stamp) } else { None };
         loop {
-            let condition = self.condition(question == Question::Exercise).await;
+            let condition = self.condition(request == HealthRequest::Exercise).await;
             let health = Health { message: self.message(), condition };
             let stamp = health.stamp();
             let is_news = seen != Some(stamp);
             if is_news || began.elapsed() >= HOLD_TIME {
-                return Answer {
+                return HealthResponse {
                     health: is_news.then_some(health),
                     stamp,
                     held_ms: u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX),
                     sync_ms: self.view.disk.condition().sync_ms,
                     unix_ms: signed_unix_ms(),
-                    witness_unix_ms: self.raft.witness_unix_ms(),
-                    data: self.raft.fingerprint(),
+                    witness_unix_ms: self.context.raft.witness_unix_ms(),
+                    data: self.context.raft.fingerprint(),
                 };
             }
             sleep(CHANGE_INTERVAL).await;
@@ -158,37 +151,39 @@ impl OwnHealth {
     }
 
     /// Returns the half of the health that never waits for the disk.
-    pub fn message(&self) -> Message {
+    pub fn message(&self) -> NodeInfoMessage {
         let config = self.config.running();
-        let standing = Standing {
+        let standing = NodeInfo {
             digests: shared_digests(&config),
             has_files: config.has_files(),
             restart: *self.restart.lock(),
             room: *self.room.lock(),
             disk: self.view.disk.condition(),
         };
-        Message { standing: Some(standing), ..Message::default() }
+        NodeInfoMessage { standing: Some(standing), ..NodeInfoMessage::default() }
     }
 
     /// Returns the condition as it was last measured, or as it is after a self-test.
     async fn condition(self: &Arc<Self>, runs_self_test: bool) -> Result<Condition, NoCondition> {
         if !runs_self_test {
-            return self.view.of(self.peers.me()).condition;
+            return self.view.member(self.context.peers.me()).condition;
         }
         // The node does now what it will have to do when another one has stopped, so that a full disk shows before the stop. Two
         // timeouts need no handling: a slow disk is a fault anyway, and a slow inspection leaves its last findings in place.
         let engine = self.engine().ok_or(NoCondition::NoAnswer)?;
         let (barrier, witness, targets, _disk, _inspection) = tokio::join!(
             engine.barrier(BARRIER_TIMEOUT),
-            timeout(STEP_TIMEOUT, self.raft.refresh_witness()),
-            timeout(STEP_TIMEOUT, self.targets.inspect(Effort::Exercise)),
-            timeout(STEP_TIMEOUT, self.view.disk.inspect(Effort::Exercise)),
+            timeout(STEP_TIMEOUT, self.context.raft.refresh_witness()),
+            timeout(STEP_TIMEOUT, self.targets.inspect(CheckDepth::SelfTest)),
+            timeout(STEP_TIMEOUT, self.view.disk.inspect(CheckDepth::SelfTest)),
             timeout(STEP_TIMEOUT, self.inspector.inspect(Arc::clone(&engine))),
         );
         let mut condition = self.measure().await?;
         condition.not_ready = condition.not_ready.or(barrier.err().map(|why| why.to_string()));
         condition.backup_obstacle = targets.unwrap_or_else(|_| Some(NO_ANSWER.to_owned()));
-        if witness.is_err() && let Some(status) = &mut condition.witness {
+        if witness.is_err()
+            && let Some(status) = &mut condition.witness
+        {
             status.problem = Some("the witness does not answer".to_owned());
         }
         Ok(condition)
@@ -213,10 +208,10 @@ impl OwnHealth {
         let status = self.engine().ok_or(NoCondition::NoAnswer)?.status();
         let joining = || "it began without a log, and may not vote yet".to_owned();
         let not_ready = (status.stuck.or(status.not_ready.into_iter().next()))
-            .or_else(|| (!self.raft.may_vote()).then(joining));
+            .or_else(|| (!self.context.raft.may_vote()).then(joining));
         // If this node's files contradict its log, the tree cannot be read. The other members still have to learn why.
-        let files = match self.files.get() {
-            Some(files) if !self.databases.has_other_history() => Some(files),
+        let files = match self.context.files.get() {
+            Some(files) if !self.context.databases.has_other_history() => Some(files),
             _ => None,
         };
         let blocks = match files {
@@ -225,7 +220,8 @@ impl OwnHealth {
         };
         let unreachable = status.members.into_iter().filter(|member| !member.reachable);
         let mut problems = self.applications.problems();
-        problems.extend(self.files.get().iter().flat_map(|it| it.locks.problems(&status.name)));
+        problems
+            .extend(self.context.files.get().iter().flat_map(|it| it.locks.problems(&status.name)));
         problems.extend(self.inspector.problems());
         problems.extend(self.notifier.problems());
         problems.extend(container::problems(&status.name));
@@ -233,14 +229,15 @@ impl OwnHealth {
             let text = "lost+found on the mount has writes that did not reach their files";
             problems.push(SafetyProblem::new(ProblemKind::LostAndFound, "", text));
         }
-        for (name, why) in not_added::read(&self.data_dir) {
+        for (name, why) in not_added::read(&self.context.config.data_dir) {
             if status.applications.iter().all(|known| known.name != name) {
                 let text = format!("{name}: {} has not added it: {why}", status.name);
                 problems.push(SafetyProblem::new(ProblemKind::ApplicationNotAdded, &name, text));
             }
         }
         // This file says that the machine has taken its turn in a rolling upgrade.
-        let claim = UpgradeClaim::read(&self.data_dir).map_err(NoCondition::failed)?;
+        let claim =
+            UpgradeClaim::read(&self.context.config.data_dir).map_err(NoCondition::failed)?;
         let mut data_differences = self.view.own_data_differences();
         let differences = status.data_differences.into_iter();
         data_differences.extend(differences.filter(|one| one.nodes == [&*status.name]));
@@ -259,13 +256,15 @@ impl OwnHealth {
     }
 
     /// Returns `None` if the file system does not report its size.
-    fn measure_room(&self, meter: &mut RoomMeter) -> Option<Room> {
+    fn measure_room(&self, meter: &mut CapacityMeter) -> Option<Capacity> {
         // The size comes first, so that what is applied in between counts as used twice rather than never.
-        let tree = self.databases.find(&DatabaseName::of_tree());
+        let tree = self.context.databases.find(&DatabaseName::of_tree());
         let tree_bytes = tree.map_or(0, |tree| {
             u64::from(tree.store().pages()) * u64::from(tree.store().page_size())
         });
-        let disk = rustix::fs::statvfs(&self.data_dir).ok().filter(|disk| disk.f_blocks > 0)?;
+        let disk = rustix::fs::statvfs(&self.context.config.data_dir)
+            .ok()
+            .filter(|disk| disk.f_blocks > 0)?;
         let [bytes, free] =
             [disk.f_blocks, disk.f_bavail].map(|blocks| blocks.saturating_mul(disk.f_frsize));
         Some(meter.measure(Disk { bytes, free }, tree_bytes))
@@ -273,15 +272,15 @@ impl OwnHealth {
 
     /// Sets the size limit of the tree from the members' last reports, so that files fill no member's disk.
     pub(super) fn limit_files(&self) {
-        let Some(files) = self.files.get() else { return };
-        let known = self.peers.known();
-        let member = |id: &NodeId| MemberRoom {
+        let Some(files) = self.context.files.get() else { return };
+        let known = self.context.peers.known();
+        let member = |id: &NodeId| MemberCapacity {
             name: known.name_of(*id),
             is_voter: known.voters.contains(id),
-            is_up: self.peers.is_up(*id),
+            is_up: self.context.peers.is_up(*id),
             room: self.view.last_room(*id),
         };
         let members: Vec<_> = known.members.keys().map(member).collect();
-        files.set_size_limit(size_limit(&members, self.peers.witness_votes()));
+        files.set_size_limit(size_limit(&members, self.context.peers.witness_votes()));
     }
 }

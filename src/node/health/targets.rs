@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::disk::Effort;
-use crate::parts::Parts;
+use super::disk::CheckDepth;
+use crate::parts::NodeContext;
 use crate::runtime_config::RuntimeConfig;
 use litefs_py_backup::{BackupError, Catalog, Target};
 use litefs_py_config::BackupTarget;
@@ -31,10 +31,10 @@ pub struct TargetWatch {
 }
 
 impl TargetWatch {
-    pub fn new(parts: &Parts, config: &Arc<RuntimeConfig>) -> Arc<Self> {
+    pub fn new(context: &Arc<NodeContext>, config: &Arc<RuntimeConfig>) -> Arc<Self> {
         Arc::new(Self {
             config: Arc::clone(config),
-            membership: Arc::clone(&parts.membership),
+            membership: Arc::clone(&context.membership),
             readable: Arc::default(),
             obstacle: Mutex::new(Some(NO_ANSWER.to_owned())),
         })
@@ -48,17 +48,17 @@ impl TargetWatch {
     /// Inspects at intervals, until the node stops.
     pub async fn run(self: Arc<Self>) {
         loop {
-            self.inspect(Effort::Routine).await;
+            self.inspect(CheckDepth::Routine).await;
             tokio::time::sleep(INSPECT_INTERVAL).await;
         }
     }
 
     /// Updates the obstacle, and returns it. If a target hangs, this keeps one thread waiting.
-    pub async fn inspect(self: &Arc<Self>, effort: Effort) -> Option<String> {
+    pub async fn inspect(self: &Arc<Self>, depth: CheckDepth) -> Option<String> {
         let mut readable = Arc::clone(&self.readable).lock_owned().await;
         let this = Arc::clone(self);
         let inspect = move || {
-            let found = this.find_obstacle(&mut readable, effort);
+            let found = this.find_obstacle(&mut readable, depth);
             this.obstacle.lock().clone_from(&found);
             found
         };
@@ -66,7 +66,7 @@ impl TargetWatch {
         found.unwrap_or_else(|error| Some(error.to_string()))
     }
 
-    fn find_obstacle(&self, readable: &mut Vec<BackupTarget>, effort: Effort) -> Option<String> {
+    fn find_obstacle(&self, readable: &mut Vec<BackupTarget>, depth: CheckDepth) -> Option<String> {
         let targets = self.config.running().backup.targets;
         if targets.is_empty() {
             readable.clear();
@@ -74,7 +74,7 @@ impl TargetWatch {
         }
         let is_new = *readable != targets;
         // The leader's own backup shows whether it can use them.
-        let reads = effort == Effort::Exercise || (is_new && !self.membership.leads());
+        let reads = depth == CheckDepth::SelfTest || (is_new && !self.membership.leads());
         if reads && is_new {
             self.obstacle.lock().get_or_insert_with(|| NO_ANSWER.to_owned());
         }

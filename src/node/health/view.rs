@@ -11,21 +11,18 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::disk::DiskWatch;
-use crate::parts::Parts;
+use super::messages::{Capacity, NodeInfo};
+use crate::parts::NodeContext;
 use crate::safety::{Conditions, MemberHealth, NoCondition};
-use crate::standing::{Room, Standing};
 use litefs_py_base::engine::{ConfigDifference, DataDifference, DiskCondition};
 use litefs_py_base::{DatabaseName, NodeId};
-use litefs_py_members::Peers;
-use litefs_py_raft::RaftNode;
 
 /// An older report is not used. A silent member is given up sooner, so this matters only if this node has been paused.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// The last known health of all members.
 pub struct HealthView {
-    peers: Peers,
-    raft: Arc<RaftNode>,
+    context: Arc<NodeContext>,
     /// This node's disk and mount.
     pub disk: Arc<DiskWatch>,
     members: Mutex<BTreeMap<NodeId, Member>>,
@@ -38,31 +35,26 @@ struct Member {
     /// back with an empty disk.
     health: Option<(MemberHealth, Instant)>,
     /// The last information that the member has sent. It is kept while the member is away.
-    standing: Option<Standing>,
+    info: Option<NodeInfo>,
     /// How its data differed from this node's at the last comparison. That is kept too, or a broken connection would hide it.
     difference: Option<DataDifference>,
 }
 
 impl HealthView {
     /// Creates the view, and starts to watch this node's disk.
-    pub fn start(parts: &Parts) -> Arc<Self> {
-        let disk = Arc::new(DiskWatch::new(parts));
-        parts.tasks.spawn(Arc::clone(&disk).run());
-        parts.tasks.spawn(Arc::clone(&disk).watch_traffic());
-        Arc::new(Self {
-            peers: parts.peers.clone(),
-            raft: Arc::clone(&parts.raft),
-            disk,
-            members: Mutex::default(),
-        })
+    pub fn start(context: &Arc<NodeContext>) -> Arc<Self> {
+        let disk = Arc::new(DiskWatch::new(context));
+        context.tasks.spawn(Arc::clone(&disk).run());
+        context.tasks.spawn(Arc::clone(&disk).watch_traffic());
+        Arc::new(Self { context: Arc::clone(context), disk, members: Mutex::default() })
     }
 
-    /// Records a member's health. Without a new `standing`, the previous one is kept.
-    pub(super) fn note(&self, node: NodeId, health: MemberHealth, standing: Option<Standing>) {
+    /// Records a member's health. Without a new `info`, the previous one is kept.
+    pub(super) fn note(&self, node: NodeId, health: MemberHealth, info: Option<NodeInfo>) {
         let mut members = self.members.lock();
         let member = members.entry(node).or_default();
         member.health = Some((health, Instant::now()));
-        member.standing = standing.or(member.standing.take());
+        member.info = info.or(member.info.take());
     }
 
     /// Records the result of a comparison with a member. Returns true if a difference has just appeared or ended.
@@ -74,15 +66,15 @@ impl HealthView {
 
     /// Returns a member's health. It is unknown if the member is unreachable, or has not reported lately.
     pub fn member(&self, node: NodeId) -> MemberHealth {
-        if !self.peers.is_up(node) {
+        if !self.context.peers.is_up(node) {
             return MemberHealth::unknown(NoCondition::Unreachable);
         }
-        let heard = self.members.lock().get(&node).and_then(|member| member.health.clone());
-        let mut health = match heard {
+        let last = self.members.lock().get(&node).and_then(|member| member.health.clone());
+        let mut health = match last {
             Some((health, at)) if at.elapsed() < REPORT_AGE_MAX => health,
             _ => MemberHealth::unknown(NoCondition::NoAnswer),
         };
-        if node == self.peers.me() {
+        if node == self.context.peers.me() {
             health.disk = Some(self.disk.condition());
         }
         health
@@ -90,17 +82,19 @@ impl HealthView {
 
     /// Returns the state of a member's disk, or `None` if the member has not reported lately.
     pub fn disk_of(&self, node: NodeId) -> Option<DiskCondition> {
-        self.of(node).disk
+        self.member(node).disk
     }
 
     /// Returns the health of all members, by name.
     pub fn conditions(&self) -> Conditions {
-        let known = self.peers.known();
-        Conditions(known.members.iter().map(|(id, one)| (one.name.clone(), self.of(*id))).collect())
+        let known = self.context.peers.known();
+        Conditions(
+            known.members.iter().map(|(id, one)| (one.name.clone(), self.member(*id))).collect(),
+        )
     }
 
-    pub(super) fn last_room(&self, node: NodeId) -> Option<Room> {
-        self.members.lock().get(&node)?.standing.as_ref()?.room
+    pub(super) fn last_room(&self, node: NodeId) -> Option<Capacity> {
+        self.members.lock().get(&node)?.info.as_ref()?.room
     }
 
     /// Describes a difference in these databases between this node and another one.
@@ -109,28 +103,32 @@ impl HealthView {
         node: NodeId,
         databases: Vec<DatabaseName>,
     ) -> DataDifference {
-        let nodes = vec![self.peers.name_of(self.peers.me()), self.peers.name_of(node)];
+        let nodes = vec![
+            self.context.peers.name_of(self.context.peers.me()),
+            self.context.peers.name_of(node),
+        ];
         DataDifference::new(nodes, databases)
     }
 
     /// The differences that this node has found itself. They include each member that has halted because its log contradicts
     /// the leader's, since that one no longer answers.
     pub(super) fn own_data_differences(&self) -> Vec<DataDifference> {
-        let halted = self.raft.halted_peers();
+        let halted = self.context.raft.halted_peers();
         let difference = |node: NodeId| {
             if halted.contains(&node) {
-                let halted = Some(self.peers.name_of(node));
+                let halted = Some(self.context.peers.name_of(node));
                 return Some(DataDifference { halted, ..self.difference_from(node, Vec::new()) });
             }
             self.members.lock().get(&node)?.difference.clone()
         };
-        self.peers.others().into_iter().filter_map(difference).collect()
+        self.context.peers.others().into_iter().filter_map(difference).collect()
     }
 
     /// The differences that any member has found, one for each pair of nodes.
     pub fn data_differences(&self) -> Vec<DataDifference> {
         let mut all = self.own_data_differences();
-        let conditions = self.peers.others().into_iter().flat_map(|node| self.of(node).condition);
+        let conditions =
+            self.context.peers.others().into_iter().flat_map(|node| self.member(node).condition);
         all.extend(conditions.flat_map(|condition| condition.data_differences));
         all.sort_by(|one, other| one.nodes.cmp(&other.nodes));
         all.dedup_by(|one, other| one.nodes == other.nodes);
@@ -143,12 +141,13 @@ impl HealthView {
         own: &BTreeMap<String, String>,
         leader: Option<NodeId>,
     ) -> Vec<ConfigDifference> {
-        let known = self.peers.known();
-        let others = self.peers.others().into_iter().filter(|node| self.peers.is_up(*node));
+        let known = self.context.peers.known();
+        let others =
+            self.context.peers.others().into_iter().filter(|node| self.context.peers.is_up(*node));
         let members = self.members.lock();
         let all: Vec<_> = others
-            .filter_map(|node| Some((node, &members.get(&node)?.standing.as_ref()?.digests)))
-            .chain([(self.peers.me(), own)])
+            .filter_map(|node| Some((node, &members.get(&node)?.info.as_ref()?.digests)))
+            .chain([(self.context.peers.me(), own)])
             .collect();
         let difference = |key: &String| {
             let mut groups = BTreeMap::<_, BTreeSet<NodeId>>::new();

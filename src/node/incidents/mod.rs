@@ -4,11 +4,9 @@
 //! [`IncidentService`] records what this node sees and sends the history to the others, and [`Notifier`] sends the
 //! notifications and the heartbeat. What counts as an incident, and when a message is due, is decided in the crate `events`.
 
-mod activity;
-mod exchange;
 mod notifier;
 mod service;
 
-pub use exchange::IncidentsCall;
 pub use notifier::{Notifier, NotifyTestCall};
 pub use service::IncidentService;
+pub use service::IncidentsCall;

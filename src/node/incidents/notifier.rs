@@ -16,7 +16,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use crate::parts::Parts;
+use crate::parts::NodeContext;
 use crate::runtime_config::RuntimeConfig;
 use litefs_py_base::NodeId;
 use litefs_py_base::console::TestDelivery;
@@ -24,9 +24,8 @@ use litefs_py_base::engine::{ProblemKind, SafetyProblem, Status};
 use litefs_py_config::{Config, Receiver, SecretUrl};
 use litefs_py_events::incidents::{Entry, Voice};
 use litefs_py_events::messages::{Addressee, Message, Situation, call_heartbeat, deliver};
-use litefs_py_members::{History, Peers};
+use litefs_py_members::History;
 use litefs_py_mesh::{Call, calls};
-use litefs_py_supervision::Tasks;
 
 calls! {
     /// Asks a node to send a test message to each of its receivers.
@@ -44,11 +43,9 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Sends notifications and heartbeats, at most one at a time to each destination.
 pub struct Notifier {
-    name: String,
-    peers: Peers,
+    context: Arc<NodeContext>,
     history: Arc<History>,
     config: Arc<RuntimeConfig>,
-    tasks: Tasks,
     /// The names of the destinations that are being called, or whose pause has not ended.
     busy: Mutex<BTreeSet<String>>,
     /// Why the last call of a destination has failed, by its name. Only the sending node retries, so only it keeps these.
@@ -57,12 +54,12 @@ pub struct Notifier {
 
 /// One HTTP request or command that is to be carried out.
 #[derive(Clone)]
-enum Job {
+enum Delivery {
     Message(Receiver, Arc<Message>),
     Heartbeat(SecretUrl),
 }
 
-impl Job {
+impl Delivery {
     /// The name of the destination, for people.
     fn destination(&self) -> String {
         match self {
@@ -95,13 +92,11 @@ impl Job {
 }
 
 impl Notifier {
-    pub fn new(parts: &Parts, config: &Arc<RuntimeConfig>) -> Arc<Self> {
+    pub fn new(context: &Arc<NodeContext>, config: &Arc<RuntimeConfig>) -> Arc<Self> {
         Arc::new(Self {
-            name: parts.config.node.name.clone(),
-            peers: parts.peers.clone(),
-            history: Arc::clone(&parts.leaders.history),
+            context: Arc::clone(context),
+            history: Arc::clone(&context.leaders.history),
             config: Arc::clone(config),
-            tasks: parts.tasks.clone(),
             busy: Mutex::default(),
             failures: Mutex::default(),
         })
@@ -125,8 +120,9 @@ impl Notifier {
     /// Begins the deliveries that are due now. `voice` is `None` if another node is the one that sends.
     pub fn notify(self: &Arc<Self>, status: &Status, voice: Option<Voice>, now_ms: i64) {
         let config = self.config.running();
-        let is_set =
-            |name: &String| Job::tests(&config).iter().any(|job| job.destination() == *name);
+        let is_set = |name: &String| {
+            Delivery::tests(&config).iter().any(|delivery| delivery.destination() == *name)
+        };
         self.failures.lock().retain(|name, _| voice.is_some() && is_set(name));
         let Some(voice) = voice else { return };
         // A delivery records its success before it leaves this set, so the history is read after the set.
@@ -142,28 +138,30 @@ impl Notifier {
                 }
                 list.merge(topics.iter().flat_map(|topic| topic.attempted(id, now_ms)));
                 let incidents = topics.iter().map(|topic| topic.summary(now_ms)).collect();
-                let job = Job::Message(receiver.clone(), Arc::new(Message::of(incidents, status)));
-                let on_success = topics.iter().flat_map(|topic| topic.delivered(id, now_ms)).collect();
-                self.begin(job, on_success, Duration::ZERO);
+                let delivery =
+                    Delivery::Message(receiver.clone(), Arc::new(Message::of(incidents, status)));
+                let on_success =
+                    topics.iter().flat_map(|topic| topic.delivered(id, now_ms)).collect();
+                self.begin(delivery, on_success, Duration::ZERO);
             }
             if let Some(url) = &config.heartbeat
                 && let name = url.to_string()
                 && !busy.contains(&name)
                 && (Situation { status, list, voice, now_ms }).allows_heartbeat(&name)
             {
-                self.begin(Job::Heartbeat(url.clone()), Vec::new(), HEARTBEAT_INTERVAL);
+                self.begin(Delivery::Heartbeat(url.clone()), Vec::new(), HEARTBEAT_INTERVAL);
             }
         });
     }
 
     /// Runs a delivery in the background. If it succeeds, `on_success` is merged into the history, and the destination
     /// stays busy for `pause`.
-    fn begin(self: &Arc<Self>, job: Job, on_success: Vec<Entry>, pause: Duration) {
-        let destination = job.destination();
+    fn begin(self: &Arc<Self>, delivery: Delivery, on_success: Vec<Entry>, pause: Duration) {
+        let destination = delivery.destination();
         self.busy.lock().insert(destination.clone());
         let this = Arc::clone(self);
-        self.tasks.spawn(async move {
-            if let Some(why) = job.run().await {
+        self.context.tasks.spawn(async move {
+            if let Some(why) = delivery.run().await {
                 if this.failures.lock().insert(destination.clone(), why.clone()).is_none() {
                     tracing::warn!("{destination} cannot be notified: {why}; it is tried again");
                 }
@@ -182,34 +180,35 @@ impl Notifier {
         let ask = async |node: NodeId| {
             let failed = |why: String| {
                 vec![TestDelivery {
-                    node: self.peers.name_of(node),
+                    node: self.context.peers.name_of(node),
                     receiver: None,
                     failure: Some(why),
                     is_command: false,
                 }]
             };
-            let deliveries = if node == self.peers.me() {
+            let deliveries = if node == self.context.peers.me() {
                 self.test().await
-            } else if self.peers.is_up(node) {
-                let answer = NotifyTestCall::call(&self.peers, node, &(), TEST_TIMEOUT).await;
+            } else if self.context.peers.is_up(node) {
+                let answer =
+                    NotifyTestCall::call(&self.context.peers, node, &(), TEST_TIMEOUT).await;
                 answer.unwrap_or_else(|error| failed(error.to_string()))
             } else {
                 failed("it cannot be reached".to_owned())
             };
             if deliveries.is_empty() { failed("it has no receiver".to_owned()) } else { deliveries }
         };
-        let members: Vec<_> = self.peers.known().members.keys().copied().collect();
+        let members: Vec<_> = self.context.peers.known().members.keys().copied().collect();
         join_all(members.into_iter().map(ask)).await.concat()
     }
 
     /// Sends a test message to each of this node's destinations.
     pub async fn test(&self) -> Vec<TestDelivery> {
-        let one = async |job: Job| TestDelivery {
-            node: self.name.clone(),
-            receiver: Some(job.destination()),
-            is_command: matches!(&job, Job::Message(receiver, _) if receiver.command.is_some()),
-            failure: job.run().await,
+        let one = async |delivery: Delivery| TestDelivery {
+            node: self.context.config.node.name.clone(),
+            receiver: Some(delivery.destination()),
+            is_command: matches!(&delivery, Delivery::Message(receiver, _) if receiver.command.is_some()),
+            failure: delivery.run().await,
         };
-        join_all(Job::tests(&self.config.running()).into_iter().map(one)).await
+        join_all(Delivery::tests(&self.config.running()).into_iter().map(one)).await
     }
 }

@@ -5,30 +5,35 @@
 //! from the log. Problems are found by polling the status, but only one of the nodes that reach each other records them
 //! and sends notifications. That node has the [`Voice`].
 
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use futures::future::join_all;
+use parking_lot::Mutex;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
-use super::activity::Activity;
-use super::exchange::Exchange;
 use super::notifier::Notifier;
 use crate::events::{ApplicationsChange, Recorder};
-use crate::health::HealthView;
-use crate::parts::Parts;
+use crate::health::{HealthView, connection_change};
+use crate::parts::NodeContext;
 use crate::runtime_config::RuntimeConfig;
 use litefs_py_api::Engine;
+use litefs_py_base::NodeId;
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::console::{Incident, IncidentKind, RestoreNote};
 use litefs_py_base::engine::Status;
-use litefs_py_commit::AllDatabases;
 use litefs_py_events::incidents::{
     Applying, Entry, Instances, List, Observer, Voice, end_outages, one_line,
 };
-use litefs_py_members::{History, Membership, Peers};
+use litefs_py_members::{History, Peers};
+use litefs_py_mesh::{Call, CallError, calls};
+use litefs_py_supervision::{Job, Tasks};
 
 /// How often the status is read, apart from the changes of connections.
 const OBSERVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -38,13 +43,11 @@ const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Records incidents, and owns the parts that spread and report them.
 pub struct IncidentService {
-    name: String,
-    peers: Peers,
-    membership: Arc<Membership>,
+    context: Arc<NodeContext>,
     health: Arc<HealthView>,
     pub history: Arc<History>,
     pub notifier: Arc<Notifier>,
-    exchange: Exchange,
+    exchange: IncidentGossip,
     activity: Arc<Activity>,
     stop_announced: AtomicBool,
 }
@@ -52,31 +55,30 @@ pub struct IncidentService {
 impl IncidentService {
     /// Starts the tasks that record changes of applications, send the history to the members, and save it to disk.
     pub fn start(
-        parts: &Parts,
+        context: &Arc<NodeContext>,
         health: &Arc<HealthView>,
         config: &Arc<RuntimeConfig>,
         recorder: &Recorder,
     ) -> Arc<Self> {
-        let history = Arc::clone(&parts.leaders.history);
+        let history = Arc::clone(&context.leaders.history);
         let service = Arc::new(Self {
-            name: parts.config.node.name.clone(),
-            peers: parts.peers.clone(),
-            membership: Arc::clone(&parts.membership),
+            context: Arc::clone(context),
             health: Arc::clone(health),
-            notifier: Notifier::new(parts, config),
-            exchange: Exchange { peers: parts.peers.clone(), history: Arc::clone(&history) },
+            notifier: Notifier::new(context, config),
+            exchange: IncidentGossip {
+                peers: context.peers.clone(),
+                history: Arc::clone(&history),
+            },
             history: Arc::clone(&history),
-            activity: Activity::open(parts.directory.part("last-active")),
+            activity: Activity::open(context.config.data_dir.join("last-active")),
             stop_announced: AtomicBool::new(false),
         });
-        parts.tasks.spawn(Arc::clone(&service.activity).store());
-        parts.tasks.spawn(service.exchange.clone().run(parts.tasks.clone()));
+        context.tasks.spawn(Arc::clone(&service.activity).store());
+        context.tasks.spawn(service.exchange.clone().run(context.tasks.clone()));
         let changes = recorder.application_changes.subscribe();
-        parts
-            .tasks
-            .spawn(Arc::clone(&service).follow_applications(changes, Arc::clone(&parts.databases)));
+        context.tasks.spawn(Arc::clone(&service).follow_applications(changes));
         let mut news = history.news();
-        parts.tasks.spawn(async move {
+        context.tasks.spawn(async move {
             while news.changed().await.is_ok() {
                 history.save().await;
             }
@@ -87,7 +89,7 @@ impl IncidentService {
     /// Polls the status, updates the incidents from it, and sends the notifications that are due. Runs until the node stops.
     pub async fn observe(self: Arc<Self>, engine: Arc<dyn Engine>) {
         let mut observer = Observer::default();
-        let mut connections = self.peers.events();
+        let mut connections = self.context.peers.events();
         loop {
             let engine = Arc::clone(&engine);
             let Ok(status) = tokio::task::spawn_blocking(move || engine.status()).await else {
@@ -122,21 +124,17 @@ impl IncidentService {
     /// Otherwise a node that is cut off would report its stale view.
     fn voice(&self, status: &Status) -> Option<Voice> {
         if status.quorum.ok {
-            return self.membership.leads().then_some(Voice::Cluster);
+            return self.context.membership.leads().then_some(Voice::Cluster);
         }
         let defers_to = |node| {
-            let condition = self.health.of(node).condition;
+            let condition = self.health.member(node).condition;
             condition.is_ok_and(|condition| node < status.id || condition.not_ready.is_none())
         };
-        (!self.peers.others().into_iter().any(defers_to)).then_some(Voice::Minority)
+        (!self.context.peers.others().into_iter().any(defers_to)).then_some(Voice::Minority)
     }
 
     /// Turns each applied change of the applications into incidents.
-    async fn follow_applications(
-        self: Arc<Self>,
-        mut changes: Receiver<ApplicationsChange>,
-        databases: Arc<AllDatabases>,
-    ) {
+    async fn follow_applications(self: Arc<Self>, mut changes: Receiver<ApplicationsChange>) {
         let mut instances = Instances::default();
         loop {
             let ApplicationsChange { index, before, after } = match changes.recv().await {
@@ -145,11 +143,11 @@ impl IncidentService {
                 Err(RecvError::Lagged(_)) => continue,
                 Err(RecvError::Closed) => return,
             };
-            let name_of = |node| self.peers.name_of(node);
+            let name_of = |node| self.context.peers.name_of(node);
             let entry = Applying {
                 index,
                 now_ms: signed_unix_ms(),
-                name: &self.name,
+                name: &self.context.config.node.name,
                 name_of: &name_of,
                 active_ms: self.activity.last_ms(),
             };
@@ -157,7 +155,7 @@ impl IncidentService {
             self.history.update(|list| {
                 let incidents = instances.apply((&before, &after), &entry, list);
                 // An entry that is replayed at a start has happened at another time, so it is not recorded.
-                if !databases.is_catching_up() {
+                if !self.context.databases.is_catching_up() {
                     list.merge(incidents.into_iter().map(|entry| entry.for_receivers(&receivers)));
                 }
             });
@@ -167,13 +165,13 @@ impl IncidentService {
     /// Records that this node is stopped on purpose, so that its absence causes no notification for a while.
     pub async fn announce_stop(&self) {
         self.stop_announced.store(true, Ordering::SeqCst);
-        let text = format!("{} was stopped", self.name);
+        let text = format!("{} was stopped", self.context.config.node.name);
         let stop = Incident::new(
             IncidentKind::MemberStopped,
-            &self.name,
+            &self.context.config.node.name,
             &text,
             signed_unix_ms(),
-            &self.name,
+            &self.context.config.node.name,
         );
         self.history.update(|list| list.begin(stop));
         let announced = async { tokio::join!(self.history.save(), self.exchange.inform_all()) };
@@ -188,7 +186,7 @@ impl IncidentService {
             &one_line(&path),
             &text,
             signed_unix_ms(),
-            &self.name,
+            &self.context.config.node.name,
         );
         let incident = Incident { next_step: undo, ..incident.momentary() };
         self.merge(vec![incident.clone().into()]);
@@ -212,5 +210,111 @@ fn end_stops(list: &mut List, status: &Status, voice: Option<Voice>, now_ms: i64
         .filter(|name| *name == status.name || is_removed(name));
     for name in ended.collect::<Vec<_>>() {
         list.end(IncidentKind::MemberStopped, &name, now_ms);
+    }
+}
+
+calls! {
+    /// Sends all incidents that this node knows of. The receiver merges them into its own.
+    pub IncidentsCall = 120: Json<Vec<Entry>> => Json<()>;
+}
+
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How often new members are looked for, and how soon a call that has failed is repeated.
+const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Sends this node's incidents to each member, whenever they change and whenever that member connects.
+#[derive(Clone)]
+pub struct IncidentGossip {
+    pub peers: Peers,
+    pub history: Arc<History>,
+}
+
+impl IncidentGossip {
+    /// Starts a task for each member, also for those that join later. Runs until the node stops.
+    pub async fn run(self, tasks: Tasks) {
+        let mut followed = BTreeSet::new();
+        loop {
+            for node in self.peers.others().into_iter().filter(|node| followed.insert(*node)) {
+                tasks.spawn(self.clone().keep_informed(node));
+            }
+            sleep(EXCHANGE_INTERVAL).await;
+        }
+    }
+
+    async fn keep_informed(self, node: NodeId) {
+        let mut connections = self.peers.events();
+        let mut news = self.history.news();
+        loop {
+            news.mark_unchanged();
+            match self.inform(node).await {
+                Ok(()) => tokio::select! {
+                    _ = news.changed() => {}
+                    () = connection_change(&mut connections, node) => {}
+                },
+                Err(_) => sleep(EXCHANGE_INTERVAL).await,
+            }
+        }
+    }
+
+    /// Sends the incidents now, and returns when the members that are connected have answered.
+    pub async fn inform_all(&self) {
+        join_all(self.peers.others().into_iter().map(|node| self.inform(node))).await;
+    }
+
+    async fn inform(&self, node: NodeId) -> Result<(), CallError> {
+        if !self.peers.is_up(node) {
+            return Ok(());
+        }
+        let entries = self.history.update(|list| list.entries().to_vec());
+        IncidentsCall::call(&self.peers, node, &entries, ANSWER_TIMEOUT).await
+    }
+}
+
+const STORE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Remembers when an application last ran on this machine. After a power cut of all machines, that is the only evidence of
+/// when its outage began.
+///
+/// The time is the modification time of an empty file, which is never synced. A node without applications writes nothing.
+pub struct Activity {
+    path: PathBuf,
+    last: Mutex<Option<SystemTime>>,
+    is_active: AtomicBool,
+}
+
+impl Activity {
+    pub fn open(path: PathBuf) -> Arc<Self> {
+        let last = path.metadata().and_then(|file| file.modified()).ok();
+        Arc::new(Self { path, last: Mutex::new(last), is_active: AtomicBool::new(false) })
+    }
+
+    /// When an application last ran here, in milliseconds since 1970.
+    pub fn last_ms(&self) -> Option<i64> {
+        let last = (*self.last.lock())?;
+        i64::try_from(last.duration_since(UNIX_EPOCH).ok()?.as_millis()).ok()
+    }
+
+    /// Notes whether an application runs here now. After a start, the log still names this node as an application's machine, so
+    /// its guard, the process that supervises it, has to confirm that.
+    pub fn observe(&self, status: &Status) {
+        let is_active = status.applications.iter().any(|application| {
+            let steady_epoch = application.active_findings().and_then(|it| it.steady_epoch);
+            application.node.as_ref() == Some(&status.name) && steady_epoch == application.epoch
+        });
+        self.is_active.store(is_active, Ordering::Relaxed);
+    }
+
+    /// Updates the file at intervals, until the node stops. While this fails, an outage would be dated too early.
+    pub async fn store(self: Arc<Self>) {
+        let store = || async {
+            if !self.is_active.load(Ordering::Relaxed) {
+                return Ok(());
+            }
+            let (path, now) = (self.path.clone(), SystemTime::now());
+            *self.last.lock() = Some(now);
+            tokio::task::spawn_blocking(move || File::create(path)?.set_modified(now)).await?
+        };
+        Job::new("noting when an application last ran", STORE_INTERVAL).repeat(store).await;
     }
 }

@@ -9,7 +9,8 @@
 //! one machine, and a *standby* is a machine whose guard could take over. A *drained* machine runs no applications.
 
 use super::condition::{Conditions, NoCondition};
-use super::{clocks, witness};
+use super::stop_check::clock_problem;
+use super::witness;
 use crate::health::is_application_problem;
 use litefs_py_base::QuorumSet;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
@@ -36,7 +37,7 @@ const START_SECONDS_MAX: u64 = 10;
 pub fn complete(mut status: Status, conditions: &Conditions, history: &History) -> Status {
     witness::count_copies(&mut status, conditions);
     for application in &mut status.applications {
-        let findings = |node: &String| conditions.of(node).ok()?.guards.get(&application.name);
+        let findings = |node: &String| conditions.get(node).ok()?.guards.get(&application.name);
         let nodes = status.members.iter().map(|member| &member.name);
         application.machines =
             nodes.filter_map(|node| Some((node.clone(), findings(node)?.clone()))).collect();
@@ -96,7 +97,7 @@ pub fn count_copies(status: &Status, conditions: &Conditions) -> BlockStatus {
     let missing_bytes = bytes - held(&status.blocks);
     let mut all = BlockStatus { bytes, missing_bytes, ..status.blocks.clone() };
     for member in &status.members {
-        let missing_bytes = match conditions.of(&member.name) {
+        let missing_bytes = match conditions.get(&member.name) {
             _ if member.id == status.id => missing_bytes,
             Ok(condition) => bytes - held(&condition.blocks),
             Err(_) => {
@@ -146,14 +147,17 @@ fn quorum(status: &Status, conditions: &Conditions) -> Vec<Problem> {
         let name = &member.name;
         let unfit = conditions.describe_unfit(name);
         found.extend(unfit.map(|why| Problem::new(Kind::MemberUnfit, name, why)));
-        let others = status.members.iter().filter(|other| member.reachable && other.id > member.id && other.reachable);
+        let others = status
+            .members
+            .iter()
+            .filter(|other| member.reachable && other.id > member.id && other.reachable);
         for other in others.map(|other| &other.name) {
             let cut = conditions.describe_cut(name, other);
             found.extend(
                 cut.map(|why| Problem::new(Kind::MembersCut, &format!("{name} and {other}"), why)),
             );
         }
-        found.extend(conditions.ready(name).err().map(|why| match conditions.of(name) {
+        found.extend(conditions.ready(name).err().map(|why| match conditions.get(name) {
             Ok(_) => Problem::new(Kind::MemberNotReady, name, why),
             Err(NoCondition::Unreachable) => Problem::new(Kind::MemberLost, name, why),
             Err(_) => Problem::new(Kind::MemberNotReady, name, why).with_level(Unknown),
@@ -169,7 +173,7 @@ fn files(status: &Status, conditions: &Conditions) -> Vec<Problem> {
     let mut found = Vec::from_iter(worst.and_then(BlockStatus::unreadable));
     let has_blocks = conditions.most_bytes(|blocks| blocks.bytes).max(status.blocks.bytes) > 0;
     for name in status.members.iter().map(|member| &member.name) {
-        let condition = conditions.of(name).ok();
+        let condition = conditions.get(name).ok();
         if let Some(one) = condition.filter(|one| one.blocks.missing_bytes > 0) {
             found.push(Problem::new(Kind::FilesMissing, name, one.describe_missing(name)));
         } else if has_blocks && conditions.ready(name).is_err() {
@@ -328,12 +332,12 @@ fn backup(status: &Status, conditions: &Conditions) -> Vec<Problem> {
     } else {
         let voters = status.members.iter().filter(|one| one.role != MemberRole::Learner);
         for name in voters.map(|one| &one.name) {
-            found.extend(clocks::obstacle(status, conditions, name));
+            found.extend(clock_problem(status, conditions, name));
             // The status of each target tells already what keeps the leader from it.
             if status.leader.as_ref() == Some(name) {
                 continue;
             }
-            let follower = conditions.of(name).ok();
+            let follower = conditions.get(name).ok();
             let obstacle = follower.and_then(|one| one.describe_backup_obstacle(name));
             found.extend(obstacle.map(|why| Problem::new(Kind::BackupUnusable, name, why)));
         }

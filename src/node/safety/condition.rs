@@ -156,7 +156,7 @@ impl Conditions {
     /// Returns a sentence if one of the two members has no connection to the other.
     pub fn describe_cut(&self, one: &str, other: &str) -> Option<String> {
         let misses = |from: &str, to: &str| {
-            let is_missing = self.of(from).ok()?.unreachable.iter().any(|name| name == to);
+            let is_missing = self.get(from).ok()?.unreachable.iter().any(|name| name == to);
             is_missing.then(|| format!("{from} cannot reach {to}"))
         };
         misses(one, other).or_else(|| misses(other, one))
@@ -164,7 +164,7 @@ impl Conditions {
 
     /// The condition of a member on which the cluster can rely, or else a sentence that says why it cannot.
     pub fn ready(&self, name: &str) -> Result<&Condition, String> {
-        match self.of(name) {
+        match self.get(name) {
             Ok(Condition { not_ready: Some(why), .. }) => {
                 Err(format!("{name} is not ready: {why}"))
             }
@@ -181,7 +181,7 @@ impl Conditions {
 
     /// The members that are being upgraded, and how far each is.
     pub fn upgrades(&self) -> BTreeMap<String, UpgradeStage> {
-        let stages = self.0.keys().map(|name| Some((name.clone(), self.of(name).ok()?.upgrade?)));
+        let stages = self.0.keys().map(|name| Some((name.clone(), self.get(name).ok()?.upgrade?)));
         stages.flatten().collect()
     }
 

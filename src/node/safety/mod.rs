@@ -12,7 +12,6 @@
 //!   looks complete, and the operator wipes the next copy.
 
 mod assessment;
-mod clocks;
 mod condition;
 mod stop_check;
 #[cfg(test)]

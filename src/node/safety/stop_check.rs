@@ -15,10 +15,13 @@
 //!   when new data has one copy.
 
 use super::condition::{Condition, Conditions};
-use super::{clocks, witness};
+use super::witness;
+use litefs_py_backup::agreed_offset_ms;
 use litefs_py_base::QuorumSet;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
-use litefs_py_base::engine::{MemberRole, ProblemKind, SafetyLevel, Status, StopCheck};
+use litefs_py_base::engine::{
+    MemberRole, ProblemKind, SafetyLevel, SafetyProblem, Status, StopCheck,
+};
 use litefs_py_base::report::size;
 
 /// Collects all reasons against stopping the member `name`. With `wipe`, it does not come back with its data.
@@ -54,7 +57,7 @@ pub fn check_stop(status: &Status, conditions: &Conditions, name: &str, wipe: bo
         reasons.extend(backup_obstacles(status, conditions, name, &ready));
     }
     if wipe {
-        reasons.extend(conditions.of(name).ok().and_then(|own| own.describe_unpublished(name)));
+        reasons.extend(conditions.get(name).ok().and_then(|own| own.describe_unpublished(name)));
         if let bytes @ 1.. = conditions.most_bytes(|blocks| blocks.lost_bytes) {
             reasons.push(format!(
                 "{} in large files are lost, and the disk of {name} may have them; replace or remove the files that litefs-py status names",
@@ -62,7 +65,7 @@ pub fn check_stop(status: &Status, conditions: &Conditions, name: &str, wipe: bo
             ));
         }
     }
-    let reported = |member: &str| conditions.of(member).map_or(&[][..], |one| &one.problems);
+    let reported = |member: &str| conditions.get(member).map_or(&[][..], |one| &one.problems);
     for member in status.members.iter().map(|member| member.name.as_str()) {
         let blocking = reported(member).iter().filter(|problem| match problem.kind {
             // Its next start would fail.
@@ -88,7 +91,7 @@ pub fn check_stop(status: &Status, conditions: &Conditions, name: &str, wipe: bo
     let others = upgrades.iter().filter(|(other, _)| *other != name);
     reasons.extend(others.map(|(other, stage)| stage.describe(other)));
     let members = status.members.iter().map(|member| member.name.clone());
-    let unknown = members.filter(|member| conditions.of(member).is_err()).collect();
+    let unknown = members.filter(|member| conditions.get(member).is_err()).collect();
     let needs_more_members = voters.contains(&name) && status.members.len() < 3 && !needs_witness;
     StopCheck {
         can_stop: reasons.is_empty(),
@@ -111,10 +114,9 @@ fn backup_obstacles(
     if status.backups.is_empty() && !differs {
         return Vec::new();
     }
-    let mut reasons = Vec::from_iter(
-        clocks::obstacle(status, conditions, name).map(|problem| problem.to_string()),
-    );
-    let can_back_up = conditions.of(name).is_ok_and(|own| own.backup_obstacle.is_none());
+    let mut reasons =
+        Vec::from_iter(clock_problem(status, conditions, name).map(|problem| problem.to_string()));
+    let can_back_up = conditions.get(name).is_ok_and(|own| own.backup_obstacle.is_none());
     // Any voter may become the next leader.
     if status.leader.as_deref() == Some(name) && can_back_up {
         reasons.extend(ready.iter().filter_map(|(other, one)| one.describe_backup_obstacle(other)));
@@ -135,4 +137,38 @@ fn depends_on(application: &ApplicationStatus, conditions: &Conditions, name: &s
     application.state != ApplicationState::Stopped
         && machines().any(|machine| machine == name)
         && !machines().any(|machine| machine != name && conditions.fit(machine).is_ok())
+}
+
+/// Reports that the backup would stop without the member `without`, because the remaining voters' clocks disagree. Returns
+/// `None` if too few clocks are known, because then the quorum itself is in doubt.
+pub fn clock_problem(
+    status: &Status,
+    conditions: &Conditions,
+    without: &str,
+) -> Option<SafetyProblem> {
+    let voters = status.members.iter().filter(|member| member.role != MemberRole::Learner);
+    let mut clocks: Vec<_> = voters
+        .map(|voter| (voter.name.as_str(), conditions.0.get(&voter.name).and_then(|it| it.clock)))
+        .collect();
+    if witness::votes(status) {
+        let own = conditions.0.get(&status.name).into_iter();
+        let clock = own.chain(conditions.0.values()).find_map(|one| one.witness_clock);
+        clocks.push(("the witness", clock));
+    }
+    let voter_count = clocks.len();
+    let left = clocks.into_iter().filter(|(name, _)| *name != without);
+    let mut left: Vec<_> = left.filter_map(|(name, it)| Some((it?.ahead_ms(), name))).collect();
+    left.sort_unstable();
+    let ((first_ms, first), others) = left.split_first()?;
+    let others_ms: Vec<_> = others.iter().map(|(ms, _)| ms.saturating_sub(*first_ms)).collect();
+    let is_quorum = left.len() >= QuorumSet::size(voter_count);
+    if !is_quorum || agreed_offset_ms(&others_ms, voter_count).is_some() {
+        return None;
+    }
+    let (_, last) = others.last()?;
+    let text = format!(
+        "the clock of {first} is {} s behind that of {last}, so the backup would stop without {without}",
+        others_ms.last()?.saturating_add(500) / 1000
+    );
+    Some(SafetyProblem::new(ProblemKind::ClocksDiffer, "", text))
 }

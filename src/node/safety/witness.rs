@@ -19,7 +19,7 @@ fn voters<'a>(
     conditions: &'a Conditions,
 ) -> impl Iterator<Item = (&'a str, &'a Condition)> {
     let voters = status.members.iter().filter(|member| member.role != MemberRole::Learner);
-    voters.filter_map(|member| Some((member.name.as_str(), conditions.of(&member.name).ok()?)))
+    voters.filter_map(|member| Some((member.name.as_str(), conditions.get(&member.name).ok()?)))
 }
 
 /// What each voter knows of the witness. This node's own view is the freshest, and comes first.

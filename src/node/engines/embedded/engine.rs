@@ -15,29 +15,27 @@ use std::time::{Duration, Instant};
 use super::lag_watch::{LAG_MAX_MS, describe_lag};
 use crate::health::StateReader;
 use crate::machine::MachineWatch;
-use crate::parts::Parts;
-use crate::safety;
+use crate::parts::NodeContext;
 use crate::scrub::CheckCall;
 use crate::services::Services;
-use crate::witness;
+use crate::{safety, witness};
 use litefs_py_api::Engine;
 use litefs_py_base::engine::{
     BackupRefusal, BackupRequest, BackupStatus, BarrierPassed, BoxedFuture, CatchUpFailure,
     CheckedDatabase, Copy, DataDifference, DatabaseStatus, JournalMode, MemberRole, MemberStatus,
-    Metrics, Quorum, RaftRole, Role, Safety, SnapshotStage, Status, Switchover, SwitchoverError,
-    Unavailable, Writer,
+    Metrics, Quorum, RaftRole, Role, Safety, SnapshotProgress, SnapshotStage, Status, Switchover,
+    SwitchoverError, Unavailable, Writer,
 };
 use litefs_py_base::history::LeaderChange;
 use litefs_py_base::local_user::{LocalUser, Rights};
 use litefs_py_base::members::{MemberRefusal, MemberRequest, Told};
 use litefs_py_base::{DatabaseName, NodeId};
-use litefs_py_commit::{AllDatabases, Arbiter, Uploads};
+use litefs_py_commit::Uploads;
 use litefs_py_config::{ChangeError, Config, ConfigView, shared_digests};
 use litefs_py_files::Files;
-use litefs_py_members::{Leaders, Membership, Named, NodeGroup, Peers};
+use litefs_py_members::Named;
 use litefs_py_mesh::Call;
-use litefs_py_raft::RaftNode;
-use litefs_py_supervision::Tasks;
+use litefs_py_raft::{DatabaseTransfer, Stage};
 
 /// A node reports that it has no quorum if no majority has answered for this long: three election timeouts, by
 /// default. With slow heartbeats, it waits longer ([`NodeGroup::quorum_age_max`]).
@@ -77,19 +75,12 @@ impl LocalData {
 
 /// The embedded engine, as the API sees it.
 pub struct EmbeddedEngine {
+    pub(super) context: Arc<NodeContext>,
     cluster: String,
     id: NodeId,
     name: String,
     started: Instant,
     quorum_age_max: Duration,
-    peers: Peers,
-    membership: Arc<Membership>,
-    leaders: Arc<Leaders>,
-    tasks: Tasks,
-    group: Arc<NodeGroup>,
-    pub databases: Arc<AllDatabases>,
-    arbiter: Arc<Arbiter>,
-    pub raft: Arc<RaftNode>,
     pub uploads: Arc<Uploads>,
     machine: Arc<MachineWatch>,
     pub services: Services,
@@ -97,77 +88,71 @@ pub struct EmbeddedEngine {
     pub files: Option<Arc<Files>>,
     reader: StateReader,
     /// A reference to this engine, which [`Self::inspect`] moves to another thread.
-    me: Weak<Self>,
+    this: Weak<Self>,
 }
 
 impl EmbeddedEngine {
     pub fn new(
         config: &Config,
-        parts: &Parts,
+        context: &Arc<NodeContext>,
         services: &Services,
         uploads: Arc<Uploads>,
         files: Option<Arc<Files>>,
     ) -> Arc<Self> {
         let machine = MachineWatch::new(config);
-        parts.tasks.spawn(Arc::clone(&machine).run());
-        Arc::new_cyclic(|me| Self {
+        context.tasks.spawn(Arc::clone(&machine).run());
+        Arc::new_cyclic(|this| Self {
             cluster: config.cluster.clone(),
             id: NodeId(config.node.id),
             name: config.node.name.clone(),
             started: Instant::now(),
-            quorum_age_max: parts.group.quorum_age_max(QUORUM_AGE_MAX),
-            databases: Arc::clone(&parts.databases),
-            arbiter: Arc::clone(&parts.arbiter),
-            raft: Arc::clone(&parts.raft),
-            peers: parts.peers.clone(),
-            membership: Arc::clone(&parts.membership),
-            leaders: Arc::clone(&parts.leaders),
-            tasks: parts.tasks.clone(),
-            group: Arc::clone(&parts.group),
+            quorum_age_max: context.group.quorum_age_max(QUORUM_AGE_MAX),
+            context: Arc::clone(context),
             uploads,
             machine,
             services: services.clone(),
             files,
             reader: StateReader::new(tokio::runtime::Handle::current()),
-            me: Weak::clone(me),
+            this: Weak::clone(this),
         })
     }
 
     /// Runs `read`, which may have to wait for the disk, on another thread. Fails instead of waiting if the disk hangs.
     fn inspect<T: Default + Send + 'static>(&self, read: fn(&Self) -> T) -> Result<T, Unavailable> {
-        let me = self.me.upgrade();
-        let read = move || me.as_deref().map_or_default(read);
+        let this = self.this.upgrade();
+        let read = move || this.as_deref().map_or_default(read);
         self.reader.read(|| self.services.health.disk.blocking_fault(), read)
     }
 
     pub fn name_of(&self, id: NodeId) -> String {
-        self.peers.name_of(id)
+        self.context.peers.name_of(id)
     }
 
     pub fn by_name(&self, name: &str) -> Option<NodeId> {
-        self.peers.known().by_name(name)
+        self.context.peers.known().by_name(name)
     }
 
     /// Asks another node to read its copy of a database.
     async fn ask_to_check(&self, node: NodeId, database: &DatabaseName, timeout: Duration) -> Copy {
         // A machine that is off does not refuse the call, so each database would wait for the whole timeout.
-        if !self.peers.is_up(node) {
+        if !self.context.peers.is_up(node) {
             return Copy::Unread { why: "the node cannot be reached".to_owned() };
         }
         // It has to answer before this node gives up.
         let timeout_ms = u64::try_from(timeout.as_millis() / 2).unwrap_or(u64::MAX);
         let request = (database.clone(), timeout_ms);
-        let answer = CheckCall::call(&self.peers, node, &request, timeout).await;
+        let answer = CheckCall::call(&self.context.peers, node, &request, timeout).await;
         answer.unwrap_or_else(|error| Copy::Unread { why: error.to_string() })
     }
 
     /// Describes each member. The caller names the leader, because with LiteFS that is its primary and not Raft's leader.
     pub fn members(&self, leader: Option<NodeId>) -> Vec<MemberStatus> {
-        let raft = self.raft.status();
-        let known = self.peers.known();
+        let raft = self.context.raft.status();
+        let known = self.context.peers.known();
         // The list of a new node is from its configuration, in which every member votes.
-        let me = self.peers.me();
-        let is_new = known.index.is_none() && !self.raft.membership().borrow().voters.contains(&me);
+        let me = self.context.peers.me();
+        let is_new =
+            known.index.is_none() && !self.context.raft.membership().borrow().voters.contains(&me);
         let role = |id: &NodeId| match leader {
             Some(leader) if leader == *id => MemberRole::Leader,
             _ if is_new && *id == me => MemberRole::Learner,
@@ -180,16 +165,16 @@ impl EmbeddedEngine {
             .map(|(id, Named { name, address })| {
                 let progress = raft.peers.get(id);
                 let matched = progress.and_then(|progress| progress.matched);
-                let health = self.services.health.of(*id);
+                let health = self.services.health.member(*id);
                 MemberStatus {
                     id: *id,
                     name: name.clone(),
                     address: address.clone(),
                     role: role(id),
-                    reachable: self.peers.is_up(*id),
+                    reachable: self.context.peers.is_up(*id),
                     matched: matched.map(|entry| entry.index),
                     lag: progress.map(|progress| progress.lag),
-                    waiting: self.membership.waiting_change(*id),
+                    waiting: self.context.membership.waiting_change(*id),
                     round_trip_ms: health.round_trip.map(|time| time.as_millis() as u64),
                     disk: health.disk,
                 }
@@ -198,7 +183,7 @@ impl EmbeddedEngine {
     }
 
     fn quorum(&self) -> Quorum {
-        let age = self.group.quorum_age();
+        let age = self.context.group.quorum_age();
         Quorum {
             ok: age.is_some_and(|age| age < self.quorum_age_max),
             age_ms: age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
@@ -207,12 +192,13 @@ impl EmbeddedEngine {
 
     /// Describes each database. Only the leader's arbiter knows all write locks; a follower knows only its own.
     fn list_databases(&self) -> Vec<DatabaseStatus> {
-        let locks = self.arbiter.status();
+        let locks = self.context.arbiter.status();
         let locks: Option<HashMap<_, _>> = locks
             .as_ref()
             .map(|locks| locks.databases.iter().map(|lock| (&lock.database, lock)).collect());
-        let decided = self.raft.state();
-        self.databases
+        let decided = self.context.raft.state();
+        self.context
+            .databases
             .all()
             .into_iter()
             .filter_map(|database| {
@@ -256,12 +242,40 @@ impl EmbeddedEngine {
     fn local_data(&self) -> LocalData {
         let files = self.files.as_deref();
         LocalData {
-            lost_databases: self.databases.lost().iter().map(|lost| lost.name.clone()).collect(),
-            contradicting_databases: self.databases.compare_with_log(&self.raft.state()),
-            delay: self.databases.visibility().delay(),
+            lost_databases: self
+                .context
+                .databases
+                .lost()
+                .iter()
+                .map(|lost| lost.name.clone())
+                .collect(),
+            contradicting_databases: self
+                .context
+                .databases
+                .compare_with_log(&self.context.raft.state()),
+            delay: self.context.databases.visibility().delay(),
             unpublished_files: files.map_or_default(|files| files.writeback.unpublished()),
             unpublished_age: files.map_or_default(|files| files.writeback.unpublished_age()),
         }
+    }
+
+    /// The progress of the databases that this node is receiving or sending as part of a Raft snapshot.
+    fn snapshots(&self) -> Vec<SnapshotProgress> {
+        let progress = |transfer: DatabaseTransfer| SnapshotProgress {
+            database: transfer.database,
+            node: self.name_of(transfer.node),
+            stage: match transfer.stage {
+                Stage::Comparing => SnapshotStage::Comparing,
+                Stage::Sending => SnapshotStage::Sending,
+                Stage::Receiving => SnapshotStage::Receiving,
+                Stage::Installing => SnapshotStage::Installing,
+            },
+            bytes: transfer.of,
+            done: transfer.done,
+            there_before: transfer.before,
+            running_ms: u64::try_from(transfer.since.as_millis()).unwrap_or(u64::MAX),
+        };
+        self.context.raft.transfers().into_iter().map(progress).collect()
     }
 
     /// `contradicting` are the databases whose files differ from this node's own log.
@@ -275,17 +289,17 @@ impl EmbeddedEngine {
 
     /// Returns the status as far as this node knows it by itself. [`safety::complete`] adds what the members report.
     pub fn own_status(&self) -> Status {
-        let raft = self.raft.status();
+        let raft = self.context.raft.status();
         let quorum = self.quorum();
-        let stopping = self.tasks.is_stopping();
+        let stopping = self.context.tasks.is_stopping();
         let leading = raft.leader == Some(self.id);
         let mut not_ready = Vec::new();
         if stopping {
             not_ready.push("the node is stopping".to_owned());
         }
-        let dispute = self.membership.engine_dispute();
+        let dispute = self.context.membership.engine_dispute();
         not_ready.extend(dispute.as_ref().map(|problem| problem.text.clone()));
-        if leading && !self.arbiter.is_open() {
+        if leading && !self.context.arbiter.is_open() {
             not_ready.push("the new leader asks who holds which write lock".to_owned());
         }
         if raft.leader.is_none() {
@@ -293,7 +307,8 @@ impl EmbeddedEngine {
         } else if leading && !quorum.ok {
             not_ready.push("no quorum answers".to_owned());
         }
-        if quorum.age_ms.is_some_and(|age| age >= LAG_MAX_MS) && self.raft.lacks_committed() {
+        if quorum.age_ms.is_some_and(|age| age >= LAG_MAX_MS) && self.context.raft.lacks_committed()
+        {
             not_ready.push(LACKS_COMMITTED.to_owned());
         }
         let disk = self.services.health.disk.condition();
@@ -305,7 +320,7 @@ impl EmbeddedEngine {
             LocalData::default()
         });
         not_ready.extend(local.obstacles());
-        if self.databases.is_catching_up() {
+        if self.context.databases.is_catching_up() {
             not_ready.push("this node has not caught up since it was started".to_owned());
         }
         let snapshots = self.snapshots();
@@ -313,16 +328,16 @@ impl EmbeddedEngine {
         if snapshots.iter().any(|snapshot| incoming.contains(&snapshot.stage)) {
             not_ready.push("a snapshot of a database is on its way to this node".to_owned());
         }
-        let failures = self.raft.snapshot_failures().into_iter();
+        let failures = self.context.raft.snapshot_failures().into_iter();
         let catch_up_failures: Vec<_> =
             failures.map(|(node, why)| CatchUpFailure { node: self.name_of(node), why }).collect();
         if catch_up_failures.iter().any(|failure| failure.node == self.name) {
             not_ready.push("this node cannot catch up; litefs-py status says why".to_owned());
         }
-        let lag = self.group.lag().map(|lag| lag.max(local.delay));
+        let lag = self.context.group.lag().map(|lag| lag.max(local.delay));
         let lag_ms = lag.map(|lag| u64::try_from(lag.as_millis()).unwrap_or(u64::MAX));
         if !leading && let Some(behind @ LAG_MAX_MS..) = lag_ms {
-            not_ready.push(describe_lag(behind, &self.databases.shared().work.progress()));
+            not_ready.push(describe_lag(behind, &self.context.databases.shared().work.progress()));
         }
         let digests = shared_digests(&self.services.runtime_config.running());
         Status {
@@ -330,7 +345,7 @@ impl EmbeddedEngine {
             id: self.id,
             name: self.name.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            cluster_version: self.peers.cluster_version(),
+            cluster_version: self.context.peers.cluster_version(),
             unfinished_upgrade: self.services.upgrade.waits_for(),
             uptime_seconds: self.started.elapsed().as_secs(),
             role: if leading { Role::Primary } else { Role::Replica },
@@ -353,9 +368,9 @@ impl EmbeddedEngine {
             stuck: (raft.role == litefs_py_raft::Role::Stopped)
                 .then(|| "Raft has stopped".to_owned()),
             members: self.members(raft.leader),
-            indeterminate: self.databases.shared().proposer.open_outcomes(),
+            indeterminate: self.context.databases.shared().proposer.open_outcomes(),
             snapshots,
-            work: self.databases.shared().work.progress(),
+            work: self.context.databases.shared().work.progress(),
             backups: self.services.backups.status(),
             unpublished_files: local.unpublished_files,
             unpublished_age_ms: local.unpublished_age.as_millis() as u64,
@@ -366,7 +381,7 @@ impl EmbeddedEngine {
             catch_up_failures,
             applications: self.services.applications.list(),
             drained: self.services.applications.drained(),
-            witness: witness::status(&self.raft, &self.peers),
+            witness: witness::status(&self.context.raft, &self.context.peers),
             safety: Safety { problems: Vec::from_iter(dispute), ..Safety::default() },
         }
     }
@@ -377,7 +392,7 @@ impl Engine for EmbeddedEngine {
         safety::complete(
             self.own_status(),
             &self.services.health.conditions(),
-            &self.leaders.history,
+            &self.context.leaders.history,
         )
     }
 
@@ -391,14 +406,14 @@ impl Engine for EmbeddedEngine {
     }
 
     fn history(&self) -> Vec<LeaderChange> {
-        self.leaders.history.changes()
+        self.context.leaders.history.changes()
     }
 
     fn metrics(&self) -> Metrics {
-        let shared = self.databases.shared();
+        let shared = self.context.databases.shared();
         let value = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let counters = &shared.counters;
-        let raft = self.raft.status();
+        let raft = self.context.raft.status();
         Metrics {
             committed: value(&counters.committed),
             refused: value(&counters.refused),
@@ -409,7 +424,7 @@ impl Engine for EmbeddedEngine {
             locks_granted: value(&counters.locks_granted),
             locks_busy: value(&counters.locks_busy),
             locks_doomed: value(&counters.doomed),
-            leader_changes: self.leaders.changes(),
+            leader_changes: self.context.leaders.changes(),
             checkpoints: value(&counters.checkpoints),
             snapshots_sent: value(&counters.snapshots_sent),
             snapshots_received: value(&counters.snapshots_received),
@@ -452,6 +467,7 @@ impl Engine for EmbeddedEngine {
     fn barrier(&self, timeout: Duration) -> BoxedFuture<'_, Result<BarrierPassed, Unavailable>> {
         Box::pin(async move {
             let index = self
+                .context
                 .databases
                 .visibility()
                 .barrier(timeout)
@@ -474,7 +490,7 @@ impl Engine for EmbeddedEngine {
         timeout: Duration,
     ) -> BoxedFuture<'_, Result<(), Unavailable>> {
         Box::pin(async move {
-            let passed = self.databases.visibility().barrier_of(&database, timeout).await;
+            let passed = self.context.databases.visibility().barrier_of(&database, timeout).await;
             passed.map_err(|error| Unavailable(error.to_string()))
         })
     }
@@ -492,12 +508,12 @@ impl Engine for EmbeddedEngine {
                     SwitchoverError::Refused(format!("there is no member named {name:?}"))
                 })?),
             };
-            if self.group.quorum_age().is_some_and(|age| age > SWITCHOVER_QUORUM_AGE_MAX) {
+            if self.context.group.quorum_age().is_some_and(|age| age > SWITCHOVER_QUORUM_AGE_MAX) {
                 let why =
                     "there is no quorum, so no node can take over; start the members that are down";
                 return Err(SwitchoverError::Unavailable(why.to_owned()));
             }
-            let leader = self.raft.status().leader.ok_or_else(|| {
+            let leader = self.context.raft.status().leader.ok_or_else(|| {
                 SwitchoverError::Unavailable("no leader is known; nothing to hand over".to_owned())
             })?;
             if target == Some(leader) {
@@ -508,13 +524,13 @@ impl Engine for EmbeddedEngine {
             }
             let asked = format!("{asked} of {}", self.name);
             let done = if leader == self.id {
-                let handing = self.membership.switch_over(target, asked);
+                let handing = self.context.membership.switch_over(target, asked);
                 match tokio::time::timeout(timeout, handing).await {
                     Ok(handed) => handed,
                     Err(_) => return Ok(Switchover::Accepted { to: to.unwrap_or_default() }),
                 }
             } else {
-                self.membership.ask_to_switch_over(leader, target, &asked, timeout).await
+                self.context.membership.ask_to_switch_over(leader, target, &asked, timeout).await
             };
             done.map(|id| Switchover::Done { leader: self.name_of(id) })
         })
@@ -522,10 +538,10 @@ impl Engine for EmbeddedEngine {
 
     fn administer(
         &self,
-        wish: MemberRequest,
+        request: MemberRequest,
         timeout: Duration,
     ) -> BoxedFuture<'_, Result<Told, MemberRefusal>> {
-        Box::pin(self.membership.ask(wish, timeout))
+        Box::pin(self.context.membership.ask(request, timeout))
     }
 
     fn back_up(
@@ -533,12 +549,12 @@ impl Engine for EmbeddedEngine {
         request: BackupRequest,
         timeout: Duration,
     ) -> BoxedFuture<'_, Result<Vec<BackupStatus>, BackupRefusal>> {
-        Box::pin(self.services.backups.now(request, timeout))
+        Box::pin(self.services.backups.back_up_now(request, timeout))
     }
 
     fn check(&self, database: DatabaseName, timeout: Duration) -> BoxedFuture<'_, CheckedDatabase> {
         Box::pin(async move {
-            let known = self.peers.known();
+            let known = self.context.peers.known();
             let copies = known.members.iter().map(async |(id, Named { name, .. })| {
                 let copy = if *id == self.id {
                     let read = self.services.scrubber.check_copy(database.clone(), timeout / 2);

@@ -5,11 +5,9 @@
 //! falls behind its leader.
 
 mod engine;
-mod import;
 mod lag_watch;
 mod mount;
 mod run;
-mod snapshots;
 mod transfers;
 
 pub use engine::EmbeddedEngine;

@@ -105,7 +105,7 @@ pub async fn mount(config: &Config, parts: &Parts) -> Result<Mount, NodeError> {
             return Ok(run_blocking(move || paused.serve()).await??);
         }
         Some(ended) => {
-            let databases = Arc::clone(&parts.databases);
+            let databases = Arc::clone(&parts.context.databases);
             disconnect_programs(ended, databases, "the mount was taken away").await;
         }
         None => {}
@@ -116,12 +116,12 @@ pub async fn mount(config: &Config, parts: &Parts) -> Result<Mount, NodeError> {
         ErrorKind::AlreadyExists | ErrorKind::NotConnected => Ok(()),
         _ => Err(NodeError::Io { what: "make the mount point", source: error }),
     })?;
-    let databases = &parts.databases;
-    let blocks = &parts.blocks;
+    let databases = &parts.context.databases;
+    let blocks = &parts.context.blocks;
     let mount_config = mount_config(config, &parts.directory, databases, blocks, Start::NewMount)?;
     let started = Instant::now();
     loop {
-        let databases = Arc::clone(&parts.databases);
+        let databases = Arc::clone(&parts.context.databases);
         let config = mount_config.clone();
         match run_blocking(move || Mount::start(config, databases)).await? {
             // The mount of a daemon that was just killed ends a little later than its lock.

@@ -21,16 +21,15 @@ use super::engine::EmbeddedEngine;
 use super::lag_watch::watch_lag;
 use super::mount::mount;
 use crate::console::NodeConsole;
-use crate::engines::Ended;
+use crate::engines::EngineExit;
 use crate::error::{NodeError, run_blocking};
-use crate::fd_store;
 use crate::health::Handover;
 use crate::parts::Parts;
-use crate::sd_status;
 use crate::services::Services;
 use crate::settings::{compaction, write_settings};
 use crate::signals::StopSignals;
 use crate::wiring::{self, WRITERS_TIMEOUT};
+use crate::{fd_store, sd_status};
 use litefs_py_api as api;
 use litefs_py_base::accounts;
 use litefs_py_base::engine::BackupRequest;
@@ -68,8 +67,8 @@ pub async fn run(
     services: &Services,
     signals: &mut StopSignals,
     set_level: fn(LogLevel),
-) -> Result<Ended, NodeError> {
-    let databases = &parts.databases;
+) -> Result<EngineExit, NodeError> {
+    let databases = &parts.context.databases;
     databases.begin_catching_up();
     // A node that has just joined is mounted first, and shows its progress while it fetches the databases.
     let newcomer = parts.directory.is_newcomer();
@@ -78,31 +77,31 @@ pub async fn run(
         sd_status::report_stopping();
         databases.shared().work.end(WORK_TIMEOUT);
         parts.hand_over().await;
-        return Ok(Ended::BeforeReplay);
+        return Ok(EngineExit::BeforeReplay);
     }
     // The replay has gone on after a halt, so that the databases are complete if they are set aside.
-    let halt = parts.raft.halted().borrow().clone();
+    let halt = parts.context.raft.halted().borrow().clone();
     if let Some(why) = halt {
         if parts.paused_mount.lock().is_some() {
             fd_store::end_inherited_mount(&config.mount.path, &why);
         }
-        return Ok(Ended::Halted(why));
+        return Ok(EngineExit::Halted(why));
     }
 
     let is_new_mount = parts.paused_mount.lock().as_ref().is_none_or(PausedMount::has_ended);
     let mount = mount(config, parts).await?;
     end_mount_with_process(config);
     let engine = start_engine(config, parts, services, Arc::clone(&mount.files))?;
-    services.applications.admit_guards(parts, Arc::clone(&mount.files), is_new_mount);
+    services.applications.admit_guards(&parts.context, Arc::clone(&mount.files), is_new_mount);
     let api = start_services(config, parts, services, &engine, set_level).await?;
     sd_status::report_ready();
-    parts.tasks.spawn(sd_status::report(Arc::clone(&engine) as _));
-    let raft = Arc::clone(&parts.raft);
-    parts.tasks.spawn(watch_lag(engine, raft, config.data_dir.clone()));
+    parts.context.tasks.spawn(sd_status::report(Arc::clone(&engine) as _));
+    let raft = Arc::clone(&parts.context.raft);
+    parts.context.tasks.spawn(watch_lag(engine, raft, config.data_dir.clone()));
 
     let mut mount_ended = mount.ended();
     let mount_watch = MountWatch::of(&mount);
-    parts.tasks.spawn(Arc::clone(&services.health.disk).watch_mount(mount_watch.clone()));
+    parts.context.tasks.spawn(Arc::clone(&services.health.disk).watch_mount(mount_watch.clone()));
     let mount_is_gone = async {
         tokio::select! {
             _ = mount_ended.wait_for(|ended| *ended) => {}
@@ -115,30 +114,30 @@ pub async fn run(
             stop_signal = Some(signal);
             let is_restart = mount.resumable_connection().is_some()
                 && run_blocking(move || fd_store::is_restart(signal)).await?;
-            if is_restart { Ended::Restart } else { Ended::Stopped(Ok(())) }
+            if is_restart { EngineExit::Restart } else { EngineExit::Stopped(Ok(())) }
         }
-        failed = catch_up(parts, newcomer) => Ended::Stopped(failed),
+        failed = catch_up(parts, newcomer) => EngineExit::Stopped(failed),
         () = mount_is_gone => {
             let path = config.mount.path.display().to_string();
-            Ended::Stopped(Err(NodeError::MountEnded(path)))
+            EngineExit::Stopped(Err(NodeError::MountEnded(path)))
         }
-        other = parts.membership.until_other_engine() => Ended::Stopped(Err(other.into())),
-        why = parts.removed() => Ended::Removed(why),
-        why = parts.halted() => Ended::Halted(why),
+        other = parts.context.membership.until_other_engine() => EngineExit::Stopped(Err(other.into())),
+        why = parts.removed() => EngineExit::Removed(why),
+        why = parts.halted() => EngineExit::Halted(why),
         why = parts.failed() => return Err(NodeError::Stopped(why)),
     };
 
     tracing::info!("stopping");
     sd_status::report_stopping();
     // During a restart, a program that waits for a conversion must not get an error.
-    if matches!(outcome, Ended::Stopped(_)) {
+    if matches!(outcome, EngineExit::Stopped(_)) {
         databases.shared().work.end(WORK_TIMEOUT);
     }
-    if matches!(outcome, Ended::Restart | Ended::Stopped(Ok(()))) {
+    if matches!(outcome, EngineExit::Restart | EngineExit::Stopped(Ok(()))) {
         prepare_next_start(parts, services, stop_signal).await;
     }
-    parts.tasks.announce_stop();
-    if matches!(outcome, Ended::Restart) {
+    parts.context.tasks.announce_stop();
+    if matches!(outcome, EngineExit::Restart) {
         services.exchange.announce_restart().await;
         parts.hand_over().await;
         services.backups.hand_over().await;
@@ -146,13 +145,13 @@ pub async fn run(
         wiring::pause_for_restart(databases, move || mount.leave()).await?;
         return Ok(outcome);
     }
-    if matches!(outcome, Ended::Stopped(_)) {
+    if matches!(outcome, EngineExit::Stopped(_)) {
         services.applications.hand_over().await;
     }
     finish_writes(databases, Arc::clone(&mount.files)).await?;
-    if parts.membership.leads() {
+    if parts.context.membership.leads() {
         // There may be no next leader to send the last transactions. The backup logs its own failures.
-        let _ = services.backups.now_as_leader(BackupRequest::default(), BACKUP_TIMEOUT).await;
+        let _ = services.backups.back_up_as_leader(BackupRequest::default(), BACKUP_TIMEOUT).await;
     }
     parts.hand_over().await;
     services.backups.hand_over().await;
@@ -168,7 +167,7 @@ pub async fn run(
     let unmounted = run_blocking(unmount).await?;
     fd_store::clear();
     Ok(match outcome {
-        Ended::Stopped(Ok(())) => Ended::Stopped(unmounted.map_err(NodeError::from)),
+        EngineExit::Stopped(Ok(())) => EngineExit::Stopped(unmounted.map_err(NodeError::from)),
         outcome => outcome,
     })
 }
@@ -182,7 +181,8 @@ async fn prepare_next_start(parts: &Parts, services: &Services, signal: Option<S
             services.incidents.announce_stop().await;
         }
     };
-    let (durable, ()) = tokio::join!(timeout(DURABLE_TIMEOUT, parts.raft.compact()), announce);
+    let (durable, ()) =
+        tokio::join!(timeout(DURABLE_TIMEOUT, parts.context.raft.compact()), announce);
     if !matches!(durable, Ok(Ok(()))) {
         tracing::info!(?durable, "the log was not compacted; the next start has more to replay");
     }
@@ -199,12 +199,12 @@ async fn start_services(
     let socket_group = accounts::group(config.api.socket_group.as_deref())?;
     let mut options = api::Options::new(&config.api, socket_group);
     let expose_metrics = Arc::clone(&options.expose_metrics);
-    let raft = Arc::clone(&parts.raft);
-    let writes = engine.databases.shared().settings.clone();
+    let raft = Arc::clone(&parts.context.raft);
+    let writes = parts.context.databases.shared().settings.clone();
     let Services { backups, health, webhooks, applications, .. } = services.clone();
     options.applications = Some(applications as _);
-    parts.tasks.spawn(Arc::clone(&backups).run());
-    parts.tasks.spawn(Arc::clone(&webhooks).run(Arc::clone(engine) as _));
+    parts.context.tasks.spawn(Arc::clone(&backups).run());
+    parts.context.tasks.spawn(Arc::clone(&webhooks).run(Arc::clone(engine) as _));
     services.runtime_config.follow(move |config| {
         set_level(config.log.level);
         expose_metrics.store(config.api.expose_metrics, Ordering::Relaxed);
@@ -213,8 +213,8 @@ async fn start_services(
         backups.set(&config.backup);
         webhooks.set(&config.webhooks);
     });
-    parts.tasks.spawn(Handover::new(parts, health).leave_faulty_disk());
-    let console = NodeConsole::new(Arc::clone(engine) as _, parts, services);
+    parts.context.tasks.spawn(Handover::new(&parts.context, health).leave_faulty_disk());
+    let console = NodeConsole::new(Arc::clone(engine) as _, &parts.context, services);
     Ok(api::serve(Arc::clone(engine) as _, console, options).await?)
 }
 
@@ -239,13 +239,13 @@ fn start_engine(
 ) -> Result<Arc<EmbeddedEngine>, NodeError> {
     files.start(config.scrub_interval).map_err(NodeError::io("start the maintenance of files"))?;
     // This cannot fail, because nothing else sets the cell.
-    let _ = parts.files.set(Arc::clone(&files));
-    let databases = Arc::clone(&parts.databases);
+    let _ = parts.context.files.set(Arc::clone(&files));
+    let databases = Arc::clone(&parts.context.databases);
     let intake: Arc<dyn Intake> =
-        Arc::new(super::import::TreeIntake { databases, files: Arc::clone(&files) });
+        Arc::new(super::transfers::TreeIntake { databases, files: Arc::clone(&files) });
     let uploads = Uploads::open(&parts.directory.part("imports"), intake);
     let uploads = uploads.map_err(NodeError::io("create the directory for imports"))?;
-    Ok(EmbeddedEngine::new(config, parts, services, uploads, Some(files)))
+    Ok(EmbeddedEngine::new(config, &parts.context, services, uploads, Some(files)))
 }
 
 /// Makes sure that the mount is ended first if the process has to exit at once.
@@ -261,8 +261,8 @@ fn end_mount_with_process(config: &Config) {
 /// Waits until readers see everything that was committed before the node started, and then marks the node as caught up.
 /// It returns only if that fails.
 async fn catch_up(parts: &Parts, newcomer: bool) -> Result<(), NodeError> {
-    let databases = &parts.databases;
-    let committed = parts.raft.catch_up().await;
+    let databases = &parts.context.databases;
+    let committed = parts.context.raft.catch_up().await;
     if newcomer {
         open(parts).await?;
     }
@@ -274,7 +274,7 @@ async fn catch_up(parts: &Parts, newcomer: bool) -> Result<(), NodeError> {
 /// Calls [`open`], which takes longer with a longer log. Returns false if the node is told to stop meanwhile.
 async fn open_unless_stopped(parts: &Parts, signals: &mut StopSignals) -> Result<bool, NodeError> {
     let open = async {
-        let _ = timeout(FIRST_CATCH_UP_TIMEOUT, parts.raft.catch_up()).await;
+        let _ = timeout(FIRST_CATCH_UP_TIMEOUT, parts.context.raft.catch_up()).await;
         open(parts).await
     };
     tokio::select! {
@@ -287,10 +287,10 @@ async fn open_unless_stopped(parts: &Parts, signals: &mut StopSignals) -> Result
 /// Lets applications open the databases. A node that has just joined does so only once it has caught up. Otherwise it
 /// would show databases that were deleted long ago, while it replays the log.
 async fn open(parts: &Parts) -> Result<(), NodeError> {
-    let databases = &parts.databases;
+    let databases = &parts.context.databases;
     wiring::begin_to_serve(databases).await?;
     // This finds files that contradict the log before programs read them. The status repeats it every second.
-    off_worker(|| databases.compare_with_log(&parts.raft.state()));
-    parts.tasks.spawn(Arc::clone(databases).fetch_lost());
+    off_worker(|| databases.compare_with_log(&parts.context.raft.state()));
+    parts.context.tasks.spawn(Arc::clone(databases).fetch_lost());
     Ok(())
 }

@@ -5,18 +5,22 @@
 //! is in *blocks* beside the tree. *Diverged* databases are those that the node has set aside, because their transactions
 //! are not part of the cluster's history.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 
 use super::engine::EmbeddedEngine;
 use litefs_py_base::DatabaseName;
 use litefs_py_base::engine::BoxedFuture;
 use litefs_py_base::transfer::{
-    Diverged, Export, Imported, TransferError, Transfers, Upload, UploadId, Uploaded,
+    Diverged, Export, FilePermissions, Imported, TransferError, Transfers, Upload, UploadId,
+    Uploaded,
 };
-use litefs_py_files::Files;
+use litefs_py_commit::{AllDatabases, Intake};
+use litefs_py_files::{Files, Permissions};
 
 impl Transfers for EmbeddedEngine {
     fn begin_upload(&self, upload: Upload) -> BoxedFuture<'_, Result<Uploaded, TransferError>> {
@@ -69,17 +73,19 @@ impl Transfers for EmbeddedEngine {
         database: DatabaseName,
         timeout: Duration,
     ) -> BoxedFuture<'_, Result<Export, TransferError>> {
-        if database.is_tree() && let Some(files) = &self.files {
+        if database.is_tree()
+            && let Some(files) = &self.files
+        {
             // The exported tree names blocks, which have to stay until the client has read them too.
             files.retention.hold_for_export();
         }
-        let databases = Arc::clone(&self.databases);
+        let databases = Arc::clone(&self.context.databases);
         let uploads = Arc::clone(&self.uploads);
         Box::pin(blocking(move || databases.export(&database, uploads.directory(), timeout)))
     }
 
     fn diverged(&self) -> BoxedFuture<'_, Result<Vec<Diverged>, TransferError>> {
-        let databases = Arc::clone(&self.databases);
+        let databases = Arc::clone(&self.context.databases);
         Box::pin(blocking(move || databases.diverged_data().list()))
     }
 
@@ -88,12 +94,12 @@ impl Transfers for EmbeddedEngine {
         id: String,
         database: Option<DatabaseName>,
     ) -> BoxedFuture<'_, Result<Export, TransferError>> {
-        let databases = Arc::clone(&self.databases);
+        let databases = Arc::clone(&self.context.databases);
         Box::pin(blocking(move || databases.diverged_data().export(&id, database.as_ref())))
     }
 
     fn drop_diverged(&self, id: String) -> BoxedFuture<'_, Result<Diverged, TransferError>> {
-        let databases = Arc::clone(&self.databases);
+        let databases = Arc::clone(&self.context.databases);
         Box::pin(async move {
             if let Some(files) = &self.files {
                 files.retention.adopt_blocks(id.clone()).await.map_err(|error| {
@@ -126,4 +132,45 @@ async fn blocking<T: Send + 'static>(
     done.unwrap_or_else(|_| {
         Err(TransferError::Unavailable("the transfer failed; the node's log says why".into()))
     })
+}
+
+/// Turns a complete upload into a database. If the upload names permissions, it first creates the database's entry in the
+/// tree with them.
+pub(super) struct TreeIntake {
+    pub databases: Arc<AllDatabases>,
+    pub files: Arc<Files>,
+}
+
+impl Intake for TreeIntake {
+    fn must_be_free(&self, name: &DatabaseName) -> Result<(), TransferError> {
+        self.databases.must_be_free(name)
+    }
+
+    fn take_in(
+        self: Arc<Self>,
+        id: UploadId,
+        upload: Upload,
+        data: PathBuf,
+    ) -> BoxFuture<'static, Result<Imported, TransferError>> {
+        Box::pin(async move {
+            let entries = &self.files.database_entries;
+            let name = upload.database.clone();
+            let mut new_entry = None;
+            if let Some(FilePermissions { mode, uid, gid }) = upload.permissions {
+                let permissions = Permissions { mode: libc::S_IFREG | mode & 0o666, uid, gid };
+                new_entry = entries.prepare_import(&name, permissions).await.map_err(|error| {
+                    TransferError::Unavailable(format!("cannot create {name}: {error}"))
+                })?;
+            }
+            let imported = Arc::clone(&self.databases).take_in(id, upload, data).await;
+            // An import that is only unavailable may still be committed, and needs its entry then.
+            if !matches!(imported, Ok(_) | Err(TransferError::Unavailable(_)))
+                && let Some(entry) = new_entry
+                && let Err(error) = entries.abandon_import(&name, entry).await
+            {
+                tracing::warn!(database = %name, %error, "a failed import has left an empty file");
+            }
+            imported
+        })
+    }
 }

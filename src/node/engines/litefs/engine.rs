@@ -9,13 +9,14 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::Read;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
-use super::import::LitefsIntake;
 use crate::engines::embedded::EmbeddedEngine;
 use crate::error::NodeError;
 use crate::parts::Parts;
@@ -33,7 +34,7 @@ use litefs_py_base::transfer::{
     Diverged, Export, Imported, TransferError, Transfers, Upload, UploadId, Uploaded,
 };
 use litefs_py_base::{DatabaseName, Incarnation, Position};
-use litefs_py_commit::Uploads;
+use litefs_py_commit::{Intake, Uploads, look_through};
 use litefs_py_config::{ChangeError, Config, ConfigView, JournalPolicy};
 use litefs_py_litefs::{Litefs, LitefsShape, Positions, holds_all_of, litefs_shape};
 use litefs_py_logic::cluster::Tenure;
@@ -75,12 +76,12 @@ impl LitefsEngine {
         let uploads = Uploads::open(&uploads, intake);
         let uploads = uploads.map_err(NodeError::io("create the directory for imports"))?;
         let engine = Arc::new(Self {
-            common: EmbeddedEngine::new(config, parts, services, uploads, None),
+            common: EmbeddedEngine::new(config, &parts.context, services, uploads, None),
             litefs,
-            tasks: parts.tasks.clone(),
+            tasks: parts.context.tasks.clone(),
             shapes: Mutex::default(),
         });
-        parts.tasks.spawn(Arc::clone(&engine).watch_files());
+        parts.context.tasks.spawn(Arc::clone(&engine).watch_files());
         Ok(engine)
     }
 
@@ -273,10 +274,10 @@ impl Engine for LitefsEngine {
 
     fn administer(
         &self,
-        wish: MemberRequest,
+        request: MemberRequest,
         timeout: Duration,
     ) -> BoxedFuture<'_, Result<Told, MemberRefusal>> {
-        self.common.administer(wish, timeout)
+        self.common.administer(request, timeout)
     }
 
     fn back_up(
@@ -360,5 +361,37 @@ impl Transfers for LitefsEngine {
 
     fn drop_diverged(&self, id: String) -> BoxedFuture<'_, Result<Diverged, TransferError>> {
         self.common.drop_diverged(id)
+    }
+}
+
+/// Turns a complete upload into a database of LiteFS.
+pub struct LitefsIntake {
+    pub litefs: Arc<Litefs>,
+    /// Whether imported databases are switched to WAL mode, as the setting `journal: wal` demands.
+    pub as_wal: bool,
+}
+
+impl Intake for LitefsIntake {
+    fn must_be_free(&self, name: &DatabaseName) -> Result<(), TransferError> {
+        self.litefs.must_be_free(name)
+    }
+
+    fn take_in(
+        self: Arc<Self>,
+        _id: UploadId,
+        upload: Upload,
+        data: PathBuf,
+    ) -> BoxFuture<'static, Result<Imported, TransferError>> {
+        Box::pin(async move {
+            let name = upload.database.clone();
+            let looked = tokio::task::spawn_blocking(move || look_through(&upload, &data));
+            let outside = match looked.await {
+                Ok(outside) => outside?,
+                Err(_) => {
+                    return Err(TransferError::Unavailable("the node is stopping".to_owned()));
+                }
+            };
+            self.litefs.import_database(name, outside, self.as_wal).await
+        })
     }
 }

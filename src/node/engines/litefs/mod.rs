@@ -3,7 +3,6 @@
 //! [`run`](mod@run) is the life of the engine from start to stop, and [`engine`] answers the HTTP API.
 
 mod engine;
-mod import;
 mod run;
 
 pub use run::{build, run};

@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use super::engine::LitefsEngine;
 use crate::console::NodeConsole;
 use crate::data_directory::DataDirectory;
-use crate::engines::Ended;
+use crate::engines::EngineExit;
 use crate::error::NodeError;
 use crate::parts::Parts;
 use crate::sd_status;
@@ -20,8 +20,7 @@ use crate::services::Services;
 use crate::settings::compaction;
 use crate::signals::StopSignals;
 use litefs_py_api as api;
-use litefs_py_base::NodeId;
-use litefs_py_base::accounts;
+use litefs_py_base::{NodeId, accounts};
 use litefs_py_commit::before_stopping;
 use litefs_py_config::{Config, EngineKind, Immutable, LogLevel};
 use litefs_py_litefs::{Access, Application, Litefs, Parts as LitefsParts, Settings};
@@ -95,23 +94,23 @@ pub async fn run(
     services: &Services,
     signals: &mut StopSignals,
     set_level: fn(LogLevel),
-) -> Result<Ended, NodeError> {
+) -> Result<EngineExit, NodeError> {
     end_mount_with_process(config);
     litefs.start().await?;
     let engine = LitefsEngine::new(config, parts, services, Arc::clone(litefs))?;
     let socket_group = accounts::group(config.api.socket_group.as_deref())?;
     let options = api::Options::new(&config.api, socket_group);
     let expose_metrics = Arc::clone(&options.expose_metrics);
-    let raft = Arc::clone(&parts.raft);
+    let raft = Arc::clone(&parts.context.raft);
     services.runtime_config.follow(move |config| {
         set_level(config.log.level);
         expose_metrics.store(config.api.expose_metrics, Ordering::Relaxed);
         raft.set_compaction(compaction(config));
     });
-    let console = NodeConsole::new(Arc::clone(&engine) as _, parts, services);
+    let console = NodeConsole::new(Arc::clone(&engine) as _, &parts.context, services);
     let api = api::serve(Arc::clone(&engine) as _, console, options).await?;
-    parts.tasks.spawn(report_ready_when_mounted(Arc::clone(litefs)));
-    parts.tasks.spawn(sd_status::report(engine));
+    parts.context.tasks.spawn(report_ready_when_mounted(Arc::clone(litefs)));
+    parts.context.tasks.spawn(sd_status::report(engine));
 
     let mut application = Application::new(litefs);
     // What the application is sent when the node stops.
@@ -119,15 +118,15 @@ pub async fn run(
     let outcome = tokio::select! {
         received = signals.wait() => {
             signal = received;
-            Ended::Stopped(Ok(()))
+            EngineExit::Stopped(Ok(()))
         }
         code = application.run() => {
             let code = code.map_err(|error| NodeError::io("start litefs.exec")(error.source))?;
-            Ended::Stopped(Err(NodeError::Application { code }))
+            EngineExit::Stopped(Err(NodeError::Application { code }))
         }
-        other = parts.membership.until_other_engine() => Ended::Stopped(Err(other.into())),
-        why = parts.removed() => Ended::Removed(why),
-        why = parts.halted() => Ended::Halted(why),
+        other = parts.context.membership.until_other_engine() => EngineExit::Stopped(Err(other.into())),
+        why = parts.removed() => EngineExit::Removed(why),
+        why = parts.halted() => EngineExit::Halted(why),
         why = parts.failed() => return Err(NodeError::Stopped(why)),
     };
 
@@ -136,10 +135,10 @@ pub async fn run(
     // SIGUSR1 says that something has failed, so that stop is not announced as planned.
     if signal == Signal::USR1 {
         signal = Signal::TERM;
-    } else if matches!(outcome, Ended::Stopped(Ok(()))) {
+    } else if matches!(outcome, EngineExit::Stopped(Ok(()))) {
         services.incidents.announce_stop().await;
     }
-    parts.tasks.announce_stop();
+    parts.context.tasks.announce_stop();
     // Another node becomes primary first, so that writes elsewhere go on while the application here stops.
     // LiteFS stops last: the application still uses its mount.
     litefs.give_up(HANDOVER_TIMEOUT).await;

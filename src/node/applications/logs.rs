@@ -8,18 +8,20 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::log_file::{DEV_APPLICATIONS_VARIABLE, LogFile};
-use super::log_limits::{ANSWER_BYTES_MAX, DROPPED, LINE_BYTES_MAX};
 use super::messages::unavailable;
+use litefs_py_base::NodeId;
 use litefs_py_base::applications::{
     ApplicationError, ApplicationLog, GUARDS_DIRECTORY, LOG_UNITS_FILE, LogLine, LogRequest,
     is_valid_name,
 };
+use litefs_py_members::Peers;
+use litefs_py_mesh::{Call, calls};
 
 /// How long journalctl may take.
 pub const READ_TIMEOUT: Duration = Duration::from_secs(5);
@@ -78,7 +80,7 @@ impl Entry {
 
 /// Reads the application's log on this machine. The names of its units come from a file that only root can write, so a
 /// client of the API cannot choose whose journal it reads.
-pub async fn read(name: &str, request: &LogRequest) -> Result<ApplicationLog, ApplicationError> {
+pub async fn read(name: &str, request: &LogRequest) -> Result<ApplicationLog> {
     if !is_valid_name(name) {
         return Err(ApplicationError::Unknown(name.to_owned()));
     }
@@ -158,6 +160,52 @@ async fn collect(mut command: Command, request: &LogRequest) -> std::io::Result<
     }
     let status = child.wait().await?;
     if status.success() { Ok(log) } else { Err(std::io::Error::other(status.to_string())) }
+}
+
+/// The longest line of a log. A longer one is cut.
+pub const LINE_BYTES_MAX: usize = 8 << 10;
+
+/// An answer ends when its lines have this size together.
+pub const ANSWER_BYTES_MAX: usize = 128 << 10;
+
+/// The line that stands in for those that a reader has missed.
+pub const DROPPED: &str =
+    "[lines may be missing here, because the log has only room for its newest ones]";
+
+/// How much longer than its journalctl another node may take to answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+type Result<T> = std::result::Result<T, ApplicationError>;
+
+calls! {
+    /// Asks a node for lines of an application's log on its machine.
+    pub LogCall = 91: Json<NamedLogRequest> => Json<Result<ApplicationLog>>;
+}
+
+/// A request for lines of the log of the application `name`.
+#[derive(Serialize, Deserialize)]
+pub struct NamedLogRequest {
+    pub name: String,
+    pub request: LogRequest,
+}
+
+impl NamedLogRequest {
+    pub async fn answer(&self) -> Result<ApplicationLog> {
+        read(&self.name, &self.request).await
+    }
+}
+
+/// Reads the log of an application on a member's machine.
+pub async fn read_log(
+    peers: &Peers,
+    node: NodeId,
+    request: NamedLogRequest,
+) -> Result<ApplicationLog> {
+    if node == peers.me() {
+        return request.answer().await;
+    }
+    let timeout = READ_TIMEOUT + ANSWER_TIMEOUT;
+    LogCall::call(peers, node, &request, timeout).await.map_err(|error| unavailable(&error))?
 }
 
 #[cfg(test)]

@@ -19,24 +19,22 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::messages::{
-    APPLICATIONS_METHOD, Act, ActCall, Drain, DrainCall, GuardCall, Heard, Logged, Operate,
-    OperateCall, keeps_changing, unavailable,
+    APPLICATIONS_METHOD, ActCall, ActionRequest, ChangeCommitted, DrainCall, DrainRequest,
+    GuardCall, OperateCall, ReportOutcome, StepRequest, keeps_changing, unavailable,
 };
 use crate::health::HealthView;
-use crate::parts::Parts;
+use crate::parts::NodeContext;
 use litefs_py_base::NodeId;
 use litefs_py_base::applications::{ApplicationAction, ApplicationError};
 use litefs_py_base::approvals::Approval;
 use litefs_py_base::clock::signed_unix_ms;
-use litefs_py_commit::AllDatabases;
 use litefs_py_logic::cluster::applications::{
     ApplicationChange, Applications, Conflict, Decision, Goal, OperationConflict, OperationStep,
     Report, Scheduler, Step,
 };
 use litefs_py_logic::cluster::{Change, Refused};
-use litefs_py_members::{ChangeFailure, Membership, NodeGroup, Peers};
+use litefs_py_members::ChangeFailure;
 use litefs_py_mesh::{Call, HandlerError, Json};
-use litefs_py_raft::RaftNode;
 
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -68,12 +66,8 @@ const ROUNDS_MAX: usize = 16;
 type Result<T> = std::result::Result<T, ApplicationError>;
 
 /// Forwards requests about applications to the leader, and runs the [`Scheduler`] while this node leads.
-pub struct Leader {
-    pub(super) peers: Peers,
-    pub(super) membership: Arc<Membership>,
-    pub(super) raft: Arc<RaftNode>,
-    group: Arc<NodeGroup>,
-    databases: Arc<AllDatabases>,
+pub struct Coordinator {
+    pub(super) context: Arc<NodeContext>,
     pub health: Arc<HealthView>,
     /// The origin of the scheduler's clock. Its times are durations since this instant.
     started: Instant,
@@ -105,17 +99,13 @@ fn leader_has_changed() -> ApplicationError {
     unavailable("the leader has changed; try again")
 }
 
-impl Leader {
-    pub fn new(parts: &Parts, health: &Arc<HealthView>) -> Arc<Self> {
+impl Coordinator {
+    pub fn new(context: &Arc<NodeContext>, health: &Arc<HealthView>) -> Arc<Self> {
         Arc::new(Self {
-            peers: parts.peers.clone(),
-            membership: Arc::clone(&parts.membership),
-            raft: Arc::clone(&parts.raft),
-            group: Arc::clone(&parts.group),
-            databases: Arc::clone(&parts.databases),
+            context: Arc::clone(context),
             health: Arc::clone(health),
             started: Instant::now(),
-            quorum_age_max: parts.group.quorum_age_max(QUORUM_AGE_MAX),
+            quorum_age_max: context.group.quorum_age_max(QUORUM_AGE_MAX),
             elected: Mutex::default(),
             scheduler: Mutex::default(),
         })
@@ -123,46 +113,46 @@ impl Leader {
 
     /// The applications as this node has applied them.
     pub fn applications(&self) -> Arc<Applications> {
-        Arc::clone(&self.databases.shared().applications.borrow())
+        Arc::clone(&self.context.databases.shared().applications.borrow())
     }
 
     pub fn watch_applications(&self) -> watch::Receiver<Arc<Applications>> {
-        self.databases.shared().applications.subscribe()
+        self.context.databases.shared().applications.subscribe()
     }
 
     /// Waits until this node's applications satisfy `is_so`, and returns them.
-    pub async fn until(&self, is_so: impl Fn(&Applications) -> bool) -> Arc<Applications> {
+    pub async fn until(&self, condition: impl Fn(&Applications) -> bool) -> Arc<Applications> {
         let mut all = self.watch_applications();
         // The sender lives as long as this node.
-        let reached = all.wait_for(|all| is_so(all)).await.map(|all| Arc::clone(&all));
+        let reached = all.wait_for(|all| condition(all)).await.map(|all| Arc::clone(&all));
         reached.unwrap_or_default()
     }
 
     /// Passes a guard's report on to the leader.
-    pub async fn ask_about(&self, report: &Report) -> Result<Heard> {
-        self.ask::<GuardCall, _, _>(report, REPORT_RETRY_TIME, || self.hear(report)).await
+    pub async fn send_report(&self, report: &Report) -> Result<ReportOutcome> {
+        self.send::<GuardCall, _, _>(report, REPORT_RETRY_TIME, || self.handle_report(report)).await
     }
 
     /// Asks the leader to move, stop, start or forget an application.
-    pub async fn ask_to_act(&self, act: &Act) -> Result<Logged> {
-        let here = || self.logged(self.act(&act.name, &act.action));
-        self.ask::<ActCall, _, _>(act, REQUEST_TIMEOUT, here).await
+    pub async fn send_action(&self, act: &ActionRequest) -> Result<ChangeCommitted> {
+        let here = || self.with_index(self.handle_action(&act.name, &act.action));
+        self.send::<ActCall, _, _>(act, REQUEST_TIMEOUT, here).await
     }
 
     /// Asks the leader to move all applications off a node, or to let them return.
-    pub async fn ask_to_drain(&self, drain: &Drain) -> Result<Logged> {
-        let here = || self.logged(self.drain(drain.node, drain.is_drained));
-        self.ask::<DrainCall, _, _>(drain, REQUEST_TIMEOUT, here).await
+    pub async fn send_drain(&self, drain: &DrainRequest) -> Result<ChangeCommitted> {
+        let here = || self.with_index(self.handle_drain(drain.node, drain.is_drained));
+        self.send::<DrainCall, _, _>(drain, REQUEST_TIMEOUT, here).await
     }
 
     /// Asks the leader to record a step of an operation.
-    pub async fn ask_to_operate(&self, request: &Operate) -> Result<Logged> {
-        self.ask::<OperateCall, _, _>(request, REQUEST_TIMEOUT, || self.operate(request)).await
+    pub async fn send_step(&self, request: &StepRequest) -> Result<ChangeCommitted> {
+        self.send::<OperateCall, _, _>(request, REQUEST_TIMEOUT, || self.handle_step(request)).await
     }
 
     /// Sends a request to the leader, or calls `here` if this node leads. While the leader is unavailable, the request is
     /// repeated for `retry_time`. A frozen leader is not waited for once it is replaced.
-    async fn ask<C: Call<Answer = Result<T>>, T, F: Future<Output = Result<T>>>(
+    async fn send<C: Call<Answer = Result<T>>, T, F: Future<Output = Result<T>>>(
         &self,
         request: &C::Request,
         retry_time: Duration,
@@ -170,15 +160,16 @@ impl Leader {
     ) -> Result<T> {
         let began = Instant::now();
         let deadline = began + REQUEST_TIMEOUT;
-        let mut leadership = self.raft.leadership();
+        let mut leadership = self.context.raft.leadership();
         loop {
             let leader = leadership.borrow_and_update().leader;
             let send = async {
                 match leader {
                     None => Err(unavailable("no leader is known; is a quorum of the nodes up?")),
-                    Some(leader) if leader == self.peers.me() => here().await,
+                    Some(leader) if leader == self.context.peers.me() => here().await,
                     Some(leader) => {
-                        let answer = C::call(&self.peers, leader, request, REQUEST_TIMEOUT).await;
+                        let answer =
+                            C::call(&self.context.peers, leader, request, REQUEST_TIMEOUT).await;
                         answer.map_err(|error| unavailable(&error))?
                     }
                 }
@@ -202,35 +193,39 @@ impl Leader {
     /// Answers a report, an action or a drain that another node has sent to this one as its leader.
     pub async fn answer(&self, request: &[u8]) -> std::result::Result<Bytes, HandlerError> {
         match Json::tag(request) {
-            GuardCall::TAG => {
-                GuardCall::write_answer(&self.hear(&GuardCall::read_request(request)?).await)
-            }
+            GuardCall::TAG => GuardCall::write_answer(
+                &self.handle_report(&GuardCall::read_request(request)?).await,
+            ),
             ActCall::TAG => {
-                let Act { name, action } = ActCall::read_request(request)?;
-                ActCall::write_answer(&self.logged(self.act(&name, &action)).await)
+                let ActionRequest { name, action } = ActCall::read_request(request)?;
+                ActCall::write_answer(&self.with_index(self.handle_action(&name, &action)).await)
             }
             DrainCall::TAG => {
-                let Drain { node, is_drained } = DrainCall::read_request(request)?;
-                DrainCall::write_answer(&self.logged(self.drain(node, is_drained)).await)
+                let DrainRequest { node, is_drained } = DrainCall::read_request(request)?;
+                DrainCall::write_answer(&self.with_index(self.handle_drain(node, is_drained)).await)
             }
             _ => Err(HandlerError::UnknownTag(APPLICATIONS_METHOD)),
         }
     }
 
     /// Awaits a change, and returns a log index that includes it. The requesting node waits for that index.
-    async fn logged(&self, change: impl Future<Output = Result<()>>) -> Result<Logged> {
+    async fn with_index(
+        &self,
+        change: impl Future<Output = Result<()>>,
+    ) -> Result<ChangeCommitted> {
         change.await?;
-        Ok(Logged::Done { index: self.raft.state().applied().index })
+        Ok(ChangeCommitted::Done { index: self.context.raft.state().applied().index })
     }
 
     /// Commits what the scheduler's timers demand, whenever this node leads. Runs until the node stops. A node without
     /// applications never wakes up for it.
     pub async fn run(self: Arc<Self>) {
-        let mut leadership = self.raft.leadership();
+        let mut leadership = self.context.raft.leadership();
         while let Ok(term) = leadership.wait_for(|now| now.me_leading).await.map(|now| now.term) {
             self.elected_at(term);
             self.until(|all| !all.is_empty()).await;
-            let has_quorum = self.group.quorum_age().is_some_and(|age| age < self.quorum_age_max);
+            let has_quorum =
+                self.context.group.quorum_age().is_some_and(|age| age < self.quorum_age_max);
             let due = self.decide(|scheduler, now, all| {
                 if !has_quorum {
                     scheduler.restart_timers(now);
@@ -255,7 +250,7 @@ impl Leader {
 
     /// The term that this node leads, once it has applied everything that earlier leaders committed.
     fn term(&self) -> Result<u64> {
-        let leadership = *self.raft.leadership().borrow();
+        let leadership = *self.context.raft.leadership().borrow();
         let leads = leadership.me_leading && leadership.first_entry_applied;
         leads.then_some(leadership.term).ok_or_else(leader_has_changed)
     }
@@ -271,7 +266,8 @@ impl Leader {
         let all = self.applications();
         kept.take_if(|known| known.term != term);
         let began = || self.elected_at(term).clamp(now.saturating_sub(HEAD_START_MAX), now);
-        let scheduler = kept.get_or_insert_with(|| ForTerm { term, value: Scheduler::new(began()) });
+        let scheduler =
+            kept.get_or_insert_with(|| ForTerm { term, value: Scheduler::new(began()) });
         let result = decide(&mut scheduler.value, now, &all);
         Ok(Decided { term, all, result })
     }
@@ -293,7 +289,7 @@ impl Leader {
         };
         // The entry is appended only in the term of the decision. Before a later term, another leader may have renewed the
         // grant, which must not be given away then.
-        let submitted = self.raft.submit_change(term, Change::Application(change.clone()));
+        let submitted = self.context.raft.submit_change(term, Change::Application(change.clone()));
         submitted.await.map_err(|error| unavailable(&error))?;
         let settled = timeout(COMMIT_TIMEOUT, self.until(is_settled)).await;
         settled.map_err(|_| unavailable("no quorum answered in time; try again"))?;
@@ -302,9 +298,9 @@ impl Leader {
 
     /// Decides on a guard's report, as the leader. After each committed change, the scheduler sees the report again, until
     /// it has an answer.
-    async fn hear(&self, report: &Report) -> Result<Heard> {
+    async fn handle_report(&self, report: &Report) -> Result<ReportOutcome> {
         // A new leader waits for its first entry, because a refusal would cost a distant guard another round trip.
-        self.membership.until_leading().await;
+        self.context.membership.until_leading().await;
         for _ in 0..ROUNDS_MAX {
             let Decided { term, all, result: decision } =
                 self.decide(|scheduler, now, all| scheduler.hear(now, all, report))?;
@@ -316,28 +312,31 @@ impl Leader {
                     self.commit(term, change).await?;
                     continue;
                 }
-                Decision::Fence => return Ok(Heard::Fence { index }),
+                Decision::Fence => return Ok(ReportOutcome::Fence { index }),
                 Decision::Renew(epoch) => self.confirm(term).await.map(|()| Some(epoch))?,
                 Decision::Wait => None,
             };
             let revision = self.approval(&report.name).map(|approval| approval.revision);
-            return Ok(Heard::Guard(report.answer(&all, epoch, revision)));
+            return Ok(ReportOutcome::Guard(report.answer(&all, epoch, revision)));
         }
         Err(keeps_changing())
     }
 
     /// The record by which root has allowed all machines to run the application's definition.
     fn approval(&self, name: &str) -> Option<Approval> {
-        self.raft.state().approvals().get(name).cloned()
+        self.context.raft.state().approvals().get(name).cloned()
     }
 
     /// Takes a step of an operation, as the leader.
-    pub async fn operate(&self, Operate { name, worker, action }: &Operate) -> Result<Logged> {
+    pub async fn handle_step(
+        &self,
+        StepRequest { name, worker, action }: &StepRequest,
+    ) -> Result<ChangeCommitted> {
         let refuse = |conflict| match conflict {
             OperationConflict::Unknown => ApplicationError::Unknown(name.clone()),
             conflict => ApplicationError::Refused(format!("cannot change {name}: {conflict}")),
         };
-        let machine = self.peers.name_of(worker.node);
+        let machine = self.context.peers.name_of(worker.node);
         let step = OperationStep::Request { worker: *worker, machine, action: action.clone() };
         for _ in 0..ROUNDS_MAX {
             let Decided { term, all, result: has_lease } =
@@ -348,16 +347,17 @@ impl Leader {
             if !all.check_step(name, &step, self.approval(name)).map_err(refuse)? {
                 // The step changes nothing, and only renews the worker's lease. That counts only if no other leader can have ended
                 // the lease.
-                return self.logged(self.confirm(term)).await;
+                return self.with_index(self.confirm(term)).await;
             }
             let change = all.operation_change(name, step.clone()).at(signed_unix_ms());
             match self
+                .context
                 .peers
                 .propose(Change::Application(change), "this operation", COMMIT_TIMEOUT)
                 .await
             {
                 Err(ChangeFailure::Refused(Refused::ApplicationChanged)) => {}
-                proposed => return Ok(Logged::Done { index: proposed? }),
+                proposed => return Ok(ChangeCommitted::Done { index: proposed? }),
             }
         }
         Err(keeps_changing())
@@ -366,7 +366,7 @@ impl Leader {
     /// Confirms with a quorum that no other leader had been elected when the request arrived. Otherwise a renewal could keep
     /// an instance running beside its successor.
     async fn confirm(&self, term: u64) -> Result<()> {
-        let confirmed = self.raft.read_index(COMMIT_TIMEOUT).await;
+        let confirmed = self.context.raft.read_index(COMMIT_TIMEOUT).await;
         confirmed.map_err(|error| unavailable(&error))?;
         if self.term()? == term { Ok(()) } else { Err(leader_has_changed()) }
     }
@@ -386,7 +386,7 @@ impl Leader {
     }
 
     /// Carries out an operator's action, as the leader.
-    async fn act(&self, name: &str, action: &ApplicationAction) -> Result<()> {
+    async fn handle_action(&self, name: &str, action: &ApplicationAction) -> Result<()> {
         if let ApplicationAction::Move { to } = action {
             self.wait_for_standby(name, to.as_deref()).await?;
         }
@@ -482,7 +482,7 @@ impl Leader {
     }
 
     /// Marks a node as drained or not, as the leader. A drain is refused if one of the node's applications cannot move.
-    async fn drain(&self, node: NodeId, is_drained: bool) -> Result<()> {
+    async fn handle_drain(&self, node: NodeId, is_drained: bool) -> Result<()> {
         let Decided { term, result: stuck, .. } = self.decide(|scheduler, _, all| {
             let mut leaving = all.all().filter(|(_, one)| is_drained && one.holder() == Some(node));
             leaving.find_map(|(name, application)| {
@@ -501,7 +501,7 @@ impl Leader {
 
     /// Finds a member of the cluster by its name.
     pub fn member(&self, name: &str) -> Result<NodeId> {
-        self.peers.known().by_name(name).ok_or_else(|| {
+        self.context.peers.known().by_name(name).ok_or_else(|| {
             ApplicationError::Refused(format!(
                 "there is no member {name:?}; litefs-py member list shows them"
             ))

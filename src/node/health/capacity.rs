@@ -4,25 +4,25 @@
 //! is derived from the reports of all members. Otherwise an upload through the node with the largest disk would fill the
 //! others, and the cluster could not even delete it.
 
-use crate::standing::Room;
+use super::messages::Capacity;
 use litefs_py_base::QuorumSet;
 use litefs_py_base::engine::Disk;
 use litefs_py_files::{SizeLimit, content_reserve_bytes};
 
 /// Derives this node's [`Capacity`] from the free space on its disk.
 #[derive(Default)]
-pub struct RoomMeter {
+pub struct CapacityMeter {
     /// The size that the tree had when the disk last had a quarter more than its reserve.
     tree_bytes_with_room: Option<u64>,
 }
 
-impl RoomMeter {
+impl CapacityMeter {
     /// Returns the size to which the tree may grow on this disk.
     ///
     /// If something other than files takes the reserve, the tree may still grow by an eighth of it, as long as a quarter stays
     /// free. Otherwise a full disk on a standby would fail every write of an application that would work without the cluster
     /// (do-no-harm).
-    pub fn measure(&mut self, disk: Disk, tree_bytes: u64) -> Room {
+    pub fn measure(&mut self, disk: Disk, tree_bytes: u64) -> Capacity {
         let reserve_bytes = content_reserve_bytes(disk.bytes);
         if disk.free >= reserve_bytes + reserve_bytes / 4 {
             self.tree_bytes_with_room = Some(tree_bytes);
@@ -30,7 +30,7 @@ impl RoomMeter {
         // The size of the tree that would leave this many bytes free.
         let leaving = |free_bytes| (tree_bytes + disk.free).saturating_sub(free_bytes);
         let grown = self.tree_bytes_with_room.map_or(0, |bytes| bytes + reserve_bytes / 8);
-        Room {
+        Capacity {
             tree_bytes_max: grown.clamp(leaving(reserve_bytes), leaving(reserve_bytes / 4)),
             is_exhausted: disk.free < reserve_bytes / 4,
         }
@@ -38,12 +38,12 @@ impl RoomMeter {
 }
 
 /// What [`size_limit`] needs to know of one member.
-pub struct MemberRoom {
+pub struct MemberCapacity {
     pub name: String,
     pub is_voter: bool,
     pub is_up: bool,
     /// What the member reported last.
-    pub room: Option<Room>,
+    pub room: Option<Capacity>,
 }
 
 /// Returns the limit, with the node that causes it, or `None` if too few members have reported.
@@ -51,8 +51,8 @@ pub struct MemberRoom {
 /// The tree has to fit on every node that works. One that is down, or whose disk something else has filled, does not stop
 /// the files of all others, as long as a majority has room. A witness that votes is part of that majority, and needs no
 /// room, because it stores no data.
-pub fn size_limit(members: &[MemberRoom], witness_votes: bool) -> Option<SizeLimit> {
-    let limit = |member: &MemberRoom| {
+pub fn size_limit(members: &[MemberCapacity], witness_votes: bool) -> Option<SizeLimit> {
+    let limit = |member: &MemberCapacity| {
         member.room.map(|room| SizeLimit { bytes: room.tree_bytes_max, node: member.name.clone() })
     };
     let voters = members.iter().filter(|member| member.is_voter);
@@ -60,8 +60,9 @@ pub fn size_limit(members: &[MemberRoom], witness_votes: bool) -> Option<SizeLim
     limits.sort();
     let voter_count = voters.count() + usize::from(witness_votes);
     let may_lack_room = voter_count.saturating_sub(QuorumSet::size(voter_count));
-    let works =
-        |member: &&MemberRoom| member.is_up && member.room.is_some_and(|room| !room.is_exhausted);
+    let works = |member: &&MemberCapacity| {
+        member.is_up && member.room.is_some_and(|room| !room.is_exhausted)
+    };
     members
         .iter()
         .filter(works)
@@ -77,11 +78,11 @@ mod tests {
     /// Each voter with its limit, whether it is up, and whether its disk is exhausted.
     /// Two voters have a witness.
     fn limit<const VOTERS: usize>(members: [(u64, bool, bool); VOTERS]) -> u64 {
-        let member = |(tree_bytes_max, is_up, is_exhausted)| MemberRoom {
+        let member = |(tree_bytes_max, is_up, is_exhausted)| MemberCapacity {
             name: String::new(),
             is_voter: true,
             is_up,
-            room: Some(Room { tree_bytes_max, is_exhausted }),
+            room: Some(Capacity { tree_bytes_max, is_exhausted }),
         };
         size_limit(&members.map(member), VOTERS == 2).unwrap().bytes
     }
@@ -90,7 +91,7 @@ mod tests {
     #[test]
     fn only_a_reserve_that_something_else_has_taken_leaves_the_files_some_room() {
         let limit_mib = |steps: &[(u64, u64)]| {
-            let mut meter = RoomMeter::default();
+            let mut meter = CapacityMeter::default();
             let measure = |(free, tree): &(u64, u64)| {
                 meter.measure(Disk { bytes: 1 << 40, free: free << 20 }, tree << 20)
             };

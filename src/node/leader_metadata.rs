@@ -6,18 +6,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::parts::Parts;
-use crate::upgrade::FILES_IMPORTED;
+use crate::parts::NodeContext;
+use crate::upgrade::METADATA_IN_LOG;
 use litefs_py_base::UpgradeUnfinished;
 use litefs_py_logic::cluster::{Change, Claims, Cursors};
-use litefs_py_members::Peers;
-use litefs_py_raft::{ProposeError, RaftNode};
+use litefs_py_raft::ProposeError;
 
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why claims or cursors could not be read or stored.
 #[derive(Debug, thiserror::Error)]
-pub enum BookmarkError {
+pub enum LeaderMetadataError {
     #[error(transparent)]
     UpgradeUnfinished(#[from] UpgradeUnfinished),
     #[error(transparent)]
@@ -30,24 +29,23 @@ pub enum BookmarkError {
 
 /// Reads and stores the claims and the cursors. Only a leader that has applied the first entry of its term may use it.
 #[derive(Clone)]
-pub struct Bookmarks {
-    raft: Arc<RaftNode>,
-    peers: Peers,
+pub struct LeaderMetadata {
+    context: Arc<NodeContext>,
 }
 
-impl Bookmarks {
-    pub fn new(parts: &Parts) -> Self {
-        Self { raft: Arc::clone(&parts.raft), peers: parts.peers.clone() }
+impl LeaderMetadata {
+    pub fn new(context: &Arc<NodeContext>) -> Self {
+        Self { context: Arc::clone(context) }
     }
 
-    pub async fn claims(&self) -> Result<Claims, BookmarkError> {
-        self.peers.require(FILES_IMPORTED, "the backup").await?;
-        Ok(Claims::clone(self.raft.state().claims()))
+    pub async fn claims(&self) -> Result<Claims, LeaderMetadataError> {
+        self.context.peers.require(METADATA_IN_LOG, "the backup").await?;
+        Ok(Claims::clone(self.context.raft.state().claims()))
     }
 
     /// Adds claims to the log. Every later leader has them when this returns.
-    pub async fn add_claims(&self, term: u64, claims: Claims) -> Result<(), BookmarkError> {
-        let present = Arc::clone(self.raft.state().claims());
+    pub async fn add_claims(&self, term: u64, claims: Claims) -> Result<(), LeaderMetadataError> {
+        let present = Arc::clone(self.context.raft.state().claims());
         let mut merged = Claims::clone(&present);
         merged.merge(&claims);
         if merged == *present {
@@ -57,23 +55,24 @@ impl Bookmarks {
     }
 
     /// The id of the last event that this webhook is known to have acknowledged.
-    pub async fn cursor(&self, url: &str) -> Result<Option<u64>, BookmarkError> {
-        self.peers.require(FILES_IMPORTED, "a webhook").await?;
-        Ok(self.raft.state().cursors().get(url).copied())
+    pub async fn cursor(&self, url: &str) -> Result<Option<u64>, LeaderMetadataError> {
+        self.context.peers.require(METADATA_IN_LOG, "a webhook").await?;
+        Ok(self.context.raft.state().cursors().get(url).copied())
     }
 
     /// Stores cursors in the log. Every later leader has them when this returns.
-    pub async fn move_cursors(&self, term: u64, moved: Cursors) -> Result<(), BookmarkError> {
+    pub async fn move_cursors(&self, term: u64, moved: Cursors) -> Result<(), LeaderMetadataError> {
         self.store(term, Change::Cursors(moved)).await
     }
 
-    async fn store(&self, term: u64, change: Change) -> Result<(), BookmarkError> {
-        let now = *self.raft.leadership().borrow();
+    async fn store(&self, term: u64, change: Change) -> Result<(), LeaderMetadataError> {
+        let now = *self.context.raft.leadership().borrow();
         if !now.me_leading || now.term != term {
-            return Err(BookmarkError::NotLeading);
+            return Err(LeaderMetadataError::NotLeading);
         }
-        let stored = tokio::time::timeout(COMMIT_TIMEOUT, self.raft.change_registry(change));
-        let _never_refused = stored.await.map_err(|_| BookmarkError::Timeout)??.is_ok();
+        let stored =
+            tokio::time::timeout(COMMIT_TIMEOUT, self.context.raft.change_registry(change));
+        let _never_refused = stored.await.map_err(|_| LeaderMetadataError::Timeout)??.is_ok();
         Ok(())
     }
 }

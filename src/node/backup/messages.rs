@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::bookmarks::BookmarkError;
+use crate::leader_metadata::LeaderMetadataError;
 use litefs_py_backup::{Claim, Findings};
 use litefs_py_base::DatabaseName;
 use litefs_py_base::engine::{BackupRefusal, BackupStatus, Naming};
@@ -16,22 +16,22 @@ pub const BACKUP_METHOD: u8 = StatusCall::NUMBER;
 
 calls! {
     /// Asks the leader how far each target is.
-    pub StatusCall = 82: Json<()> as "Status" => Json<Vec<Report>>;
+    pub StatusCall = 82: Json<()> as "Status" => Json<Vec<TargetReport>>;
     /// Asks the leader to upload what is new. The answer comes when the targets have it.
-    pub NowCall = 82: Json<Now> as "Now" => Json<Result<Vec<BackupStatus>, BackupRefusal>>;
+    pub NowCall = 82: Json<BackUpNowRequest> as "Now" => Json<Result<Vec<BackupStatus>, BackupRefusal>>;
     /// Asks a node to begin a drill, which is a test restore, or to say how far that is.
-    pub DrillCall = 82: Json<DrillOrder> as "Drill" => Json<Stage>;
+    pub DrillCall = 82: Json<DrillOrder> as "Drill" => Json<DrillStage>;
 }
 
 /// The timeout of calls that another node can answer at once.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A target as the leader reports it to a follower. No node reads the claim, but release 0.5.0 expects a pair.
-pub type Report = (BackupStatus, Option<Claim>);
+pub type TargetReport = (BackupStatus, Option<Claim>);
 
 /// A request to bring the backup up to date now.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Now {
+pub struct BackUpNowRequest {
     /// Whether to upload also to a target that belongs to another cluster or history.
     pub takes_over: bool,
     pub timeout: Duration,
@@ -56,14 +56,14 @@ pub struct DrillOrder {
 
 /// How far a test restore is.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub enum Stage {
+pub enum DrillStage {
     Running,
     Ended(Findings),
     /// This node cannot read the leader's catalog, for this reason.
     Impossible(String),
 }
 
-impl Stage {
+impl DrillStage {
     pub fn impossible(why: impl std::fmt::Display) -> Self {
         Self::Impossible(why.to_string())
     }
@@ -85,7 +85,7 @@ pub enum PeerError {
     Call(#[from] CallError),
 
     #[error(transparent)]
-    Claims(#[from] BookmarkError),
+    Claims(#[from] LeaderMetadataError),
 }
 
 #[cfg(test)]

@@ -1,0 +1,315 @@
+//! Raises the *cluster version* once all members run a release that knows the newest one.
+//!
+//! The version is stored in the Raft log, and says which formats and features the nodes may use. While it is not raised,
+//! the operator can go back to the previous release. The first leader of a new cluster raises it at once.
+//!
+//! A cluster of version 4 keeps some metadata in files beside the log ([`LegacyMetadata`]): root's *approvals* of
+//! applications, the *claims* by which it recognises its own backup, the *cursors* of the webhooks, and the shared settings.
+//! The entry that raises its version imports them into the log, and whatever needs them waits for that entry.
+//!
+//! # Rules
+//!
+//! - **All members are present.** The leader raises the version only while every member is connected, and runs a release
+//!   that knows it. Without it, a machine that is down because its operator takes the upgrade back can never return.
+//! - **The import has every member's files.** The entry that raises the version from 4 imports the files of all members,
+//!   because a single node is a quorum while it has borrowed a witness's vote. Without it, a claim from that time is lost,
+//!   and the cluster refuses its own backup.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+use crate::cluster_settings::{AppliedSettings, ClusterSettings};
+use crate::data_directory::DataDirectory;
+use crate::parts::NodeContext;
+use litefs_py_base::approvals::{self, Approvals};
+use litefs_py_base::{ClusterVersion, NodeId, durable};
+use litefs_py_logic::cluster::{Change, Claims, Imported, Setting};
+use litefs_py_members::tell_mesh;
+use litefs_py_mesh::{Call, calls};
+use litefs_py_raft::{Leadership, ProposeError};
+
+calls! {
+    /// Asks a node for the content of its files. The leader of a cluster of version 4 sends it.
+    pub LegacyMetadataCall = 102: Json<()> => Json<LegacyMetadata>;
+}
+
+/// From this version on, the log has the approvals, claims, cursors and settings.
+pub const METADATA_IN_LOG: ClusterVersion = ClusterVersion::V5;
+
+/// How often the leader checks the members, apart from changes of the connections. That ends when the version is raised.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Why an attempt to raise the version has failed.
+#[derive(Debug, thiserror::Error)]
+enum RaiseError {
+    #[error("cannot import the approvals, claims, cursors and settings of {node}: {why}")]
+    Files { node: String, why: String },
+    #[error(transparent)]
+    Propose(#[from] ProposeError),
+}
+
+/// The task that raises the version while this node leads.
+pub struct Upgrade {
+    context: Arc<NodeContext>,
+    settings: Arc<ClusterSettings>,
+    /// Why this node has failed to raise the version.
+    failure: Mutex<Option<String>>,
+}
+
+impl Upgrade {
+    pub fn start(context: &Arc<NodeContext>, settings: &Arc<ClusterSettings>) -> Arc<Self> {
+        let upgrade = Arc::new(Self {
+            context: Arc::clone(context),
+            settings: Arc::clone(settings),
+            failure: Mutex::default(),
+        });
+        context.tasks.spawn(Arc::clone(&upgrade).run());
+        upgrade
+    }
+
+    fn is_finished(&self) -> bool {
+        self.context.raft.cluster_version() >= ClusterVersion::NEWEST
+    }
+
+    /// Returns when this node has applied the entry that gives the cluster this version, or a later one.
+    pub async fn until_version(&self, version: ClusterVersion) {
+        let mut changes = self.context.raft.changes();
+        if changes.wait_for(|()| self.context.raft.cluster_version() >= version).await.is_err() {
+            // Raft has stopped, and the node is about to end.
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// Says what an unfinished upgrade waits for, in sentences for the status. The list is empty when there is none.
+    pub fn waits_for(&self) -> Vec<String> {
+        let obstacles = self.context.peers.upgrade_obstacles();
+        if !obstacles.is_empty() || self.is_finished() {
+            return obstacles;
+        }
+        let failure = self.failure.lock().clone();
+        vec![
+            failure.unwrap_or_else(|| {
+                "the leader has not raised the version; its status says why".into()
+            }),
+        ]
+    }
+
+    /// Answers a [`LegacyMetadataCall`].
+    pub async fn own_metadata(&self) -> io::Result<LegacyMetadata> {
+        let (data_dir, settings) = (self.context.config.data_dir.clone(), self.settings.applied());
+        tokio::task::spawn_blocking(move || LegacyMetadata::read(&data_dir, settings)).await?
+    }
+
+    /// Tries to raise the version whenever this node leads, until that is done. Then it updates the data directory.
+    async fn run(self: Arc<Self>) {
+        let mut leadership = self.context.raft.leadership();
+        let mut connections = self.context.peers.events();
+        while !self.is_finished() {
+            let now = *leadership.borrow_and_update();
+            if now.me_leading && now.first_entry_applied {
+                let failure = self.raise(now).await.err();
+                *self.failure.lock() = failure.map(|why| why.to_string());
+            }
+            tokio::select! {
+                Ok(()) = leadership.changed() => {}
+                Ok(_) = connections.recv() => {}
+                () = self.until_version(ClusterVersion::NEWEST) => {}
+                () = sleep(POLL_INTERVAL) => {}
+            }
+        }
+        tell_mesh(&self.context.membership);
+        let data_dir = self.context.config.data_dir.clone();
+        drop(tokio::task::spawn_blocking(move || {
+            if let Err(error) = DataDirectory::mark_as_raised(&data_dir) {
+                tracing::warn!(%error, "the release before will call this node's data damaged, instead of newer");
+            }
+            LegacyMetadata::remove(&data_dir);
+        }));
+    }
+
+    /// Raises the version, unless a member keeps it from that. The entry enters the log in this term or never.
+    async fn raise(&self, led: Leadership) -> Result<(), RaiseError> {
+        let Some(imported) = self.prepare(led).await? else { return Ok(()) };
+        let version = ClusterVersion::NEWEST;
+        let change = Change::Raise { version, imported: Box::new(imported) };
+        self.context.raft.submit_change(led.term, change).await?;
+        let mut leadership = self.context.raft.leadership();
+        tokio::select! {
+            () = self.until_version(version) => tracing::info!(%version, "the cluster's version is raised"),
+            _ = leadership.wait_for(|now| *now != led) => {}
+        }
+        Ok(())
+    }
+
+    /// Collects what the entry has to import. Returns `None` if a member keeps the version from being raised.
+    async fn prepare(&self, led: Leadership) -> Result<Option<Imported>, RaiseError> {
+        let has_files = self.context.raft.cluster_version() < METADATA_IN_LOG;
+        if has_files && self.context.raft.is_first_leader(led.term) {
+            // The cluster is new, so there is nothing to import and no release to go back to.
+            return Ok(Some(Imported::default()));
+        }
+        if !self.context.peers.upgrade_obstacles().is_empty() {
+            return Ok(None);
+        }
+        let mut all = LegacyMetadata::default();
+        if has_files {
+            // A quorum is not enough here, because a single node may have been one.
+            let members = self.context.peers.others().into_iter().chain([self.context.peers.me()]);
+            for files in try_join_all(members.map(|node| self.files_of(node))).await? {
+                all.merge(files);
+            }
+        }
+        // A member may have gone back to the previous release meanwhile.
+        Ok(self.context.peers.upgrade_obstacles().is_empty().then(|| all.into()))
+    }
+
+    async fn files_of(&self, node: NodeId) -> Result<LegacyMetadata, RaiseError> {
+        let files = if node == self.context.peers.me() {
+            self.own_metadata().await.map_err(|error| error.to_string())
+        } else {
+            let answer =
+                LegacyMetadataCall::call(&self.context.peers, node, &(), ANSWER_TIMEOUT).await;
+            answer.map_err(|error| error.to_string())
+        };
+        files.map_err(|why| RaiseError::Files { node: self.context.peers.name_of(node), why })
+    }
+}
+
+const CLAIMS_FILE: &str = "backup-claims";
+const CURSORS_FILE: &str = "webhook-cursors";
+const MOUNT_MODE_FILE: &str = "mount-files";
+
+/// The id of the last event that a webhook has acknowledged, as version 4 stores it.
+///
+/// The cursor of the later term wins, even with a lower id, because `litefs-py recover` may have shortened the log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct StoredCursor {
+    /// The term of the leader that moved the cursor.
+    term: u64,
+    id: u64,
+}
+
+/// The content of the files in which a cluster of version 4 keeps its metadata, from one node or merged from several.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LegacyMetadata {
+    approvals: Approvals,
+    claims: Claims,
+    cursors: BTreeMap<String, StoredCursor>,
+    settings: AppliedSettings,
+}
+
+impl LegacyMetadata {
+    /// Reads the files of a data directory. [`crate::cluster_settings`] has read the settings already. This call blocks.
+    pub(super) fn read(data_dir: &Path, settings: AppliedSettings) -> io::Result<Self> {
+        Ok(Self {
+            approvals: approvals::read(data_dir)?,
+            claims: read_json(&data_dir.join(CLAIMS_FILE))?,
+            cursors: read_json(&data_dir.join(CURSORS_FILE))?,
+            settings,
+        })
+    }
+
+    /// Keeps the newer one of each approval, cursor and setting, and the claims of both.
+    pub(super) fn merge(&mut self, other: Self) {
+        keep_newer(&mut self.approvals, other.approvals, Clone::clone);
+        keep_newer(&mut self.cursors, other.cursors, Clone::clone);
+        keep_newer(&mut self.settings, other.settings, |setting| setting.version);
+        self.claims.merge(&other.claims);
+    }
+
+    /// Marks all claims as abandoned, for `litefs-py recover`. The backup then goes on, although it may have transactions that
+    /// only the lost nodes had.
+    pub fn abandon_claims(data_dir: &Path) -> io::Result<()> {
+        let path = data_dir.join(CLAIMS_FILE);
+        if !path.try_exists()? {
+            return Ok(());
+        }
+        let mut claims: Claims = read_json(&path)?;
+        claims.abandon_all();
+        durable::write(&path, &serde_json::to_vec(&claims)?)
+    }
+
+    /// Removes the files that nothing reads once the version is raised.
+    pub(super) fn remove(data_dir: &Path) {
+        for name in [CLAIMS_FILE, CURSORS_FILE, MOUNT_MODE_FILE, "approvals.lock"] {
+            // A file that stays does no harm.
+            let _ = std::fs::remove_file(data_dir.join(name));
+        }
+    }
+}
+
+impl From<LegacyMetadata> for Imported {
+    fn from(LegacyMetadata { approvals, claims, cursors, settings }: LegacyMetadata) -> Self {
+        let cursors = cursors.into_iter().map(|(url, cursor)| (url, cursor.id)).collect();
+        let settings = settings.into_iter().map(|(key, applied)| {
+            (key, Setting { json: applied.value.to_string(), id: applied.version.0 })
+        });
+        Self { settings: settings.collect(), cursors, claims, approvals }
+    }
+}
+
+/// Merges `offered` into `all`. Of two values for one key, that with the higher `version` stays.
+fn keep_newer<T, K: Ord>(
+    all: &mut BTreeMap<String, T>,
+    offered: BTreeMap<String, T>,
+    version: impl Fn(&T) -> K,
+) {
+    for (key, value) in offered {
+        if all.get(&key).is_none_or(|present| version(present) < version(&value)) {
+            all.insert(key, value);
+        }
+    }
+}
+
+/// Reads a file of JSON. A missing or damaged one counts as empty, because the other nodes have the same.
+fn read_json<T: Default + DeserializeOwned>(path: &Path) -> io::Result<T> {
+    match std::fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
+        bytes => Ok(serde_json::from_slice(&bytes?).unwrap_or_default()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use litefs_py_logic::cluster::Claim;
+    use serde_json::json;
+
+    /// Reads the files of a node that has last heard of this term and id.
+    fn files(term: u64, id: u64) -> LegacyMetadata {
+        let directory = tempfile::tempdir().unwrap();
+        let write = |name, value: serde_json::Value| {
+            std::fs::write(directory.path().join(name), value.to_string()).unwrap();
+        };
+        write("approvals.json", json!({"web": {"revision": term, "definition": null}}));
+        write(CLAIMS_FILE, json!(Claims::of(Claim { term, random: id })));
+        write(CURSORS_FILE, json!({"url": {"term": term, "id": id}}));
+        let settings = json!({"backup.keep": {"value": id, "version": [term, id]}});
+        LegacyMetadata::read(directory.path(), serde_json::from_value(settings).unwrap()).unwrap()
+    }
+
+    #[test]
+    fn the_newest_of_each_is_imported_in_any_order() {
+        for order in [[(2, 60), (3, 20), (3, 10)], [(3, 10), (3, 20), (2, 60)]] {
+            let mut all = LegacyMetadata::default();
+            for (term, id) in order {
+                all.merge(files(term, id));
+            }
+            let all = Imported::from(all);
+            assert_eq!((all.approvals["web"].revision, all.cursors["url"]), (3, 20));
+            assert_eq!(all.settings["backup.keep"].json, "20");
+            assert!(order.iter().all(|&(term, random)| all.claims.knows(Claim { term, random })));
+        }
+    }
+}
