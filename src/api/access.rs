@@ -3,8 +3,8 @@
 //! Each route names the [`Access`] that it needs. Whether that takes a bearer token depends on the listener:
 //!
 //! - The Unix socket needs none, because only root and the service's group can open it.
-//! - A loopback address needs none for requests that change nothing. For [`Access::Details`], the local user also has to be
-//!   root or the node's own.
+//! - A loopback address needs none for requests that change nothing. For [`Access::Details`], the local user also has
+//!   to be root or the node's own.
 //! - Any other address needs one for everything but the health checks and the empty page, and the metrics if they are
 //!   exposed.
 //!
@@ -77,7 +77,8 @@ pub(super) enum Access {
     /// Whether this node is healthy, and the empty page. That reveals no data.
     Health,
     Metrics,
-    /// The node's state, and barriers, which change nothing. The handler removes the names that its [`Viewer`] may not learn.
+    /// The node's state, and barriers, which change nothing. The handler removes the names that its [`Viewer`] may not
+    /// learn.
     Read,
     /// Reports that change nothing, but may name any database or file.
     Details,
@@ -145,8 +146,8 @@ impl AccessPolicy {
         }
     }
 
-    /// Refuses a request that lacks this access. Otherwise returns whether the client could also change something, and so may
-    /// see secrets.
+    /// Refuses a request that lacks this access. Otherwise returns whether the client could also change something, and
+    /// so may see secrets.
     pub async fn admit(&self, access: Access, request: &Parts) -> Outcome<bool> {
         if let Some(refusal) = self.refuse(access, request).await {
             return Err(refusal);
@@ -200,8 +201,8 @@ const VALIDITY: Duration = Duration::from_hours(12);
 /// Beyond this number, a new login invalidates the oldest one.
 const LOGINS_MAX: usize = 64;
 
-/// The temporary tokens that `litefs-py login` creates for the web page, newest first. They need no `api.token_file`, and
-/// end with this process.
+/// The temporary tokens that `litefs-py login` creates for the web page, newest first. They need no `api.token_file`,
+/// and end with this process.
 #[derive(Debug, Default)]
 pub(super) struct Logins(Mutex<VecDeque<IssuedToken>>);
 
@@ -222,7 +223,8 @@ impl Logins {
 /// Returns the bearer token of a request (RFC 6750, 2.1). The scheme's case does not matter (RFC 9110, 11.1).
 pub(super) fn bearer(headers: &HeaderMap) -> Option<String> {
     let (scheme, token) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
-    // A script may have copied quotes from the token file, which are removed here. Unlike that file, a header has no comments.
+    // A script may have copied quotes from the token file, which are removed here. Unlike that file, a header has no
+    // comments.
     let token = token.trim();
     let is_quoted = token.starts_with(['"', '\'']);
     let token = if is_quoted { text::value(token) } else { token };

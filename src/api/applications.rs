@@ -1,13 +1,13 @@
 //! The HTTP requests about applications, which the cluster runs on one machine and fails over to another.
 //!
-//! Operators send the first group. The rest comes from `litefs-py app` and from the *guard* (`litefs-py run`), the process
-//! that supervises an application on one machine. A guard runs an *instance* while it has a lease from the leader, and the
-//! *epoch* numbers the right to do so. An *operation*, such as an update, takes several steps and makes a *release*. An
-//! *approval* is root's permission for all machines to run one definition of an application. A *ticket* is a file with a
-//! secret name in the node's data directory, which proves that the client is root.
+//! Operators send the first group. The rest comes from `litefs-py app` and from the *guard* (`litefs-py run`), the
+//! process that supervises an application on one machine. A guard runs an *instance* while it has a lease from the
+//! leader, and the *epoch* numbers the right to do so. An *operation*, such as an update, takes several steps and makes
+//! a *release*. An *approval* is root's permission for all machines to run one definition of an application. A *ticket*
+//! is a file with a secret name in the node's data directory, which proves that the client is root.
 //!
-//! Each declaration in `requests!` names its handler, its path, the access that it needs, and its answer. The handlers only
-//! validate, and call the node's [`Applications`].
+//! Each declaration in `requests!` names its handler, its path, the access that it needs, and its answer. The handlers
+//! only validate, and call the node's [`Applications`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -315,7 +315,8 @@ async fn exec_in_application(
     Ok(upgrade(context, "tcp", stream, ()))
 }
 
-/// Answers 101, and then copies bytes between the request's connection and `stream`. `kept` is dropped when they have ended.
+/// Answers 101, and then copies bytes between the request's connection and `stream`. `kept` is dropped when they have
+/// ended.
 fn upgrade(
     mut context: Context,
     protocol: &'static str,

@@ -1,8 +1,8 @@
 //! The client of a node's HTTP API, which the commands and the applications' supervisors use.
 //!
-//! A request is a struct that implements [`Request`], and so knows its method, its path and the type of its answer. Each
-//! one gets its own connection, over the Unix socket or TCP, and has a timeout and a limit on its answer's size. Any status
-//! code but a success becomes [`ClientError::Refused`].
+//! A request is a struct that implements [`Request`], and so knows its method, its path and the type of its answer.
+//! Each one gets its own connection, over the Unix socket or TCP, and has a timeout and a limit on its answer's size.
+//! Any status code but a success becomes [`ClientError::Refused`].
 
 use std::io;
 use std::marker::PhantomData;
@@ -134,8 +134,8 @@ impl Client {
         Ok(Received { code, body, address: self.address.clone(), answer: PhantomData })
     }
 
-    /// Downloads a database, and passes each piece to `take` as it arrives. Returns the headers. The timeout applies to each
-    /// piece, and not to the whole.
+    /// Downloads a database, and passes each piece to `take` as it arrives. Returns the headers. The timeout applies to
+    /// each piece, and not to the whole.
     pub async fn download<R: Request<Answer = SqliteFile>, E: From<ClientError>>(
         &self,
         request: &R,
@@ -153,8 +153,8 @@ impl Client {
         Ok(head.headers)
     }
 
-    /// Asks the node to switch a new connection to `protocol`, and returns that connection. `forwarded_for` is the address of
-    /// the client whose traffic it will carry.
+    /// Asks the node to switch a new connection to `protocol`, and returns that connection. `forwarded_for` is the
+    /// address of the client whose traffic it will carry.
     pub async fn upgrade<R: Request<Answer = Upgraded>>(
         &self,
         request: &R,
@@ -199,7 +199,8 @@ impl Client {
         http::read_body(response.into_body()).await.map_err(|error| self.broken(&error))
     }
 
-    /// Connects, sends a request, and returns the head of a successful answer. The connection stays open until its body is read.
+    /// Connects, sends a request, and returns the head of a successful answer. The connection stays open until its body
+    /// is read.
     async fn begin(
         &self,
         head: Builder,

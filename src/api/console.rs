@@ -1,9 +1,10 @@
-//! The HTTP requests behind the web page and the diagnostic commands: the reports of all members, the history of incidents,
-//! test notifications, the findings of `litefs-py doctor`, and restores from the backup.
+//! The HTTP requests behind the web page and the diagnostic commands: the reports of all members, the history of
+//! incidents, test notifications, the findings of `litefs-py doctor`, and restores from the backup.
 //!
-//! Each declaration in `requests!` names its handler, its path, the access that it needs, and its answer. `Details` is for
-//! requests that change nothing but may name any file. The handlers pass the request to the node's
-//! [`Console`](crate::Console), and choose the status code. A *target* is a bucket or a directory that holds the backup.
+//! Each declaration in `requests!` names its handler, its path, the access that it needs, and its answer. `Details` is
+//! for requests that change nothing but may name any file. The handlers pass the request to the node's
+//! [`Console`](crate::Console), and choose the status code. A *target* is a bucket or a directory that holds the
+//! backup.
 
 use axum::Json;
 use axum::http::StatusCode;

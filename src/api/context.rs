@@ -1,8 +1,8 @@
 //! Takes a request from the router to its handler, and defines what a handler gets and returns.
 //!
-//! [`answer`] checks the request's access, and reads its parameters and its body within limits of size and time. The handler
-//! then gets its decoded request and a [`Context`]. It returns an [`Outcome`]: either its answer, perhaps wrapped in a
-//! [`Reply`], or a [`Rejection`], which becomes JSON with one line that says what failed and what to do.
+//! [`answer`] checks the request's access, and reads its parameters and its body within limits of size and time. The
+//! handler then gets its decoded request and a [`Context`]. It returns an [`Outcome`]: either its answer, perhaps
+//! wrapped in a [`Reply`], or a [`Rejection`], which becomes JSON with one line that says what failed and what to do.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -105,9 +105,9 @@ pub(crate) async fn answer(node: Arc<ListenerState>, route: &Route, request: Req
     if route.method == Method::OPTIONS { response.map(|_| Body::empty()) } else { response }
 }
 
-/// Returns the parameters in the path and the query. An unknown one is probably misspelled, so it is refused. But a route
-/// without any ignores the query, and a health check ignores unknown ones, because browsers and load balancers may add
-/// their own.
+/// Returns the parameters in the path and the query. An unknown one is probably misspelled, so it is refused. But a
+/// route without any ignores the query, and a health check ignores unknown ones, because browsers and load balancers
+/// may add their own.
 async fn read_parameters(route: &Route, head: &mut Parts) -> Outcome<Vec<(String, String)>> {
     let path =
         RawPathParams::from_request_parts(head, &()).await.map_err(Rejection::bad_request)?;

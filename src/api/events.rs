@@ -1,8 +1,9 @@
 //! `GET /events`: streams what happens in the cluster as server-sent events (HTML Living Standard, 9.2).
 //!
-//! The node produces the events in batches. This file encodes them, removes those that name databases which the client may
-//! not learn of, and adds keep-alives. An event's id is the index of its entry in the Raft log, so a client can resume on
-//! any node. It can also resume after a *position* of one database, which is a transaction number with a checksum.
+//! The node produces the events in batches. This file encodes them, removes those that name databases which the client
+//! may not learn of, and adds keep-alives. An event's id is the index of its entry in the Raft log, so a client can
+//! resume on any node. It can also resume after a *position* of one database, which is a transaction number with a
+//! checksum.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -147,8 +148,8 @@ struct Frames {
 }
 
 impl Frames {
-    /// Returns the next events, or else a keep-alive, or `None` when the stream has ended. The keep-alive carries the id up to
-    /// which the filter has dropped all events, so that the client's id stays recent.
+    /// Returns the next events, or else a keep-alive, or `None` when the stream has ended. The keep-alive carries the
+    /// id up to which the filter has dropped all events, so that the client's id stays recent.
     async fn next(&mut self) -> Option<Vec<sse::Event>> {
         let deadline = Instant::now() + KEEP_ALIVE_INTERVAL;
         let mut cursor = None;
@@ -166,8 +167,8 @@ impl Frames {
     }
 }
 
-/// Encodes an event, given the id of the one after it. The events of one log entry share an id, and only the last frame has
-/// it. So a client that resumes between them misses none.
+/// Encodes an event, given the id of the one after it. The events of one log entry share an id, and only the last frame
+/// has it. So a client that resumes between them misses none.
 fn frame((event, next_id): (&Event, Option<u64>)) -> sse::Event {
     let mut frame = sse::Event::default().event(event.data.event_type().word());
     if let Some(id) = event.id.filter(|id| Some(*id) != next_id) {

@@ -1,7 +1,7 @@
 //! A fake node for the tests of the API and of the commands, which returns preset answers and records its requests.
 //!
-//! By default it is n1, the healthy leader of two members, with the one database `app.db`. A test changes the public fields
-//! to set up a case, and reads them to see what the server has asked for.
+//! By default it is n1, the healthy leader of two members, with the one database `app.db`. A test changes the public
+//! fields to set up a case, and reads them to see what the server has asked for.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};

@@ -1,10 +1,11 @@
 //! Encodes, decodes and describes the fields of an API request.
 //!
-//! The macro `requests!` makes a struct of each request, and calls the trait [`Field`] for each of its fields. The server
-//! reads a field from an [`Incoming`], the client writes it to an [`Outgoing`], and the `OpenAPI` description gets its schema.
+//! The macro `requests!` makes a struct of each request, and calls the trait [`Field`] for each of its fields. The
+//! server reads a field from an [`Incoming`], the client writes it to an [`Outgoing`], and the `OpenAPI` description
+//! gets its schema.
 //!
-//! The type and the name of a field decide where it goes. `Json` and `Bytes` are the body. A field that the path names, as
-//! in `/members/{name}`, is in the path. Any other field is in the query.
+//! The type and the name of a field decide where it goes. `Json` and `Bytes` are the body. A field that the path names,
+//! as in `/members/{name}`, is in the path. Any other field is in the query.
 
 use std::time::Duration;
 

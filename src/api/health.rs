@@ -1,7 +1,7 @@
 //! The health endpoints, for load balancers and monitors. They reveal no data, so anyone may ask.
 //!
-//! Each handler looks in the node's status for a reason to fail. The *primary* is the leader, and a *replica* is any other
-//! node. The cluster is *safe* if it would survive the loss of any one machine, and has a current backup.
+//! Each handler looks in the node's status for a reason to fail. The *primary* is the leader, and a *replica* is any
+//! other node. The cluster is *safe* if it would survive the loss of any one machine, and has a current backup.
 //!
 //! `GET`, `HEAD` and `OPTIONS` give the same code, 200 or 503. The names are Patroni's (its page "REST API",
 //! "Health check endpoints"), as far as they mean something here.
@@ -135,8 +135,8 @@ fn not_serving(status: &Status) -> Option<&'static str> {
     (!status.serving).then_some("the databases are not being served")
 }
 
-/// Why clients should not be sent to this node's databases. A difference that names only this node is one between its files
-/// and its own Raft log.
+/// Why clients should not be sent to this node's databases. A difference that names only this node is one between its
+/// files and its own Raft log.
 fn not_usable(status: &Status) -> Option<&'static str> {
     let is_wrong = status.data_differences.iter().any(|one| one.nodes == [&*status.name]);
     not_serving(status).or(is_wrong.then_some("this node has other data than its log says"))

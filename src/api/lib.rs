@@ -1,16 +1,18 @@
-//! The HTTP API of a node, with health checks, metrics and administration, modelled on Patroni's. It also has the client.
+//! The HTTP API of a node, with health checks, metrics and administration, modelled on Patroni's. It also has the
+//! client.
 //!
-//! Each request is declared once, above its handler, with the macro of [`request`]. From those declarations come the router
-//! of the [`server`], the [`openapi`] description, and the typed [`requests`] that the commands send with a [`Client`]. A
-//! request passes [`access`], is decoded by [`context`] and [`field`], and reaches its handler. That asks the node through
-//! the traits [`Engine`], [`Console`] and [`Applications`], and [`viewer`] removes what the client may not learn.
+//! Each request is declared once, above its handler, with the macro of [`request`]. From those declarations come the
+//! router of the [`server`], the [`openapi`] description, and the typed [`requests`] that the commands send with a
+//! [`Client`]. A request passes [`access`], is decoded by [`context`] and [`field`], and reaches its handler. That asks
+//! the node through the traits [`Engine`], [`Console`] and [`Applications`], and [`viewer`] removes what the client may
+//! not learn.
 //!
 //! The API keeps two promises:
 //!
-//! - authenticated-access: from other machines, only the health endpoints and the empty page can be used without the bearer
-//!   token, and `/metrics` if it is configured so. On loopback, so can everything that changes nothing. What changes
-//!   something, such as `POST /switchover`, and what gives out the data of a database, needs the token or the Unix
-//!   socket. Only root and the socket's group can open that one (mode 0660).
+//! - authenticated-access: from other machines, only the health endpoints and the empty page can be used without the
+//!   bearer token, and `/metrics` if it is configured so. On loopback, so can everything that changes nothing. What
+//!   changes something, such as `POST /switchover`, and what gives out the data of a database, needs the token or the
+//!   Unix socket. Only root and the socket's group can open that one (mode 0660).
 //! - bounded-answer: every request is answered or refused within a known time, and the number of connections is
 //!   limited. Only a stream of events has no end.
 #![forbid(unsafe_code)]

@@ -1,11 +1,12 @@
 //! The HTTP requests that show and change who belongs to the cluster.
 //!
-//! They cover the members, the *witness* (a third voter without data, for a cluster of two), the tokens with which new nodes
-//! join, and the CA that signs the nodes' certificates. One more upgrades the *tree*, the internal database of the ordinary
-//! files. Each declaration in `requests!` names its handler, its path, the access that it needs, and its answer.
+//! They cover the members, the *witness* (a third voter without data, for a cluster of two), the tokens with which new
+//! nodes join, and the CA that signs the nodes' certificates. One more upgrades the *tree*, the internal database of
+//! the ordinary files. Each declaration in `requests!` names its handler, its path, the access that it needs, and its
+//! answer.
 //!
-//! Any node takes these requests. All but the list of members become a [`MemberRequest`], which the node sends to the Raft
-//! leader, so they share one type of answer and one set of status codes.
+//! Any node takes these requests. All but the list of members become a [`MemberRequest`], which the node sends to the
+//! Raft leader, so they share one type of answer and one set of status codes.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! `GET /metrics`: the node's metrics for Prometheus. docs/reference/metrics.md explains each of them.
 //!
-//! Nothing is registered in advance. For each request, [`NodeCollector`] reads the node's counters, its status and its list
-//! of databases, and writes them out, and [`ProcessCollector`] adds the usual `process_*` metrics. A client without the
-//! token gets no series for the databases whose names it may not learn, unless `api.expose_metrics` is set.
+//! Nothing is registered in advance. For each request, [`NodeCollector`] reads the node's counters, its status and its
+//! list of databases, and writes them out, and [`ProcessCollector`] adds the usual `process_*` metrics. A client
+//! without the token gets no series for the databases whose names it may not learn, unless `api.expose_metrics` is set.
 //!
 //! Names end in a base unit, and counters in `_total`. No label has an unbounded number of values.
 

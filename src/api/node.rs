@@ -35,8 +35,8 @@ use litefs_py_config::{ChangeError, ConfigView};
 
 /// The replication engine of this node.
 ///
-/// Methods that do not return [`BoxedFuture`] answer from memory, because health checks call them. The others return within
-/// their `timeout`.
+/// Methods that do not return [`BoxedFuture`] answer from memory, because health checks call them. The others return
+/// within their `timeout`.
 pub trait Engine: Transfers {
     /// This node's state, and the cluster as it sees it.
     fn status(&self) -> Status;
@@ -44,8 +44,8 @@ pub trait Engine: Transfers {
     /// All databases, sorted by name. This fails while the disk hangs.
     fn databases(&self) -> Result<Vec<DatabaseStatus>, Unavailable>;
 
-    /// What a user may do with the file or the directory at a path of the mount. The empty path is the top directory. Unlike
-    /// the others, this call may wait for the disk.
+    /// What a user may do with the file or the directory at a path of the mount. The empty path is the top directory.
+    /// Unlike the others, this call may wait for the disk.
     fn rights(&self, user: &LocalUser, path: &str) -> Rights;
 
     /// The last changes of the leader, oldest first.
@@ -63,7 +63,8 @@ pub trait Engine: Transfers {
         patch: serde_json::Value,
     ) -> BoxedFuture<'_, Result<ConfigView, ChangeError>>;
 
-    /// Waits until a new reader on this node sees all that was committed before the call, so that no later read is stale.
+    /// Waits until a new reader on this node sees all that was committed before the call, so that no later read is
+    /// stale.
     fn barrier(&self, timeout: Duration) -> BoxedFuture<'_, Result<BarrierPassed, Unavailable>>;
 
     /// Like [`Self::barrier`]. An engine that can wait for this database alone does that.
@@ -75,8 +76,8 @@ pub trait Engine: Transfers {
         Box::pin(async move { self.barrier(timeout).await.map(drop) })
     }
 
-    /// Hands the leadership over, to the named node or to the one with the most entries. `asked` names the interface through
-    /// which that was requested, for the history.
+    /// Hands the leadership over, to the named node or to the one with the most entries. `asked` names the interface
+    /// through which that was requested, for the history.
     fn switchover(
         &self,
         to: Option<String>,
@@ -120,8 +121,8 @@ pub trait Console: Send + Sync {
     /// Asks every member for its report.
     fn nodes(&self) -> BoxedFuture<'_, Vec<ReportedNode>>;
 
-    /// Asks all members whether the cluster can do without the member `name`, which with `wipe` also loses its data. Returns
-    /// `None` if there is no such member.
+    /// Asks all members whether the cluster can do without the member `name`, which with `wipe` also loses its data.
+    /// Returns `None` if there is no such member.
     fn can_stop(&self, name: String, wipe: bool) -> BoxedFuture<'_, Option<StopCheck>>;
 
     /// The cluster's history of problems, failovers, releases and restores as this node knows it, oldest first.
@@ -143,7 +144,8 @@ pub trait Console: Send + Sync {
         timeout: Duration,
     ) -> BoxedFuture<'_, Result<RestoreStatus, RestoreUnderWay>>;
 
-    /// Lists what a path held at some time, according to the backup. An error has the message of `litefs-py backup list`.
+    /// Lists what a path held at some time, according to the backup. An error has the message of
+    /// `litefs-py backup list`.
     fn backup_contents(
         &self,
         request: ContentsRequest,
@@ -156,7 +158,8 @@ pub trait Console: Send + Sync {
         name: String,
     ) -> BoxedFuture<'_, Result<Vec<String>, Unavailable>>;
 
-    /// Reads up to `bytes` of a file in such a target, as they are stored. Returns `None` if the backup has no such file.
+    /// Reads up to `bytes` of a file in such a target, as they are stored. Returns `None` if the backup has no such
+    /// file.
     fn backup_file(
         &self,
         target: String,
@@ -248,8 +251,8 @@ pub trait Applications: Send + Sync {
     /// Waits until this node shows all that is committed in the application's directory.
     fn barrier<'a>(&'a self, name: &'a str) -> Outcome<'a, ()>;
 
-    /// Waits until a quorum has the changes that an application made without waiting. Its guard holds the answers to clients
-    /// back until then.
+    /// Waits until a quorum has the changes that an application made without waiting. Its guard holds the answers to
+    /// clients back until then.
     fn settle(&self, request: SettleRequest) -> Outcome<'_, Settled>;
 
     /// Reads the application's log on the machine of a member. By default, that is this machine.

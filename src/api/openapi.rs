@@ -1,7 +1,8 @@
-//! Lists all routes of the API, and describes them as `OpenAPI` 3.1 for `GET /openapi.json` and docs/reference/openapi.json.
+//! Lists all routes of the API, and describes them as `OpenAPI` 3.1 for `GET /openapi.json` and
+//! docs/reference/openapi.json.
 //!
-//! The operations come from the declarations of the requests, and the schemas from the types of their bodies. A test of a
-//! real node compares its answers with the schemas.
+//! The operations come from the declarations of the requests, and the schemas from the types of their bodies. A test of
+//! a real node compares its answers with the schemas.
 
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, SchemaGenerator};
@@ -166,8 +167,8 @@ fn parameter(parameter: &Parameter, schemas: &mut SchemaGenerator) -> Value {
     object
 }
 
-/// Rewrites each `oneOf` of documented string constants as a plain `enum`, with the meanings in its description. schemars
-/// emits the first form, which generators of clients do not understand.
+/// Rewrites each `oneOf` of documented string constants as a plain `enum`, with the meanings in its description.
+/// schemars emits the first form, which generators of clients do not understand.
 fn plain_choices(schema: &mut Value) {
     match schema {
         Value::Array(list) => list.iter_mut().for_each(plain_choices),

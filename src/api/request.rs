@@ -1,5 +1,5 @@
-//! The macro with which each request of the HTTP API is declared once, and the types that it generates code for. The router,
-//! the `OpenAPI` description and the client all come from that declaration.
+//! The macro with which each request of the HTTP API is declared once, and the types that it generates code for. The
+//! router, the `OpenAPI` description and the client all come from that declaration.
 //!
 //! Each file of handlers lists its requests in [`requests!`], which makes three things of each:
 //!
@@ -124,8 +124,8 @@ impl Route {
 /// } => AnswerType [200: "The meaning.", 202: "Another one." => OtherType, 404: "An error."];
 /// ```
 ///
-/// The word after the path is the [`Access`]. `, Long` may follow it. After the status codes, `+ LIST` adds a list of codes that
-/// several requests share. The handler gets the struct and a [`Context`], and returns the answer, or a
+/// The word after the path is the [`Access`]. `, Long` may follow it. After the status codes, `+ LIST` adds a list of
+/// codes that several requests share. The handler gets the struct and a [`Context`], and returns the answer, or a
 /// [`Reply`](crate::reply::Reply) with it. Its name is also the operation's id in the description.
 macro_rules! requests {
     ($(

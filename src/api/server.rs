@@ -1,8 +1,9 @@
 //! The HTTP/1.1 server of a node's API.
 //!
-//! [`serve`] listens on a Unix socket and on a TCP address. Each listener has its own router, because the listener decides
-//! which requests need a token. The routes come from the declarations of the requests. The number of connections, and the
-//! size of a request's head and the time for it, are limited here, so that no client can exhaust the node.
+//! [`serve`] listens on a Unix socket and on a TCP address. Each listener has its own router, because the listener
+//! decides which requests need a token. The routes come from the declarations of the requests. The number of
+//! connections, and the size of a request's head and the time for it, are limited here, so that no client can exhaust
+//! the node.
 
 use std::fs::Permissions;
 use std::io;
@@ -45,8 +46,8 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 3 } else { 30
 const HEAD_BYTES_MAX: usize = 16 << 10;
 const HEADERS_MAX: usize = 64;
 
-/// The connection limit of each listener. It is separate for each, so that network clients cannot block the socket. Streams
-/// of events may take half of it.
+/// The connection limit of each listener. It is separate for each, so that network clients cannot block the socket.
+/// Streams of events may take half of it.
 const CONNECTIONS_MAX: usize = 2 * STREAMS_MAX;
 
 /// How long accepting pauses when it fails, as it does without free file descriptors.
@@ -292,9 +293,9 @@ async fn connection(
 /// How many connections may wait to be accepted on the Unix socket.
 const BACKLOG: i32 = 128;
 
-/// Listens on a non-blocking Unix socket of mode 0660, which no other user can open at any moment. Its path may be longer
-/// than the system allows for sockets. A socket left by an earlier process is replaced atomically. The directory is created
-/// if it is missing, because /run is empty after each boot.
+/// Listens on a non-blocking Unix socket of mode 0660, which no other user can open at any moment. Its path may be
+/// longer than the system allows for sockets. A socket left by an earlier process is replaced atomically. The directory
+/// is created if it is missing, because /run is empty after each boot.
 ///
 /// # Errors
 /// The directory cannot be created or written to, or the group cannot be set.
@@ -328,7 +329,8 @@ pub fn bind_socket(
     listener
 }
 
-/// Binds a socket at a path that is free. Nobody can connect before `listen`, and by then its mode and its group are set.
+/// Binds a socket at a path that is free. Nobody can connect before `listen`, and by then its mode and its group are
+/// set.
 fn bind_new(path: &Path, group: Option<u32>) -> io::Result<std::os::unix::net::UnixListener> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;

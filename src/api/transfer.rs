@@ -1,9 +1,9 @@
 //! The HTTP requests that import and export databases.
 //!
-//! An import begins an upload, sends its pieces in order, and then finishes it, so each request has a bounded size. An export
-//! is one response as long as the database, and is cut off if the client stalls. Its *position* is the number and the
-//! checksum of its last transaction. *Diverged* databases are those that the node has set aside instead of overwriting them,
-//! because their transactions are not part of the cluster's history.
+//! An import begins an upload, sends its pieces in order, and then finishes it, so each request has a bounded size. An
+//! export is one response as long as the database, and is cut off if the client stalls. Its *position* is the number
+//! and the checksum of its last transaction. *Diverged* databases are those that the node has set aside instead of
+//! overwriting them, because their transactions are not part of the cluster's history.
 //!
 //! Each declaration in `requests!` names its handler, its path, the access that it needs, and its answer.
 
@@ -200,8 +200,9 @@ fn streamed(export: Export) -> Reply<SqliteFile> {
     Reply::raw(response)
 }
 
-/// Reads the file on a thread of its own, until its end or until the client is gone. The last part is sent only after the
-/// file is closed. An open export makes an application's checkpoints fail, which must be over when the client has it all.
+/// Reads the file on a thread of its own, until its end or until the client is gone. The last part is sent only after
+/// the file is closed. An open export makes an application's checkpoints fail, which must be over when the client has
+/// it all.
 fn read_all(mut file: Box<dyn Read + Send>, read: &mpsc::Sender<Part>) {
     let mut last = None;
     loop {

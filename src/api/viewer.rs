@@ -1,13 +1,13 @@
 //! Finds out which local user has sent a request without a token, and removes from the answer what they may not learn.
 //!
-//! On a loopback address, anyone may read the node's state. But that state names databases and files on the FUSE mount. The
-//! user is found from the TCP connection's addresses, and [`Viewer::path_filter`] applies their rights on the mount. Each
-//! type of answer implements [`Redact`].
+//! On a loopback address, anyone may read the node's state. But that state names databases and files on the FUSE mount.
+//! The user is found from the TCP connection's addresses, and [`Viewer::path_filter`] applies their rights on the
+//! mount. Each type of answer implements [`Redact`].
 //!
 //! # Rules
 //!
-//! - **No more names than the mount shows.** Without a token, the API shows a local user only the names that they own or
-//!   could list on the mount, and no text that may contain others. Without it, every account reads the names of all
+//! - **No more names than the mount shows.** Without a token, the API shows a local user only the names that they own
+//!   or could list on the mount, and no text that may contain others. Without it, every account reads the names of all
 //!   customers' databases from the loopback port.
 
 use std::collections::HashMap;
@@ -107,8 +107,8 @@ impl Viewer {
         }
     }
 
-    /// Removes from an answer what the viewer may not learn. That reads permissions from the disk, so it runs on a thread that
-    /// may block. Returns `None` if that thread fails, as when the node stops.
+    /// Removes from an answer what the viewer may not learn. That reads permissions from the disk, so it runs on a
+    /// thread that may block. Returns `None` if that thread fails, as when the node stops.
     pub async fn redact<T: Redact>(&self, engine: &Arc<dyn Engine>, mut answer: T) -> Option<T> {
         if *self == Self::Privileged {
             return Some(answer);
@@ -122,16 +122,16 @@ impl Viewer {
     }
 }
 
-/// Whether a user could find a path by listing directories, from the top or from one that they own. An application reaches
-/// its own directory through a bind mount, without rights to those above.
+/// Whether a user could find a path by listing directories, from the top or from one that they own. An application
+/// reaches its own directory through a bind mount, without rights to those above.
 fn is_listed(path: &str, mut rights: impl FnMut(&str) -> Rights) -> bool {
     let directories = path.rmatch_indices('/').map(|(end, _)| &path[..end]).chain([""]);
     // Going upwards, the first directory that is not merely readable decides: it is either owned or forbidden.
     directories.map(&mut rights).find(|rights| *rights != Rights::Reader) != Some(Rights::None)
 }
 
-/// An answer that can name databases and files. The implementations list every field and variant, so that a new one does not
-/// compile before somebody has decided on it.
+/// An answer that can name databases and files. The implementations list every field and variant, so that a new one
+/// does not compile before somebody has decided on it.
 pub(super) trait Redact: Send + 'static {
     /// Removes the paths that fail the test, and the texts that may name any.
     fn redact(&mut self, may_learn: &mut dyn FnMut(&str) -> bool);

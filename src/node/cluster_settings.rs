@@ -1,9 +1,9 @@
 //! Changes settings on all nodes, for `litefs-py config set`.
 //!
-//! The *shared* settings, such as the backup targets and the webhooks, have to be equal on all nodes. A change of one is
-//! an entry in the Raft log, with a unique id. Each node applies a change to its own [`RuntimeConfig`] once, when it
-//! first sees it, and remembers the id in a file. So a node that was down or joins later gets the change too, and a later
-//! change on a single node is not overwritten.
+//! The *shared* settings, such as the backup targets and the webhooks, have to be equal on all nodes. A change of one
+//! is an entry in the Raft log, with a unique id. Each node applies a change to its own [`RuntimeConfig`] once, when it
+//! first sees it, and remembers the id in a file. So a node that was down or joins later gets the change too, and a
+//! later change on a single node is not overwritten.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -39,8 +39,8 @@ pub type AppliedSettings = BTreeMap<String, AppliedSetting>;
 pub struct AppliedSetting {
     /// Null means that the change was reverted.
     pub value: Value,
-    /// The id of the change. The node is 0, except in data from a cluster of version 4. There the pair is a time and the node
-    /// that made the change, and the higher pair wins.
+    /// The id of the change. The node is 0, except in data from a cluster of version 4. There the pair is a time and
+    /// the node that made the change, and the higher pair wins.
     pub version: (u64, NodeId),
 }
 
@@ -74,13 +74,14 @@ impl ClusterSettings {
         self.applied.lock().clone()
     }
 
-    /// Applies a JSON merge patch: its shared settings on all nodes, and the others only here. Only the shared ones need a
-    /// quorum.
+    /// Applies a JSON merge patch: its shared settings on all nodes, and the others only here. Only the shared ones
+    /// need a quorum.
     pub async fn change(self: &Arc<Self>, mut patch: Value) -> Result<(), ChangeError> {
         let checked = patch.clone();
         let config = self.blocking(move |this| this.config.preview(&checked)).await?;
         let values = shared_values(&patch);
-        // A node of the previous release does not know such a receiver of notifications, and would drop the change for good.
+        // A node of the previous release does not know such a receiver of notifications, and would drop the change for
+        // good.
         if values.contains_key("notify") && config.notify.iter().any(Receiver::needs_version_6) {
             let required =
                 self.context.peers.require(ClusterVersion::V6, "this kind of receiver").await;
@@ -111,8 +112,8 @@ impl ClusterSettings {
         self.blocking(move |this| this.config.change(&patch).map(drop)).await
     }
 
-    /// Applies the changes in the log, once this node has the entry `index`. That entry must be recent, because an older
-    /// state would bring older settings back.
+    /// Applies the changes in the log, once this node has the entry `index`. That entry must be recent, because an
+    /// older state would bring older settings back.
     pub async fn follow_log(self: &Arc<Self>, index: u64) -> Result<(), ChangeError> {
         self.context.raft.until_applied(index).await;
         self.blocking(|this| {
@@ -130,8 +131,8 @@ impl ClusterSettings {
         .await
     }
 
-    /// Applies and remembers the changes that `find_new` returns. That function gets those that are applied already. This
-    /// call blocks.
+    /// Applies and remembers the changes that `find_new` returns. That function gets those that are applied already.
+    /// This call blocks.
     fn apply(
         &self,
         find_new: impl FnOnce(&AppliedSettings) -> AppliedSettings,

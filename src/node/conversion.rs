@@ -3,21 +3,21 @@
 //! An *engine* replicates the databases. The embedded one sends transactions through the node's Raft log. The other one
 //! is LiteFS, which keeps them as LTX files, and needs Raft only for the lease of its primary.
 //!
-//! [`convert`] reads one directory without changing it, and fills another, which must be empty. New files get their final
-//! names only when all are complete. The bytes and the *position* (transaction number and checksum) of each database stay
-//! the same, because both engines use the same checksum.
+//! [`convert`] reads one directory without changing it, and fills another, which must be empty. New files get their
+//! final names only when all are complete. The bytes and the *position* (transaction number and checksum) of each
+//! database stay the same, because both engines use the same checksum.
 //!
 //! In LiteFS's directory, each database must match its last LTX file. In a node's own directory, it must match the log.
 //! If it does not, the node was not stopped cleanly and has to be started once more.
 //!
-//! A change of the engine begins a new Raft group, because the two engines have no log in common, and all nodes must apply
-//! the same one (one-history). For LiteFS, the new log begins without databases. For the embedded engine:
+//! A change of the engine begins a new Raft group, because the two engines have no log in common, and all nodes must
+//! apply the same one (one-history). For LiteFS, the new log begins without databases. For the embedded engine:
 //!
 //! - The *founder*, whose configuration says `bootstrap: true`, has its databases in the state that its log begins with
-//!   ([`found`]). The first term and entry are computed from the time. They are higher than those of any earlier group of
-//!   these members, so that a node which still belongs to one follows, and does not lead.
-//! - All others are *newcomers*. The log identifies a database by its *incarnation*, the index of the entry that created
-//!   it, and their files have none yet ([`Incarnation::UNNAMED`]). They keep the pages that are the same as the
+//!   ([`found`]). The first term and entry are computed from the time. They are higher than those of any earlier group
+//!   of these members, so that a node which still belongs to one follows, and does not lead.
+//! - All others are *newcomers*. The log identifies a database by its *incarnation*, the index of the entry that
+//!   created it, and their files have none yet ([`Incarnation::UNNAMED`]). They keep the pages that are the same as the
 //!   founder's, and get the rest from it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -89,8 +89,8 @@ pub struct ConvertedDatabase {
     pub bytes: u64,
     pub checksum_before: String,
     pub checksum_after: String,
-    /// Whether the last transaction in the WAL was left out, because it has no LTX file. That happens if LiteFS was stopped
-    /// while an application was writing.
+    /// Whether the last transaction in the WAL was left out, because it has no LTX file. That happens if LiteFS was
+    /// stopped while an application was writing.
     pub cut: bool,
 }
 
@@ -230,8 +230,8 @@ fn to_embedded(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
     Ok(Converted { from, into: into.clone(), part: Some(part), databases: done })
 }
 
-/// Writes each of a node's databases in LiteFS's layout. If the node is already configured for LiteFS, this also prepares
-/// its own data directory for the new Raft group.
+/// Writes each of a node's databases in LiteFS's layout. If the node is already configured for LiteFS, this also
+/// prepares its own data directory for the new Raft group.
 fn to_litefs(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
     let Conversion { from, into, config, .. } = conversion;
     check_apart(from, into)?;

@@ -27,8 +27,9 @@ use litefs_py_base::{Boot, ClusterVersion, durable};
 
 /// The version of the directory's layout.
 const FORMAT: u32 = 1;
-/// The format number of the same layout, once the cluster has been raised to the newest version: 2 for version 5, and one
-/// more for each later one. A release that does not know that version refuses the directory before it touches anything.
+/// The format number of the same layout, once the cluster has been raised to the newest version: 2 for version 5, and
+/// one more for each later one. A release that does not know that version refuses the directory before it touches
+/// anything.
 const RAISED_FORMAT: u32 = ClusterVersion::NEWEST.0 - 3;
 
 /// The entries that hold one node's state in one cluster. They are set aside together.
@@ -239,8 +240,8 @@ impl DataDirectory {
         remove(path, REMOVED).map_err(failed("prepare"))
     }
 
-    /// Writes [`RAISED_FORMAT`] into the identity. That keeps the previous release, which cannot read the log of the raised
-    /// cluster, from starting on this directory.
+    /// Writes [`RAISED_FORMAT`] into the identity. That keeps the previous release, which cannot read the log of the
+    /// raised cluster, from starting on this directory.
     pub(crate) fn mark_as_raised(path: &Path) -> Result<(), DataDirectoryError> {
         let found = read_json::<Identity>(path, "identity")?;
         let Some(found) = found.filter(|found| found.format < RAISED_FORMAT) else { return Ok(()) };
@@ -276,7 +277,8 @@ impl DataDirectory {
         Ok(aside)
     }
 
-    /// The number of this start. It is part of each transaction's id and is never used again, so that those ids are unique.
+    /// The number of this start. It is part of each transaction's id and is never used again, so that those ids are
+    /// unique.
     pub fn boot(&self) -> Boot {
         self.boot
     }
@@ -308,7 +310,8 @@ fn remove(path: &Path, name: &str) -> io::Result<()> {
     }
 }
 
-/// Reads the identity. All formats that this release knows are returned as [`FORMAT`], so that identities compare equal.
+/// Reads the identity. All formats that this release knows are returned as [`FORMAT`], so that identities compare
+/// equal.
 fn read_identity(path: &Path) -> Result<Option<Identity>, DataDirectoryError> {
     let found: Option<Identity> = read_json(path, "identity")?;
     Ok(found.map(|found| match found.format {
@@ -416,8 +419,8 @@ fn next_boot(path: &Path) -> io::Result<Boot> {
         Err(error) => return Err(error),
     };
     // Node, boot number and sequence identify a transaction, so that none is taken for another one that the log has
-    // committed. The time keeps a node that has lost its directory from using an old boot number again, unless its clock is
-    // behind. The crate `commit` handles that case when it assigns the ids.
+    // committed. The time keeps a node that has lost its directory from using an old boot number again, unless its
+    // clock is behind. The crate `commit` handles that case when it assigns the ids.
     let now = unix_seconds();
     let boot = (last + 1).max(now);
     durable::write(&file, format!("{boot}\n").as_bytes())?;

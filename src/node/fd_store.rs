@@ -112,8 +112,8 @@ pub fn is_restart(signal: Signal) -> bool {
     is_available() && (signal == Signal::USR2 || (signal == Signal::TERM && systemd_restarts()))
 }
 
-/// Whether systemd is about to start another daemon after the one that has just ended, soon enough for the programs that
-/// wait. The unit's `ExecStopPost` command asks this before it clears the mount away.
+/// Whether systemd is about to start another daemon after the one that has just ended, soon enough for the programs
+/// that wait. The unit's `ExecStopPost` command asks this before it clears the mount away.
 // RENAME is_followed -> next_daemon_follows
 pub fn is_followed(config: &Config) -> bool {
     // `systemd.exec(5)`: what the main process has exited with.
@@ -139,8 +139,8 @@ fn job_is(wanted: impl Fn(&str) -> bool) -> bool {
     })
 }
 
-/// Finds the type of a unit's job in the output of `systemctl list-jobs`. That has a line for each job, with its number,
-/// the unit, the type and the state.
+/// Finds the type of a unit's job in the output of `systemctl list-jobs`. That has a line for each job, with its
+/// number, the unit, the type and the state.
 fn job_of<'a>(jobs: &'a str, unit: &str) -> Option<&'a str> {
     jobs.lines().find_map(|job| {
         let mut fields = job.split_whitespace().skip(1);

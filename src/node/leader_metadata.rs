@@ -1,7 +1,7 @@
 //! What a leader stores in the Raft log so that its successors can continue the backup and the webhooks.
 //!
-//! A *claim* is a random number that a leader also writes into the backup, by which the cluster recognises that backup as
-//! its own. A *cursor* is the id of the last event that a webhook has acknowledged.
+//! A *claim* is a random number that a leader also writes into the backup, by which the cluster recognises that backup
+//! as its own. A *cursor* is the id of the last event that a webhook has acknowledged.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,17 +1,18 @@
 //! The daemon of one machine, which is called a *node*: what it starts, in which order, and how it stops.
 //!
-//! This crate connects the others, and decides nothing about data itself. [`run`] opens the data directory. [`start`] then
-//! starts what every node has: the *store* (the databases' files), the *mesh* (the TLS connections between nodes), the
-//! write path ([`wiring`]), and Raft, which replays its log into the databases. These are the node's [`Parts`]. The
+//! This crate connects the others, and decides nothing about data itself. [`run`] opens the data directory. [`start`]
+//! then starts what every node has: the *store* (the databases' files), the *mesh* (the TLS connections between nodes),
+//! the write path ([`wiring`]), and Raft, which replays its log into the databases. These are the node's [`Parts`]. The
 //! [`Services`] on top of them, such as the backup and the failover of applications, share one [`NodeContext`].
 //!
-//! Then the *engine* serves. The embedded engine mounts the databases with FUSE ([`engines::embedded`]), and the other one
-//! supervises LiteFS ([`engines::litefs`]). Both open the HTTP API last, and report to systemd that the node is ready.
+//! Then the *engine* serves. The embedded engine mounts the databases with FUSE ([`engines::embedded`]), and the other
+//! one supervises LiteFS ([`engines::litefs`]). Both open the HTTP API last, and report to systemd that the node is
+//! ready.
 //!
 //! A stop has the reverse order. The engine refuses new work and lets transactions finish. It hands the leadership
 //! over, so that no statement fails on other nodes, and closes the API and the mount. Then [`Parts::stop`] makes the
-//! databases durable, and ends the tasks, Raft and the mesh. A restart leaves the mount open in systemd's file descriptor
-//! store instead ([`fd_store`]), and the next daemon *inherits* it.
+//! databases durable, and ends the tasks, Raft and the mesh. A restart leaves the mount open in systemd's file
+//! descriptor store instead ([`fd_store`]), and the next daemon *inherits* it.
 //!
 //! The crate also has the commands' work on a stopped node: [`convert`], [`recover`] and [`found_with`].
 #![forbid(unsafe_code)]
@@ -147,13 +148,13 @@ fn keep_private(config: &Config) {
 
 /// Starts what every node has, whichever its engine.
 ///
-/// With `engine: litefs` there is an `AllDatabases` with its write path too, but it has no databases. Raft needs it as its
-/// state machine, and it lists, exports and drops what was set aside in the data directory. Without databases it does
-/// nothing else, and to make it optional would complicate everything that manages the members.
+/// With `engine: litefs` there is an `AllDatabases` with its write path too, but it has no databases. Raft needs it as
+/// its state machine, and it lists, exports and drops what was set aside in the data directory. Without databases it
+/// does nothing else, and to make it optional would complicate everything that manages the members.
 async fn start(
     config: &Config,
     directory: DataDirectory,
-    inherited: Option<InheritedMount>,
+    mut inherited: Option<InheritedMount>,
 ) -> Result<(Parts, Services, Listening), NodeError> {
     let me = NodeId(config.node.id);
     let tasks = Tasks::default();
@@ -164,7 +165,9 @@ async fn start(
             fd_store::end_inherited_mount(&config.mount.path, why);
             can_resume = false;
         })?;
-    let inherited = if can_resume { inherited } else { None };
+    if !can_resume {
+        inherited = None;
+    }
     for (aside, why) in &recovered.set_aside {
         tracing::error!(kept = %aside.directory.display(), %why, "a database was set aside");
     }
@@ -175,8 +178,8 @@ async fn start(
     let runtime_config = Arc::new(RuntimeConfig::open(&directory, with_files(config)));
     let config = &runtime_config.running();
 
-    // The databases come before Raft, which replays its log into them. Staged files hold transactions that are too large for
-    // an entry of the log.
+    // The databases come before Raft, which replays its log into them. Staged files hold transactions that are too
+    // large for an entry of the log.
     let staged =
         wiring::open_staged(directory.path()).map_err(NodeError::io("open the staged files"))?;
     let group = NodeGroup::new(me, roster.clone(), mesh.clone(), staged.clone(), config);
@@ -268,8 +271,8 @@ fn with_files(config: &Config) -> Config {
     config
 }
 
-/// Loads the list of members, and returns with it whether the cluster is known to be founded. Fails if this node has lost
-/// its log and would found the cluster a second time.
+/// Loads the list of members, and returns with it whether the cluster is known to be founded. Fails if this node has
+/// lost its log and would found the cluster a second time.
 fn open_roster(
     config: &Config,
     directory: &DataDirectory,
@@ -290,8 +293,8 @@ fn open_roster(
     Ok((roster, founded))
 }
 
-/// Takes over the inherited mount, if there is one, and the databases that applications have open on it. The mount does not
-/// answer requests yet, but from now on changes to the databases reach the kernel's cache.
+/// Takes over the inherited mount, if there is one, and the databases that applications have open on it. The mount does
+/// not answer requests yet, but from now on changes to the databases reach the kernel's cache.
 fn resume(
     config: &Config,
     directory: &DataDirectory,

@@ -1,7 +1,8 @@
 //! The parts that every node runs, whichever engine replicates its databases, and how they stop.
 //!
 //! [`NodeContext`] has the parts that the services and their background tasks share. [`Parts`] adds those that only the
-//! node's main task owns. The engine uses its methods to learn that the node has to stop, and to give up the leadership.
+//! node's main task owns. The engine uses its methods to learn that the node has to stop, and to give up the
+//! leadership.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -93,8 +94,8 @@ impl Parts {
         if !self.context.raft.leadership().borrow().me_leading {
             return;
         }
-        // When all nodes stop at once, there is soon no majority left. A node that works alone with a witness's vote has no
-        // successor either.
+        // When all nodes stop at once, there is soon no majority left. A node that works alone with a witness's vote
+        // has no successor either.
         let no_majority = async {
             while self.context.membership.reaches_majority() && !self.context.raft.works_alone() {
                 tokio::time::sleep(POLL_INTERVAL).await;

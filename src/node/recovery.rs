@@ -1,8 +1,8 @@
 //! Recovers a cluster from one surviving node after the quorum is permanently lost, for `litefs-py recover`.
 //!
-//! The node is stopped meanwhile. The command first checks that the others really are gone ([`probe_voters`]), and shows
-//! what the survivor holds ([`Recovery::Preview`]). [`Recovery::CarryOut`] then rewrites its Raft state, so that it is the
-//! only member. The others are listed as removed, and so is a *witness*, the third voter of a cluster of two.
+//! The node is stopped meanwhile. The command first checks that the others really are gone ([`probe_voters`]), and
+//! shows what the survivor holds ([`Recovery::Preview`]). [`Recovery::CarryOut`] then rewrites its Raft state, so that
+//! it is the only member. The others are listed as removed, and so is a *witness*, the third voter of a cluster of two.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -69,8 +69,8 @@ pub enum Recovery {
     CarryOut,
 }
 
-/// Reports what a stopped node holds. With [`Recovery::CarryOut`], also makes it the only member, and logs that in the file
-/// `recoveries` of the data directory.
+/// Reports what a stopped node holds. With [`Recovery::CarryOut`], also makes it the only member, and logs that in the
+/// file `recoveries` of the data directory.
 ///
 /// # Errors
 /// The directory cannot be read or written.
@@ -131,8 +131,8 @@ fn known_alone(config: &Config, survivor: &Survivor) -> Known {
     Known { members, voters: [me].into(), index: Some(index), removed }
 }
 
-/// Tries to connect to the other voters. Returns the names of those that answer, and whether they are a majority without
-/// this node. In that case the cluster is not lost, and nothing is to be recovered.
+/// Tries to connect to the other voters. Returns the names of those that answer, and whether they are a majority
+/// without this node. In that case the cluster is not lost, and nothing is to be recovered.
 ///
 /// # Errors
 /// This node's certificates cannot be used.
@@ -157,7 +157,8 @@ pub async fn who_answers(
     Ok((up.into_iter().map(|id| known.name_of(id)).collect(), is_majority))
 }
 
-/// Stores what a recovery changes outside Raft's own files: the backup's claims, the log of recoveries, and the members.
+/// Stores what a recovery changes outside Raft's own files: the backup's claims, the log of recoveries, and the
+/// members.
 fn record(directory: &DataDirectory, recovered: &Recovered, known: &Known) -> std::io::Result<()> {
     LegacyMetadata::abandon_claims(directory.path())?;
     let mut line = serde_json::to_vec(recovered)?;

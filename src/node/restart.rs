@@ -19,8 +19,8 @@ pub const KILL_VISIBLE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The delay between attempts to take what a killed daemon still holds.
 pub const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Opens the data directory, and retries while a killed daemon holds it. `is_resuming` is true if this daemon has inherited
-/// the mount, which should then survive.
+/// Opens the data directory, and retries while a killed daemon holds it. `is_resuming` is true if this daemon has
+/// inherited the mount, which should then survive.
 pub async fn open_data_directory(
     config: &Config,
     is_resuming: bool,

@@ -24,8 +24,8 @@ pub struct FirstDatabase {
     pub file: PathBuf,
 }
 
-/// Fills an empty data directory with the databases and a new Raft log. `claims` are the random numbers by which the new
-/// cluster recognises the old one's backup. If this is interrupted, `init --replace` sets aside what it left.
+/// Fills an empty data directory with the databases and a new Raft log. `claims` are the random numbers by which the
+/// new cluster recognises the old one's backup. If this is interrupted, `init --replace` sets aside what it left.
 pub fn found_with(
     config: &Config,
     databases: &[FirstDatabase],

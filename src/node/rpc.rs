@@ -1,9 +1,9 @@
 //! Dispatches what other nodes send over the *mesh*, the TLS connections between the nodes.
 //!
 //! A remote call is identified by a one-byte method number. The module that makes a call declares it with the macro
-//! `calls!`, which defines its number and the encoding of its request and its answer. [`Calls`] passes the numbers of the
-//! write path, of LiteFS, of the membership and of Raft to their crates, and [`answer`] handles those of the node's own
-//! [`Services`]. [`handlers`] adds the handlers for byte streams and for nodes that want to join.
+//! `calls!`, which defines its number and the encoding of its request and its answer. [`Calls`] passes the numbers of
+//! the write path, of LiteFS, of the membership and of Raft to their crates, and [`answer`] handles those of the node's
+//! own [`Services`]. [`handlers`] adds the handlers for byte streams and for nodes that want to join.
 
 use std::sync::Arc;
 use std::time::Duration;

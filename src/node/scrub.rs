@@ -1,8 +1,8 @@
 //! Finds database pages that the disk has damaged, and replaces them with the copies that other nodes have.
 //!
-//! The node knows the checksum of every page. A *scrub* reads a whole database and compares, which happens on a schedule.
-//! An application's own reads find damaged pages too, and so does `litefs-py check`. A page is requested together with its
-//! database's *incarnation*, which tells that database from an earlier one of the same name.
+//! The node knows the checksum of every page. A *scrub* reads a whole database and compares, which happens on a
+//! schedule. An application's own reads find damaged pages too, and so does `litefs-py check`. A page is requested
+//! together with its database's *incarnation*, which tells that database from an earlier one of the same name.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -198,7 +198,8 @@ impl Scrubber {
         Err(if whys.is_empty() { RepairError::NoOtherNode } else { RepairError::NoCopy(whys) })
     }
 
-    /// Reads this node's copy of a database. Damaged pages are repaired right afterwards, so that the next check passes.
+    /// Reads this node's copy of a database. Damaged pages are repaired right afterwards, so that the next check
+    /// passes.
     pub async fn check_copy(&self, name: DatabaseName, timeout: Duration) -> Copy {
         let databases = Arc::clone(&self.context.databases);
         let read = name.clone();

@@ -23,8 +23,8 @@ pub fn write_settings(config: &Config) -> commit::Settings {
     }
 }
 
-/// Computes when the Raft log is compacted, and how much of it is kept. On a small disk the log stays well within the space
-/// that ordinary files leave free, so that the two together do not fill it.
+/// Computes when the Raft log is compacted, and how much of it is kept. On a small disk the log stays well within the
+/// space that ordinary files leave free, so that the two together do not fill it.
 pub fn compaction(config: &Config) -> Compaction {
     let disk = rustix::fs::statvfs(&config.data_dir).ok().filter(|disk| disk.f_blocks > 0);
     let disk_bytes = disk.map_or(u64::MAX, |disk| disk.f_blocks.saturating_mul(disk.f_frsize));

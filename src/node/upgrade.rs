@@ -1,19 +1,20 @@
 //! Raises the *cluster version* once all members run a release that knows the newest one.
 //!
-//! The version is stored in the Raft log, and says which formats and features the nodes may use. While it is not raised,
-//! the operator can go back to the previous release. The first leader of a new cluster raises it at once.
+//! The version is stored in the Raft log, and says which formats and features the nodes may use. While it is not
+//! raised, the operator can go back to the previous release. The first leader of a new cluster raises it at once.
 //!
 //! A cluster of version 4 keeps some metadata in files beside the log ([`LegacyMetadata`]): root's *approvals* of
-//! applications, the *claims* by which it recognises its own backup, the *cursors* of the webhooks, and the shared settings.
-//! The entry that raises its version imports them into the log, and whatever needs them waits for that entry.
+//! applications, the *claims* by which it recognises its own backup, the *cursors* of the webhooks, and the shared
+//! settings. The entry that raises its version imports them into the log, and whatever needs them waits for that entry.
 //!
 //! # Rules
 //!
-//! - **All members are present.** The leader raises the version only while every member is connected, and runs a release
-//!   that knows it. Without it, a machine that is down because its operator takes the upgrade back can never return.
-//! - **The import has every member's files.** The entry that raises the version from 4 imports the files of all members,
-//!   because a single node is a quorum while it has borrowed a witness's vote. Without it, a claim from that time is lost,
-//!   and the cluster refuses its own backup.
+//! - **All members are present.** The leader raises the version only while every member is connected, and runs a
+//!   release that knows it. Without it, a machine that is down because its operator takes the upgrade back can never
+//!   return.
+//! - **The import has every member's files.** The entry that raises the version from 4 imports the files of all
+//!   members, because a single node is a quorum while it has borrowed a witness's vote. Without it, a claim from that
+//!   time is lost, and the cluster refuses its own backup.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -45,7 +46,8 @@ calls! {
 /// From this version on, the log has the approvals, claims, cursors and settings.
 pub const METADATA_IN_LOG: ClusterVersion = ClusterVersion::V5;
 
-/// How often the leader checks the members, apart from changes of the connections. That ends when the version is raised.
+/// How often the leader checks the members, apart from changes of the connections. That ends when the version is
+/// raised.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -210,7 +212,8 @@ pub struct LegacyMetadata {
 }
 
 impl LegacyMetadata {
-    /// Reads the files of a data directory. [`crate::cluster_settings`] has read the settings already. This call blocks.
+    /// Reads the files of a data directory. [`crate::cluster_settings`] has read the settings already. This call
+    /// blocks.
     pub(super) fn read(data_dir: &Path, settings: AppliedSettings) -> io::Result<Self> {
         Ok(Self {
             approvals: approvals::read(data_dir)?,
@@ -228,8 +231,8 @@ impl LegacyMetadata {
         self.claims.merge(&other.claims);
     }
 
-    /// Marks all claims as abandoned, for `litefs-py recover`. The backup then goes on, although it may have transactions that
-    /// only the lost nodes had.
+    /// Marks all claims as abandoned, for `litefs-py recover`. The backup then goes on, although it may have
+    /// transactions that only the lost nodes had.
     pub fn abandon_claims(data_dir: &Path) -> io::Result<()> {
         let path = data_dir.join(CLAIMS_FILE);
         if !path.try_exists()? {

@@ -1,9 +1,9 @@
 //! Builds the *write path*, starts it, and pauses it for a restart.
 //!
-//! The write path, in the crate `commit`, takes a transaction from SQLite through the Raft log to the *store*, which holds
-//! the databases' files. A starting node calls [`open_store`], [`Wiring::build`] and [`write_service`], then starts Raft,
-//! and finally calls [`begin_to_serve`]. Nothing here depends on real network connections, the mount or the configuration
-//! file, so the simulation in the tests builds its nodes with the same code.
+//! The write path, in the crate `commit`, takes a transaction from SQLite through the Raft log to the *store*, which
+//! holds the databases' files. A starting node calls [`open_store`], [`Wiring::build`] and [`write_service`], then
+//! starts Raft, and finally calls [`begin_to_serve`]. Nothing here depends on real network connections, the mount or
+//! the configuration file, so the simulation in the tests builds its nodes with the same code.
 
 use std::io;
 use std::path::Path;
@@ -29,8 +29,8 @@ const STAGED: &str = "staged";
 /// How long applications may take to finish their current write transaction when the daemon stops.
 pub const WRITERS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a daemon waits before a restart to learn whether its last transactions are committed. The next daemon can learn
-/// that too.
+/// How long a daemon waits before a restart to learn whether its last transactions are committed. The next daemon can
+/// learn that too.
 const VERDICTS_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Opens the store. If `has_inherited_mount`, applications still have databases open, and these are opened as the
@@ -49,8 +49,8 @@ pub fn open_store(
             Err(why) => end_mount(&why),
         }
     }
-    // A reboot removes the files beside the socket that the node shares with the applications' supervisors. So if there are
-    // any, the machine has kept running.
+    // A reboot removes the files beside the socket that the node shares with the applications' supervisors. So if there
+    // are any, the machine has kept running.
     let has_kept_running = !find_counters(socket).is_empty();
     let start = if has_kept_running { store::Start::Remount } else { store::Start::Afresh };
     Store::start(data_dir, now, start)
@@ -99,8 +99,8 @@ impl Wiring<'_> {
     }
 }
 
-/// Creates the arbiter, which hands out the write locks while this node leads, and the service that answers other nodes. It
-/// is called once, after inherited databases were resumed and before Raft starts.
+/// Creates the arbiter, which hands out the write locks while this node leads, and the service that answers other
+/// nodes. It is called once, after inherited databases were resumed and before Raft starts.
 pub fn write_service(databases: &Arc<AllDatabases>) -> Service {
     Service {
         group: Arc::clone(&databases.shared().group),

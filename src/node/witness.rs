@@ -1,8 +1,8 @@
 //! The node's part in borrowing a witness's vote.
 //!
-//! A *witness* is the third voter of a cluster of two nodes, and stores no data. If one node fails, the other borrows the
-//! vote and works alone, which is a *loan*. The crate `raft` manages the loan. This file tells it whether the disk has
-//! room and whether the vote can be returned, and describes the witness for the status.
+//! A *witness* is the third voter of a cluster of two nodes, and stores no data. If one node fails, the other borrows
+//! the vote and works alone, which is a *loan*. The crate `raft` manages the loan. This file tells it whether the disk
+//! has room and whether the vote can be returned, and describes the witness for the status.
 
 use std::io;
 use std::path::Path;
@@ -21,8 +21,9 @@ pub fn start(context: &Arc<NodeContext>) {
     context.tasks.spawn(async move { raft.manage_loan(|| share(&files)).await });
 }
 
-/// Returns the check that Raft makes before it borrows. A node whose disk is full must not take the vote, and so lock the
-/// healthy one out. One whose disk is merely low on space or slow still borrows, because otherwise nobody would write.
+/// Returns the check that Raft makes before it borrows. A node whose disk is full must not take the vote, and so lock
+/// the healthy one out. One whose disk is merely low on space or slow still borrows, because otherwise nobody would
+/// write.
 pub fn check_room(data_dir: &Path) -> CheckRoom {
     let data_dir = data_dir.to_owned();
     Arc::new(move || {
@@ -38,8 +39,8 @@ pub fn check_room(data_dir: &Path) -> CheckRoom {
     })
 }
 
-/// Makes sure that blocks of large files which were sent during the loan are sent again before they are committed, because
-/// they may be on this node only. Returns whether that has succeeded.
+/// Makes sure that blocks of large files which were sent during the loan are sent again before they are committed,
+/// because they may be on this node only. Returns whether that has succeeded.
 async fn share(files: &LateFiles) -> bool {
     match files.get() {
         Some(files) => files.retention.outdate_sent_blocks().await.is_ok(),
@@ -47,7 +48,8 @@ async fn share(files: &LateFiles) -> bool {
     }
 }
 
-/// Describes the witness, if the cluster has one. The module `safety` corrects `has_one_copy` from the members' reports.
+/// Describes the witness, if the cluster has one. The module `safety` corrects `has_one_copy` from the members'
+/// reports.
 pub fn status(raft: &RaftNode, peers: &Peers) -> Option<WitnessStatus> {
     let WitnessReport { address, votes, is_reachable, holder, problem, warning } =
         raft.witness()?;

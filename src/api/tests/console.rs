@@ -36,7 +36,7 @@ async fn a_browser_gets_the_page_and_a_load_balancer_its_answer() {
     }
 }
 
-/// authenticated-access.
+/// authenticated-access: no data leaves the machine without the token.
 #[tokio::test]
 async fn off_loopback_only_the_empty_page_comes_without_the_token() {
     let api = Api::new("0.0.0.0:0", WITH_TOKEN, PRIVATE_METRICS).await;
@@ -80,7 +80,7 @@ async fn the_query_says_where_a_stream_begins_and_what_it_has() {
     }
 }
 
-/// bounded-answer.
+/// bounded-answer: endless streams keep neither a health check nor a stop waiting.
 #[tokio::test]
 async fn streams_leave_room_for_health_checks_and_end_with_the_api() {
     let api = Api::loopback().await;

@@ -1,7 +1,8 @@
 //! The cluster's web page: one HTML file with its style and its script.
 //!
 //! The file has no data, so anyone may load it. Its script asks the API like any other client, with the token that the
-//! operator has typed (authenticated-access). There is no cookie, so no other site can make the browser change anything.
+//! operator has typed. There is no cookie, so no other site can make the browser change
+//! anything.
 
 use std::sync::LazyLock;
 
@@ -68,8 +69,8 @@ async fn ui(_: GetPage, _: Context) -> Outcome<Reply<Page>> {
     Ok(Reply::raw((headers, Html(PAGE.as_str()))))
 }
 
-/// Whether a request comes from a browser. Java's `HttpURLConnection` asks for HTML too, unless it is told otherwise (its
-/// `acceptString`).
+/// Whether a request comes from a browser. Java's `HttpURLConnection` asks for HTML too, unless it is told otherwise
+/// (its `acceptString`).
 pub(crate) fn is_browser(context: &Context) -> bool {
     context.header(header::ACCEPT).contains("text/html")
         && !context.header(header::USER_AGENT).starts_with("Java/")

@@ -150,8 +150,8 @@ impl Coordinator {
         self.send::<OperateCall, _, _>(request, REQUEST_TIMEOUT, || self.handle_step(request)).await
     }
 
-    /// Sends a request to the leader, or calls `here` if this node leads. While the leader is unavailable, the request is
-    /// repeated for `retry_time`. A frozen leader is not waited for once it is replaced.
+    /// Sends a request to the leader, or calls `here` if this node leads. While the leader is unavailable, the request
+    /// is repeated for `retry_time`. A frozen leader is not waited for once it is replaced.
     async fn send<C: Call<Answer = Result<T>>, T, F: Future<Output = Result<T>>>(
         &self,
         request: &C::Request,
@@ -272,8 +272,8 @@ impl Coordinator {
         Ok(Decided { term, all, result })
     }
 
-    /// Proposes a change, and returns when the application has changed, by this entry or by another one that came first. A
-    /// change names the index on which it is based, and has no effect if that is outdated.
+    /// Proposes a change, and returns when the application has changed, by this entry or by another one that came
+    /// first. A change names the index on which it is based, and has no effect if that is outdated.
     async fn commit(&self, term: u64, change: ApplicationChange) -> Result<()> {
         let change = change.at(signed_unix_ms());
         let is_settled = |all: &Applications| match &change {
@@ -287,8 +287,8 @@ impl Coordinator {
                 all.history(name).map_or(0, |history| history.index) != *base
             }
         };
-        // The entry is appended only in the term of the decision. Before a later term, another leader may have renewed the
-        // grant, which must not be given away then.
+        // The entry is appended only in the term of the decision. Before a later term, another leader may have renewed
+        // the grant, which must not be given away then.
         let submitted = self.context.raft.submit_change(term, Change::Application(change.clone()));
         submitted.await.map_err(|error| unavailable(&error))?;
         let settled = timeout(COMMIT_TIMEOUT, self.until(is_settled)).await;
@@ -296,8 +296,8 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Decides on a guard's report, as the leader. After each committed change, the scheduler sees the report again, until
-    /// it has an answer.
+    /// Decides on a guard's report, as the leader. After each committed change, the scheduler sees the report again,
+    /// until it has an answer.
     async fn handle_report(&self, report: &Report) -> Result<ReportOutcome> {
         // A new leader waits for its first entry, because a refusal would cost a distant guard another round trip.
         self.context.membership.until_leading().await;
@@ -345,8 +345,8 @@ impl Coordinator {
                 return Err(refuse(OperationConflict::NotWorker));
             }
             if !all.check_step(name, &step, self.approval(name)).map_err(refuse)? {
-                // The step changes nothing, and only renews the worker's lease. That counts only if no other leader can have ended
-                // the lease.
+                // The step changes nothing, and only renews the worker's lease. That counts only if no other leader can
+                // have ended the lease.
                 return self.with_index(self.confirm(term)).await;
             }
             let change = all.operation_change(name, step.clone()).at(signed_unix_ms());
@@ -363,8 +363,8 @@ impl Coordinator {
         Err(keeps_changing())
     }
 
-    /// Confirms with a quorum that no other leader had been elected when the request arrived. Otherwise a renewal could keep
-    /// an instance running beside its successor.
+    /// Confirms with a quorum that no other leader had been elected when the request arrived. Otherwise a renewal could
+    /// keep an instance running beside its successor.
     async fn confirm(&self, term: u64) -> Result<()> {
         let confirmed = self.context.raft.read_index(COMMIT_TIMEOUT).await;
         confirmed.map_err(|error| unavailable(&error))?;
@@ -433,8 +433,8 @@ impl Coordinator {
         Err(keeps_changing())
     }
 
-    /// Ends an operation that cannot be undone, if there is one. By starting the application, the operator accepts the data
-    /// as they are.
+    /// Ends an operation that cannot be undone, if there is one. By starting the application, the operator accepts the
+    /// data as they are.
     async fn abandon(&self, name: &str) -> Result<()> {
         let Decided { term, all, .. } = self.decide(|_, _, _| ())?;
         if all.check_step(name, &OperationStep::Abandon, self.approval(name)).is_ok() {

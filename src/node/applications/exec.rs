@@ -1,7 +1,8 @@
 //! Carries the connection of `litefs-py app exec` to the machine on which an application runs.
 //!
-//! There, the *watchdog*, a process that supervises the running instance, listens on a Unix socket and runs the command.
-//! The request names the instance by its *epoch*, the number of the grant that lets that machine run the application.
+//! There, the *watchdog*, a process that supervises the running instance, listens on a Unix socket and runs the
+//! command. The request names the instance by its *epoch*, the number of the grant that lets that machine run the
+//! application.
 //!
 //! # Rules
 //!

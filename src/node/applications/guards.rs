@@ -101,8 +101,8 @@ pub struct Guards {
     coordinator: Arc<Coordinator>,
     files: Arc<Files>,
     pub write_behind: WriteBehind,
-    /// The index of the first log entry after this daemon created the mount, or 0 if it resumed an earlier daemon's mount.
-    /// An epoch is a log index too, so an instance of a lower epoch has its files open on a mount that is gone.
+    /// The index of the first log entry after this daemon created the mount, or 0 if it resumed an earlier daemon's
+    /// mount. An epoch is a log index too, so an instance of a lower epoch has its files open on a mount that is gone.
     first_index_of_mount: u64,
     /// The guards, by the names of their applications.
     by_name: Mutex<HashMap<String, LocalGuard>>,
@@ -168,8 +168,8 @@ impl Guards {
         self.context.membership.reaches_majority().then(|| name.clone())
     }
 
-    /// Returns where the instance of `epoch` listens, if it runs here and is ready. `port` is an index into its ports. The
-    /// epoch is checked so that no client reaches an instance of another one.
+    /// Returns where the instance of `epoch` listens, if it runs here and is ready. `port` is an index into its ports.
+    /// The epoch is checked so that no client reaches an instance of another one.
     pub fn address_of(&self, name: &str, epoch: u64, port: usize) -> Option<InstancePort> {
         let all = self.coordinator.applications();
         all.get(name).filter(|application| !application.is_ending_on(self.context.peers.me()))?;
@@ -189,8 +189,8 @@ impl Guards {
         })
     }
 
-    /// Waits until readers on this node see all that was committed in an application's directory before the call. A client
-    /// then finds what it has written through the instance of another machine.
+    /// Waits until readers on this node see all that was committed in an application's directory before the call. A
+    /// client then finds what it has written through the instance of another machine.
     pub async fn barrier(&self, name: &str) -> Result<()> {
         let all = self.coordinator.applications();
         let application =
@@ -236,7 +236,8 @@ impl Guards {
         self.by_name.lock().get(name)?.last.port
     }
 
-    /// The problems that the guards have recently reported. Each text begins with the name of its application and a colon.
+    /// The problems that the guards have recently reported. Each text begins with the name of its application and a
+    /// colon.
     pub fn problems(&self) -> Vec<SafetyProblem> {
         let guards = self.by_name.lock();
         let node = &self.context.config.node.name;
@@ -305,8 +306,8 @@ impl Guards {
         answer
     }
 
-    /// Refuses to renew the lease of an instance that was told to end, while the disk or the mount hangs. Such an instance
-    /// may never finish stopping, so it gets only the rest of its lease for that.
+    /// Refuses to renew the lease of an instance that was told to end, while the disk or the mount hangs. Such an
+    /// instance may never finish stopping, so it gets only the rest of its lease for that.
     fn check_disk(&self, name: &str, instance: &InstanceReport) -> Result<()> {
         let InstanceReport::Running { epoch, .. } = instance else { return Ok(()) };
         let is_ending = self.ending_epochs.lock().get(name) == Some(epoch);
@@ -378,7 +379,7 @@ impl Guards {
                     return Ok(self.prepare(&report, from_guard, answer).await);
                 }
                 ReportOutcome::Fence { index } => {
-                    report.fenced = self.fence(name, index, report_lock).await?
+                    report.fenced = self.fence(name, index, report_lock).await?;
                 }
             }
         }
@@ -430,8 +431,8 @@ impl Guards {
         })
     }
 
-    /// If the report says that the instance has stopped, waits until a quorum has its last writes. The leader releases the
-    /// grant on this report, and the next instance must find them.
+    /// If the report says that the instance has stopped, waits until a quorum has its last writes. The leader releases
+    /// the grant on this report, and the next instance must find them.
     async fn publish_before_release(&self, report: &Report) -> Result<()> {
         let all = self.coordinator.applications();
         let Some(application) = all.get(&report.name) else { return Ok(()) };
@@ -451,9 +452,9 @@ impl Guards {
         self.write_behind.settle_epoch(grant.epoch).await
     }
 
-    /// Fences the handles in the application's directory, so that no earlier instance overwrites what a later one writes.
-    /// `index` is the log entry that last changed the application, as the leader saw it. Returns `None` if the application
-    /// has changed again since.
+    /// Fences the handles in the application's directory, so that no earlier instance overwrites what a later one
+    /// writes. `index` is the log entry that last changed the application, as the leader saw it. Returns `None` if the
+    /// application has changed again since.
     async fn fence(
         &self,
         name: &str,
@@ -479,9 +480,9 @@ impl Guards {
         Ok(Some(Fenced { index, first: first.map_err(|error| unavailable(&error))? }))
     }
 
-    /// Completes the leader's answer for the guard. It orders the end of an instance that has lost its files or its commits.
-    /// It also holds a new instance back until this node shows all that the earlier ones have committed, because that
-    /// instance would otherwise read old data.
+    /// Completes the leader's answer for the guard. It orders the end of an instance that has lost its files or its
+    /// commits. It also holds a new instance back until this node shows all that the earlier ones have committed,
+    /// because that instance would otherwise read old data.
     async fn prepare(
         &self,
         report: &Report,

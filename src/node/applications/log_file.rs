@@ -54,8 +54,8 @@ impl LogFile {
         Ok(())
     }
 
-    /// Returns the lines after the request's cursor `after`, or else the last ones before its cursor `before`. This call
-    /// blocks.
+    /// Returns the lines after the request's cursor `after`, or else the last ones before its cursor `before`. This
+    /// call blocks.
     pub(super) fn read(&self, request: &LogRequest) -> io::Result<ApplicationLog> {
         let mut log = ApplicationLog { cursor: request.after.clone(), ..ApplicationLog::default() };
         let mut all: BTreeMap<i64, String> = BTreeMap::new();

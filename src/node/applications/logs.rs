@@ -24,7 +24,53 @@ use litefs_py_members::Peers;
 use litefs_py_mesh::{Call, calls};
 
 /// How long journalctl may take.
-pub const READ_TIMEOUT: Duration = Duration::from_secs(5);
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The longest line of a log. A longer one is cut.
+pub const LINE_BYTES_MAX: usize = 8 << 10;
+
+/// An answer ends when its lines have this size together.
+pub const ANSWER_BYTES_MAX: usize = 128 << 10;
+
+/// The line that stands in for those that a reader has missed.
+pub const DROPPED: &str =
+    "[lines may be missing here, because the log has only room for its newest ones]";
+
+/// How much longer than its journalctl another node may take to answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+type Result<T> = std::result::Result<T, ApplicationError>;
+
+calls! {
+    /// Asks a node for lines of an application's log on its machine.
+    pub LogCall = 91: Json<NamedLogRequest> => Json<Result<ApplicationLog>>;
+}
+
+/// A request for lines of the log of the application `name`.
+#[derive(Serialize, Deserialize)]
+pub struct NamedLogRequest {
+    pub name: String,
+    pub request: LogRequest,
+}
+
+impl NamedLogRequest {
+    pub async fn answer(&self) -> Result<ApplicationLog> {
+        read_local(&self.name, &self.request).await
+    }
+}
+
+/// Reads the log of an application on a member's machine.
+pub async fn read_log(
+    peers: &Peers,
+    node: NodeId,
+    request: NamedLogRequest,
+) -> Result<ApplicationLog> {
+    if node == peers.me() {
+        return request.answer().await;
+    }
+    let timeout = READ_TIMEOUT + ANSWER_TIMEOUT;
+    LogCall::call(peers, node, &request, timeout).await.map_err(|error| unavailable(&error))?
+}
 
 /// One entry in the JSON format of journalctl(1).
 #[derive(Deserialize)]
@@ -35,8 +81,8 @@ struct Entry {
     time_us: String,
     #[serde(rename = "MESSAGE")]
     message: Option<Message>,
-    /// journald has this field in its note that the unit has exceeded the rate limit. It writes that note before the unit's
-    /// next line, and `--unit` includes it.
+    /// journald has this field in its note that the unit has exceeded the rate limit. It writes that note before the
+    /// unit's next line, and `--unit` includes it.
     #[serde(rename = "N_DROPPED")]
     dropped_count: Option<Message>,
 }
@@ -80,7 +126,7 @@ impl Entry {
 
 /// Reads the application's log on this machine. The names of its units come from a file that only root can write, so a
 /// client of the API cannot choose whose journal it reads.
-pub async fn read(name: &str, request: &LogRequest) -> Result<ApplicationLog> {
+async fn read_local(name: &str, request: &LogRequest) -> Result<ApplicationLog> {
     if !is_valid_name(name) {
         return Err(ApplicationError::Unknown(name.to_owned()));
     }
@@ -160,52 +206,6 @@ async fn collect(mut command: Command, request: &LogRequest) -> std::io::Result<
     }
     let status = child.wait().await?;
     if status.success() { Ok(log) } else { Err(std::io::Error::other(status.to_string())) }
-}
-
-/// The longest line of a log. A longer one is cut.
-pub const LINE_BYTES_MAX: usize = 8 << 10;
-
-/// An answer ends when its lines have this size together.
-pub const ANSWER_BYTES_MAX: usize = 128 << 10;
-
-/// The line that stands in for those that a reader has missed.
-pub const DROPPED: &str =
-    "[lines may be missing here, because the log has only room for its newest ones]";
-
-/// How much longer than its journalctl another node may take to answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-
-type Result<T> = std::result::Result<T, ApplicationError>;
-
-calls! {
-    /// Asks a node for lines of an application's log on its machine.
-    pub LogCall = 91: Json<NamedLogRequest> => Json<Result<ApplicationLog>>;
-}
-
-/// A request for lines of the log of the application `name`.
-#[derive(Serialize, Deserialize)]
-pub struct NamedLogRequest {
-    pub name: String,
-    pub request: LogRequest,
-}
-
-impl NamedLogRequest {
-    pub async fn answer(&self) -> Result<ApplicationLog> {
-        read(&self.name, &self.request).await
-    }
-}
-
-/// Reads the log of an application on a member's machine.
-pub async fn read_log(
-    peers: &Peers,
-    node: NodeId,
-    request: NamedLogRequest,
-) -> Result<ApplicationLog> {
-    if node == peers.me() {
-        return request.answer().await;
-    }
-    let timeout = READ_TIMEOUT + ANSWER_TIMEOUT;
-    LogCall::call(peers, node, &request, timeout).await.map_err(|error| unavailable(&error))?
 }
 
 #[cfg(test)]

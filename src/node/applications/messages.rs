@@ -53,8 +53,8 @@ pub enum ChangeCommitted {
 /// The leader's answer to a guard's report.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ReportOutcome {
-    /// The node has to revoke the write access of all handles that are open in the application's directory, and then send
-    /// the report again. `index` is the log entry that last changed the application.
+    /// The node has to revoke the write access of all handles that are open in the application's directory, and then
+    /// send the report again. `index` is the log entry that last changed the application.
     Fence { index: u64 },
     /// The answer that the node passes on to its guard.
     Guard(GuardAnswer),

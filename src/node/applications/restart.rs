@@ -23,7 +23,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 type Result<T> = std::result::Result<T, ApplicationError>;
 
 calls! {
-    /// Asks the node of an instance to restart it. The answer comes when the new instance is ready, or after the timeout.
+    /// Asks the node of an instance to restart it. The answer comes when the new instance is ready, or after the
+    /// timeout.
     pub RestartCall = 110: Json<RestartRequest> => Json<Result<()>>;
 }
 

@@ -1,9 +1,9 @@
 //! The entry point for all requests about applications, from the HTTP API and from other nodes.
 //!
 //! A *guard* is the process that supervises an application on one machine. It runs an *instance* while its node has a
-//! *grant* from the Raft leader, and the *epoch* is the number of that grant. An *operation* is an update, a rollback or
-//! a restore, which a *worker* process carries out in steps. An *approval* is root's permission for all machines to run
-//! an application. To *drain* a member is to move all applications and the leadership off it.
+//! *grant* from the Raft leader, and the *epoch* is the number of that grant. An *operation* is an update, a rollback
+//! or a restore, which a *worker* process carries out in steps. An *approval* is root's permission for all machines to
+//! run an application. To *drain* a member is to move all applications and the leadership off it.
 //!
 //! Most requests of operators take the same way: the [`Coordinator`] sends them to the leader, this node waits until it
 //! has applied the resulting log entry, and then until the application has settled. The requests of guards go to
@@ -75,8 +75,8 @@ fn is_settled(all: &Applications, name: &str) -> bool {
 }
 
 impl ApplicationService {
-    /// Creates the service and starts its background tasks. They begin before the mount is up, so that a new leader's clock
-    /// starts when it is elected.
+    /// Creates the service and starts its background tasks. They begin before the mount is up, so that a new leader's
+    /// clock starts when it is elected.
     pub fn start(
         context: &Arc<NodeContext>,
         health: &Arc<HealthView>,
@@ -96,8 +96,8 @@ impl ApplicationService {
         })
     }
 
-    /// Begins to accept the reports of guards. If `is_new_mount`, programs have lost the files that they had open under the
-    /// previous daemon.
+    /// Begins to accept the reports of guards. If `is_new_mount`, programs have lost the files that they had open under
+    /// the previous daemon.
     pub fn admit_guards(&self, context: &Arc<NodeContext>, files: Arc<Files>, is_new_mount: bool) {
         self.guards.get_or_init(|| Guards::new(context, &self.coordinator, files, is_new_mount));
         context.tasks.spawn(revert_abandoned(
@@ -106,8 +106,8 @@ impl ApplicationService {
         ));
     }
 
-    /// Tells the instances on this machine to stop, and waits until their grants are released. It is called before the mount
-    /// ends.
+    /// Tells the instances on this machine to stop, and waits until their grants are released. It is called before the
+    /// mount ends.
     pub async fn hand_over(&self) {
         if let Some(guards) = self.guards.get() {
             guards.hand_over().await;
@@ -187,8 +187,8 @@ impl ApplicationService {
         reached.map(drop).map_err(|_| unavailable("this node is behind its leader"))
     }
 
-    /// Carries out an operator's action, and waits up to `time` for the application to settle. Returns its status, or `None`
-    /// if it was forgotten.
+    /// Carries out an operator's action, and waits up to `time` for the application to settle. Returns its status, or
+    /// `None` if it was forgotten.
     async fn run_action(
         &self,
         name: &str,
@@ -211,8 +211,8 @@ impl ApplicationService {
         Ok(self.describe(&all, name).ok())
     }
 
-    /// Fails unless root has issued this ticket, which is a file with a secret name in the data directory. Access to the API
-    /// must not be enough to run code as root.
+    /// Fails unless root has issued this ticket, which is a file with a secret name in the data directory. Access to
+    /// the API must not be enough to run code as root.
     async fn require_root(&self, ticket: String, action: &str) -> Result<()> {
         let data_dir = self.context.config.data_dir.clone();
         let redeemed = tokio::task::spawn_blocking(move || RootTicket::redeem(&data_dir, &ticket));
@@ -224,8 +224,8 @@ impl ApplicationService {
         Err(ApplicationError::Refused(why))
     }
 
-    /// Records one step of an operation. A pause also waits until the application has stopped, so that the worker can change
-    /// its data.
+    /// Records one step of an operation. A pause also waits until the application has stopped, so that the worker can
+    /// change its data.
     async fn take_step(
         &self,
         name: &str,
@@ -456,8 +456,8 @@ impl StreamHandler for ApplicationService {
     }
 }
 
-/// Converts an application's replicated state into its status. `proven_on` and `machines` stay empty, because the module
-/// `safety` fills them from the members' reports.
+/// Converts an application's replicated state into its status. `proven_on` and `machines` stay empty, because the
+/// module `safety` fills them from the members' reports.
 fn describe_application(
     all: &Applications,
     name: &str,

@@ -1,9 +1,9 @@
 //! Carries a client's TCP connection to the machine that runs the application, over the TLS connections between nodes.
 //!
-//! A client may connect to any machine. If the application runs elsewhere, the *guard* that supervises it on that machine
-//! asks its node to [`open`] a tunnel. The *holder*, which is the node with the grant to run the application, accepts it
-//! in [`serve`]. The *epoch* is the number of that grant. If the holder cannot be reached, a third node passes the tunnel
-//! on, which is a *detour*.
+//! A client may connect to any machine. If the application runs elsewhere, the *guard* that supervises it on that
+//! machine asks its node to [`open`] a tunnel. The *holder*, which is the node with the grant to run the application,
+//! accepts it in [`serve`]. The *epoch* is the number of that grant. If the holder cannot be reached, a third node
+//! passes the tunnel on, which is a *detour*.
 //!
 //! The first frame has the application's name, the epoch, the [`TunnelOptions`] and the client's address. The answer
 //! says that the instance has accepted the connection. From then on, the bytes are those of [`relay`].
@@ -116,8 +116,8 @@ pub async fn open(
     let TunnelRequest { epoch, port, client } = request;
     let holder = holder(coordinator, name, epoch)?;
     let permit = acquire_permit()?;
-    // An attempt has two layers of errors. After an outer one, `select_ok` goes on waiting for the other attempts, while an
-    // inner one ends them all.
+    // An attempt has two layers of errors. After an outer one, `select_ok` goes on waiting for the other attempts,
+    // while an inner one ends them all.
     let attempt = |node: NodeId, turn: u32| {
         async move {
             if turn > 0 {
@@ -215,7 +215,8 @@ const REFILL_INTERVAL: Duration = Duration::from_secs(30);
 const REFILL_DELAY: Duration = Duration::from_millis(20);
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A pool of idle connections to the machines that run applications, so that a client does not wait for a TLS handshake.
+/// A pool of idle connections to the machines that run applications, so that a client does not wait for a TLS
+/// handshake.
 #[derive(Default)]
 pub struct SpareConnections {
     /// The connections to each node, oldest first.

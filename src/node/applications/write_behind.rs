@@ -35,8 +35,8 @@ impl WriteBehind {
         &self.databases.shared().pending
     }
 
-    /// Creates the counters that the epoch's output gate shares with this node, and returns their id for the guard. Returns
-    /// `None` if that fails.
+    /// Creates the counters that the epoch's output gate shares with this node, and returns their id for the guard.
+    /// Returns `None` if that fails.
     pub fn offer_gate(&self, epoch: u64) -> Option<u32> {
         let failed = |error: &_| tracing::warn!(%error, "the counters of an output gate cannot be made beside api.socket");
         self.pending().open(epoch).inspect_err(failed).ok()?.gate_id()
@@ -47,8 +47,8 @@ impl WriteBehind {
         self.pending().of(epoch).map(|changes| changes as _)
     }
 
-    /// Turns write-behind on or off according to a guard's report. It is on only while the guard confirms that it uses this
-    /// epoch's gate, because an answer could otherwise overtake the change that it reports.
+    /// Turns write-behind on or off according to a guard's report. It is on only while the guard confirms that it uses
+    /// this epoch's gate, because an answer could otherwise overtake the change that it reports.
     pub fn follow(&self, report: &GuardReport) {
         let changes = match report.instance {
             InstanceReport::Running { epoch, .. } if report.write_behind => {
@@ -66,13 +66,14 @@ impl WriteBehind {
         }
     }
 
-    /// Whether the log has refused commits that had already returned to the instance of this epoch. That instance must end.
+    /// Whether the log has refused commits that had already returned to the instance of this epoch. That instance must
+    /// end.
     pub fn has_lost_commits(&self, epoch: u64) -> bool {
         self.pending().of(epoch).is_some_and(|changes| changes.is_refused())
     }
 
-    /// Waits until all changes of a stopped instance are settled or lost, so that its last answers can pass the gate also
-    /// after its grant is released.
+    /// Waits until all changes of a stopped instance are settled or lost, so that its last answers can pass the gate
+    /// also after its grant is released.
     pub async fn settle_epoch(&self, epoch: u64) -> Result<(), ApplicationError> {
         let Some(changes) = self.pending().of(epoch) else { return Ok(()) };
         match timeout(SETTLE_TIMEOUT, changes.settle(changes.made())).await {
@@ -82,8 +83,8 @@ impl WriteBehind {
         }
     }
 
-    /// Waits until a quorum has the changes up to the request's mark. `Refused` means that they are lost, and `Unavailable`
-    /// that the guard should ask again.
+    /// Waits until a quorum has the changes up to the request's mark. `Refused` means that they are lost, and
+    /// `Unavailable` that the guard should ask again.
     pub async fn settle(&self, request: SettleRequest) -> Result<Settled, ApplicationError> {
         let SettleRequest { epoch, output_gate, mark } = request;
         let lost = || ApplicationError::Refused(Unsettled::Lost.to_string());
@@ -142,8 +143,8 @@ struct HighWait {
 }
 
 impl CommitWait {
-    /// Ends the current period if it is over. `total` returns the application's wait since the node's start, and is called
-    /// once in each period.
+    /// Ends the current period if it is over. `total` returns the application's wait since the node's start, and is
+    /// called once in each period.
     pub fn measure(&mut self, now: Instant, total: impl FnOnce() -> Duration) {
         if self.period.is_some_and(|period| now - period.began < PERIOD) {
             return;

@@ -3,10 +3,10 @@
 //! [`BackupCluster`] implements the trait [`Cluster`] of the crate `backup`, and [`DatabaseReader`] reads one database
 //! for it. Their methods run on those threads, and block.
 //!
-//! Ordinary files are stored in the *tree*, an internal SQLite database, and the content of large ones in *blocks* beside
-//! it. Changes of files can enter the log as *records*, which are later *folded* into the tree. For a restore point that
-//! is consistent across databases, the uploader briefly pauses all commits. A *claim* is a random number that a leader
-//! puts into the log and then into the backup, by which a cluster recognises its own backup.
+//! Ordinary files are stored in the *tree*, an internal SQLite database, and the content of large ones in *blocks*
+//! beside it. Changes of files can enter the log as *records*, which are later *folded* into the tree. For a restore
+//! point that is consistent across databases, the uploader briefly pauses all commits. A *claim* is a random number
+//! that a leader puts into the log and then into the backup, by which a cluster recognises its own backup.
 //!
 //! # Rules
 //!
@@ -67,8 +67,8 @@ pub struct BackupCluster {
     time: Arc<Mutex<AgreedTime>>,
 }
 
-/// The time that the clocks of a quorum agreed on. It advances monotonically, so setting the system clock does not affect
-/// it.
+/// The time that the clocks of a quorum agreed on. It advances monotonically, so setting the system clock does not
+/// affect it.
 #[derive(Clone, Copy)]
 struct AgreedTime {
     unix_ms: i64,
@@ -152,17 +152,18 @@ impl Cluster for BackupCluster {
         matches!(self.wait(connect), Ok(Ok(Ok(_))))
     }
 
-    /// Holds new commits back, and returns when the databases and the tree are at one point of the log. The pause ends when
-    /// the result is dropped, or after [`READ_TIMEOUT`].
+    /// Holds new commits back, and returns when the databases and the tree are at one point of the log. The pause ends
+    /// when the result is dropped, or after [`READ_TIMEOUT`].
     fn pause(&self) -> Pause {
-        // Most records are folded before the pause, which is then short. If a fold fails, the restore point lacks the tree.
+        // Most records are folded before the pause, which is then short. If a fold fails, the restore point lacks the
+        // tree.
         let _ = self.files_with_records().map(|files| files.fold());
         let this = self.clone();
         let (pause, dropped) = oneshot::channel::<()>();
         let (tell, drained) = oneshot::channel();
         self.runtime.spawn(async move {
-            // With write-behind, commits return before they are in the log. The restore point has to include those, and its fold
-            // must not wait for later ones.
+            // With write-behind, commits return before they are in the log. The restore point has to include those, and
+            // its fold must not wait for later ones.
             let shared = this.context.databases.shared();
             let _no_tail = shared.pending.suspend(None);
             let _either = shared.commit_pending(b"", FOLD_TIMEOUT).await;
@@ -204,7 +205,8 @@ impl Cluster for BackupCluster {
         time.unix_ms + time.measured.elapsed().as_millis() as i64
     }
 
-    /// Adopts the time on which a quorum of the voters agrees. A witness, which votes but stores no data, counts as one.
+    /// Adopts the time on which a quorum of the voters agrees. A witness, which votes but stores no data, counts as
+    /// one.
     fn compare_clocks(&self) -> Result<(), BackupError> {
         let known = self.context.peers.known();
         let others = known.voters.iter().filter(|node| **node != self.context.peers.me());
@@ -258,8 +260,8 @@ impl Cluster for BackupCluster {
         let rows = files.retention.block_rows(published_after).map_err(|_| tree_is_busy())?;
         let Some(BlockRows { blocks, last_number }) = rows else { return Ok(None) };
         let pin = self.context.blocks.pin(blocks.iter().map(|(_, block)| block.id).collect());
-        // The rows are newer than the state that is backed up. But unless too much time has passed, none of that state's blocks
-        // can have expired, because its reader holds them.
+        // The rows are newer than the state that is backed up. But unless too much time has passed, none of that
+        // state's blocks can have expired, because its reader holds them.
         if since_boot().saturating_sub(read_at) > files.retention.expiry() / 2 {
             return Err(tree_is_busy());
         }
@@ -271,8 +273,8 @@ impl Cluster for BackupCluster {
         match files.fetcher.fetch_block(block) {
             // The block expired before this node fetched it. The next attempt begins with a newer tree.
             Err(_) if !files.retention.has_block(block.id).unwrap_or(false) => Err(tree_is_busy()),
-            // A block that nobody provides is skipped, or it would keep all later files out of the backup. A leader that is cut
-            // off leaves the block to its successor.
+            // A block that nobody provides is skipped, or it would keep all later files out of the backup. A leader
+            // that is cut off leaves the block to its successor.
             Err(error)
                 if error.absence().is_some()
                     && self.context.databases.shared().hears_majority() =>

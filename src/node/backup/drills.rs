@@ -1,9 +1,9 @@
 //! Schedules and runs *drills*, the automatic test restores that prove the backup.
 //!
-//! The Raft leader uploads to each *target*, which is a bucket or a directory, and runs [`Drills::schedule`] for it. When
-//! a drill is due, the leader orders a follower to do it, and polls that node until it has ended. It does the drill
-//! itself if no follower sees the same target. A node recognises the target by its *catalog*, the index of the backup,
-//! which must have the *claim*, a random number, that the leader has written there.
+//! The Raft leader uploads to each *target*, which is a bucket or a directory, and runs [`Drills::schedule`] for it.
+//! When a drill is due, the leader orders a follower to do it, and polls that node until it has ended. It does the
+//! drill itself if no follower sees the same target. A node recognises the target by its *catalog*, the index of the
+//! backup, which must have the *claim*, a random number, that the leader has written there.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
@@ -96,8 +96,8 @@ impl Drills {
         }
     }
 
-    /// Returns the drill that is due now, if any. All databases are tested at `drill_interval` and after a failure, and the
-    /// changed ones at `drill_changed_interval`.
+    /// Returns the drill that is due now, if any. All databases are tested at `drill_interval` and after a failure, and
+    /// the changed ones at `drill_changed_interval`.
     fn due(
         &self,
         url: &str,
@@ -169,8 +169,8 @@ impl Drills {
         (me, Findings { failure, ..Findings::default() })
     }
 
-    /// Begins the drill on this node, or returns how far it is. While a drill from an earlier leader still runs, the new one
-    /// is reported as running too, and begins at a later call.
+    /// Begins the drill on this node, or returns how far it is. While a drill from an earlier leader still runs, the
+    /// new one is reported as running too, and begins at a later call.
     pub fn stage(self: &Arc<Self>, order: &DrillOrder) -> DrillStage {
         let mut last = self.last.lock();
         if let Some(LastDrill { order_id, stage }) = last.get(&order.url)
@@ -203,7 +203,8 @@ impl Drills {
         if catalog.summary.claim != order.claim {
             return Err(DrillError::OtherCatalog { url: order.url.clone() });
         }
-        // This node's own position of a database, if the backup has the same database and not an earlier one of that name.
+        // This node's own position of a database, if the backup has the same database and not an earlier one of that
+        // name.
         let position_of = |name: &DatabaseName| {
             let own = *self.context.raft.state().database(name)?;
             let line = catalog.live_line(name).filter(|line| !line.is_stale)?;

@@ -48,7 +48,8 @@ pub struct DrillOrder {
     /// A random number, by which a node tells a poll from a new order.
     pub id: u64,
     pub url: String,
-    /// The random number that the leader has written into the target's catalog. It proves that both see the same target.
+    /// The random number that the leader has written into the target's catalog. It proves that both see the same
+    /// target.
     pub claim: Claim,
     /// The databases to restore, or `None` for all.
     pub only: Option<BTreeSet<DatabaseName>>,

@@ -85,7 +85,8 @@ impl Backups {
         let _ = std::fs::remove_dir_all(&scratch);
         let drills = Drills::new(context, scratch.clone(), settings.subscribe());
         let current = settings.subscribe();
-        // The backup is the last resort for a block that no node has. This cannot fail, because nothing else sets the hook.
+        // The backup is the last resort for a block that no node has. This cannot fail, because nothing else sets the
+        // hook.
         let _ = context.blocks.backup.set(Box::new(move |block| {
             let targets = current.borrow().targets.clone();
             read_from_any(&targets, block)
@@ -236,7 +237,8 @@ impl Backups {
         *known = targets.iter().map(one).collect();
     }
 
-    /// Returns the status of each target. One without any report yet counts as 1 ms behind, so that it does not look current.
+    /// Returns the status of each target. One without any report yet counts as 1 ms behind, so that it does not look
+    /// current.
     pub fn status(&self) -> Vec<BackupStatus> {
         let from_leader = self.leader_reports.lock().clone().into_iter().map(|report| {
             let LeaderReport { status: last, missing_since: since } = report;
@@ -312,8 +314,8 @@ impl Backups {
         answer.map_err(|why| BackupRefusal::Unavailable(why.to_string()))?
     }
 
-    /// Does the work of [`Self::back_up_now`] on the leader, and then gives or forgets the name of a restore point if the
-    /// request has one.
+    /// Does the work of [`Self::back_up_now`] on the leader, and then gives or forgets the name of a restore point if
+    /// the request has one.
     pub async fn back_up_as_leader(
         &self,
         request: BackupRequest,
@@ -376,8 +378,8 @@ impl Backups {
         Ok(targets)
     }
 
-    /// Gives the name of a restore point in all of these targets, or forgets it in those that have it. No failure here may be
-    /// retried blindly, because some targets may have the name by then.
+    /// Gives the name of a restore point in all of these targets, or forgets it in those that have it. No failure here
+    /// may be retried blindly, because some targets may have the name by then.
     async fn change_name(
         &self,
         naming: &Naming,

@@ -40,8 +40,8 @@ pub struct NodeConsole {
 }
 
 impl NodeConsole {
-    /// Creates the console. It also starts the two tasks that need the engine: one measures this node's health for the other
-    /// members, and one records problems as incidents.
+    /// Creates the console. It also starts the two tasks that need the engine: one measures this node's health for the
+    /// other members, and one records problems as incidents.
     pub fn new(
         engine: Arc<dyn Engine>,
         context: &Arc<NodeContext>,

@@ -1,8 +1,8 @@
 //! Produces events that are not in the Raft log, by polling the engine and comparing each result with the previous one.
 //!
-//! A client's subscription uses this for the node's health. With LiteFS as the engine, the log has no transactions, so it
-//! also uses this for the databases' *positions* (last transaction number and checksum), the leader and the members. Such
-//! events have no id, so a client cannot resume after one.
+//! A client's subscription uses this for the node's health. With LiteFS as the engine, the log has no transactions, so
+//! it also uses this for the databases' *positions* (last transaction number and checksum), the leader and the members.
+//! Such events have no id, so a client cannot resume after one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

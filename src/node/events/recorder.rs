@@ -1,8 +1,9 @@
 //! Derives events from the entries of the Raft log, as they are applied.
 //!
-//! Raft applies its log to a [`Replica`], which is the node's databases. [`Recorder`] wraps that replica and passes every
-//! call on. On the way, it adds what each entry did, its [`Fact`]s, to the *backlog*, the list of the newest events from
-//! which subscribers and webhooks read. It also broadcasts each change of the applications, for the history of incidents.
+//! Raft applies its log to a [`Replica`], which is the node's databases. [`Recorder`] wraps that replica and passes
+//! every call on. On the way, it adds what each entry did, its [`Fact`]s, to the *backlog*, the list of the newest
+//! events from which subscribers and webhooks read. It also broadcasts each change of the applications, for the history
+//! of incidents.
 
 use std::io;
 use std::path::PathBuf;
@@ -69,7 +70,8 @@ impl Replica for Recorder {
         self.databases.begins(state)
     }
 
-    /// Records the entry's events before it passes the entry on, because subscribers wake up when the databases have it.
+    /// Records the entry's events before it passes the entry on, because subscribers wake up when the databases have
+    /// it.
     fn applied(&self, applied: Applied) {
         let facts = match &applied {
             Applied { command: Some(command), effect: Some(effect), .. } => {

@@ -1,9 +1,10 @@
 //! Reads the cluster's events for subscribers and webhooks.
 //!
-//! Events come from the entries of the Raft log, and an event's id is the index of its entry. Each node keeps the newest
-//! ones in its *backlog*, in a compact form that [`EventSource::event_of`] converts for clients. A node that has received
-//! a snapshot has a gap in its backlog, and asks the other nodes. If nobody has the events, the client gets the current
-//! [state](EventSource::state) instead. A *position* is a database's last transaction number with its checksum.
+//! Events come from the entries of the Raft log, and an event's id is the index of its entry. Each node keeps the
+//! newest ones in its *backlog*, in a compact form that [`EventSource::event_of`] converts for clients. A node that has
+//! received a snapshot has a gap in its backlog, and asks the other nodes. If nobody has the events, the client gets
+//! the current [state](EventSource::state) instead. A *position* is a database's last transaction number with its
+//! checksum.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -93,8 +94,8 @@ impl EventSource {
         EventBatch { events: vec![Event { id, data }], cursor: id }
     }
 
-    /// Returns the id after which a client continues that has seen this position of a database. Returns `None` if the position
-    /// is too old, or never existed.
+    /// Returns the id after which a client continues that has seen this position of a database. Returns `None` if the
+    /// position is too old, or never existed.
     pub async fn id_of(&self, name: &DatabaseName, position: Position) -> Option<u64> {
         let find = || {
             let state = self.context.raft.state();
@@ -111,8 +112,8 @@ impl EventSource {
         find()
     }
 
-    /// Waits until the log has entries after `id`, and returns their events. Returns `None` if no node has these, or if the id
-    /// is beyond all that is committed, and so from another cluster's history.
+    /// Waits until the log has entries after `id`, and returns their events. Returns `None` if no node has these, or if
+    /// the id is beyond all that is committed, and so from another cluster's history.
     pub async fn records_after(&self, id: u64) -> Option<Records> {
         let databases = &self.context.databases;
         while id > databases.applied().borrow().index {

@@ -44,7 +44,8 @@ pub async fn subscribe(
     stream::select(changes, others).boxed()
 }
 
-/// Returns the events of the log. The stream begins with the current state, unless it can resume where the client left off.
+/// Returns the events of the log. The stream begins with the current state, unless it can resume where the client left
+/// off.
 async fn from_log(source: Arc<EventSource>, start: EventStart, filter: EventFilter) -> EventStream {
     let cursor = match &start {
         EventStart::Now => None,

@@ -1,9 +1,10 @@
-//! Posts the cluster's events, such as commits and changes of the leader, to the configured webhooks while this node leads.
+//! Posts the cluster's events, such as commits and changes of the leader, to the configured webhooks while this node
+//! leads.
 //!
-//! An event's id is the index of its entry in the Raft log. A webhook's *cursor* is the id up to which it has acknowledged
-//! all events. Each webhook has at most one request in flight, and its cursor advances only after that request has
-//! succeeded. The leader stores the cursors in the log, and a new leader continues at them. So an event may be delivered
-//! twice, but never before the preceding one.
+//! An event's id is the index of its entry in the Raft log. A webhook's *cursor* is the id up to which it has
+//! acknowledged all events. Each webhook has at most one request in flight, and its cursor advances only after that
+//! request has succeeded. The leader stores the cursors in the log, and a new leader continues at them. So an event may
+//! be delivered twice, but never before the preceding one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -109,8 +110,8 @@ impl Webhooks {
         self.progress.lock().iter().map(one).collect()
     }
 
-    /// Delivers while this node leads, and begins again whenever the settings or the leadership change. Runs until the node
-    /// stops.
+    /// Delivers while this node leads, and begins again whenever the settings or the leadership change. Runs until the
+    /// node stops.
     pub async fn run(self: Arc<Self>, engine: Arc<dyn Engine>) {
         let mut settings = self.settings.subscribe();
         let mut leadership = self.context.group.leadership();
@@ -163,8 +164,8 @@ impl Webhooks {
         }
     }
 
-    /// Returns the id after which a webhook continues, which is `new` if it has no cursor yet. The cursor is stored when this
-    /// returns, so no later leader treats the webhook as new and skips events.
+    /// Returns the id after which a webhook continues, which is `new` if it has no cursor yet. The cursor is stored
+    /// when this returns, so no later leader treats the webhook as new and skips events.
     async fn resume(&self, url: &str, term: u64, new: u64) -> Result<u64, LeaderMetadataError> {
         let moved = self.moved.lock().get(url).copied();
         if let Some(id) = moved.or(self.leader_metadata.cursor(url).await?) {

@@ -1,8 +1,8 @@
 //! Computes how large the *tree* may grow, which is the internal database that stores the mount's ordinary files.
 //!
-//! Each node keeps a *reserve* of free space on its disk, and reports the size at which the tree would reach it. The limit
-//! is derived from the reports of all members. Otherwise an upload through the node with the largest disk would fill the
-//! others, and the cluster could not even delete it.
+//! Each node keeps a *reserve* of free space on its disk, and reports the size at which the tree would reach it. The
+//! limit is derived from the reports of all members. Otherwise an upload through the node with the largest disk would
+//! fill the others, and the cluster could not even delete it.
 
 use super::messages::Capacity;
 use litefs_py_base::QuorumSet;
@@ -19,9 +19,9 @@ pub struct CapacityMeter {
 impl CapacityMeter {
     /// Returns the size to which the tree may grow on this disk.
     ///
-    /// If something other than files takes the reserve, the tree may still grow by an eighth of it, as long as a quarter stays
-    /// free. Otherwise a full disk on a standby would fail every write of an application that would work without the cluster
-    /// (do-no-harm).
+    /// If something other than files takes the reserve, the tree may still grow by an eighth of it, as long as a
+    /// quarter stays free. Otherwise a full disk on a standby would fail every write of an application that would work
+    /// without the cluster (do-no-harm).
     pub fn measure(&mut self, disk: Disk, tree_bytes: u64) -> Capacity {
         let reserve_bytes = content_reserve_bytes(disk.bytes);
         if disk.free >= reserve_bytes + reserve_bytes / 4 {
@@ -48,9 +48,9 @@ pub struct MemberCapacity {
 
 /// Returns the limit, with the node that causes it, or `None` if too few members have reported.
 ///
-/// The tree has to fit on every node that works. One that is down, or whose disk something else has filled, does not stop
-/// the files of all others, as long as a majority has room. A witness that votes is part of that majority, and needs no
-/// room, because it stores no data.
+/// The tree has to fit on every node that works. One that is down, or whose disk something else has filled, does not
+/// stop the files of all others, as long as a majority has room. A witness that votes is part of that majority, and
+/// needs no room, because it stores no data.
 pub fn size_limit(members: &[MemberCapacity], witness_votes: bool) -> Option<SizeLimit> {
     let limit = |member: &MemberCapacity| {
         member.room.map(|room| SizeLimit { bytes: room.tree_bytes_max, node: member.name.clone() })

@@ -1,5 +1,5 @@
-//! The problems that `litefs-py serve` finds in its container, such as a failing application. It hands them to its node,
-//! which counts them for the cluster's safety.
+//! The problems that `litefs-py serve` finds in its container, such as a failing application. It hands them to its
+//! node, which counts them for the cluster's safety.
 //!
 //! They are kept in a file in memory, so that a full disk cannot leave an outdated list in place.
 

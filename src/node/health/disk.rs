@@ -1,8 +1,9 @@
 //! Watches the disk of the data directory and the FUSE mount for faults.
 //!
-//! A node has a *fault*, and is called *unfit*, if its disk is slow, fails or lacks room, or if its mount does not answer.
-//! The cluster then moves applications and the leadership away from it. On a busy node, the syncs of the Raft log show
-//! how fast the disk is. An idle one runs a probe that writes nothing. Reading the result never waits for the disk.
+//! A node has a *fault*, and is called *unfit*, if its disk is slow, fails or lacks room, or if its mount does not
+//! answer. The cluster then moves applications and the leadership away from it. On a busy node, the syncs of the Raft
+//! log show how fast the disk is. An idle one runs a probe that writes nothing. Reading the result never waits for the
+//! disk.
 //!
 //! [`Traffic`] tells a disk that other programs keep busy from one that is failing.
 
@@ -97,8 +98,8 @@ impl DiskWatch {
         }
     }
 
-    /// Returns the disk's sync time and its fault. A disk that is slow only because other programs keep it busy has no fault,
-    /// because moving the applications would not help.
+    /// Returns the disk's sync time and its fault. A disk that is slow only because other programs keep it busy has no
+    /// fault, because moving the applications would not help.
     pub fn condition(&self) -> DiskCondition {
         let mut condition = self.measured();
         let is_excused = condition.is_slow()
@@ -110,8 +111,8 @@ impl DiskWatch {
         condition
     }
 
-    /// Returns the condition, whatever causes a slowness. Programs use the disk through the mount, so a stuck mount counts as
-    /// a fault of the disk.
+    /// Returns the condition, whatever causes a slowness. Programs use the disk through the mount, so a stuck mount
+    /// counts as a fault of the disk.
     fn measured(&self) -> DiskCondition {
         let latency = self.probe_timer.latency().max(self.raft.sync_timer().latency());
         let sync_ms = u64::try_from(latency.as_millis()).unwrap_or(u64::MAX);
@@ -127,8 +128,8 @@ impl DiskWatch {
         condition
     }
 
-    /// Returns this node's fault, and for how long it has had one, or has had none. That time is measured between calls, and
-    /// [`super::Handover`] calls twice a second.
+    /// Returns this node's fault, and for how long it has had one, or has had none. That time is measured between
+    /// calls, and [`super::Handover`] calls twice a second.
     pub fn steady_fault(&self) -> (Option<String>, Duration) {
         let mut last = self.last_check.lock();
         let fault = self.condition().fault;
@@ -156,7 +157,8 @@ impl DiskWatch {
         }
     }
 
-    /// Samples the disk's traffic until the node stops. This is a task of its own, because [`Self::run`] waits for the disk.
+    /// Samples the disk's traffic until the node stops. This is a task of its own, because [`Self::run`] waits for the
+    /// disk.
     pub(super) async fn watch_traffic(self: Arc<Self>) {
         let mut traffic = Traffic::for_path(&self.path);
         loop {
@@ -218,7 +220,7 @@ fn write_and_remove(path: &Path) -> io::Result<()> {
     written.and(std::fs::remove_file(path))
 }
 
-/// Exercises the disk without changing it. The read reaches the device, and so does the sync on ext4 and XFS. The empty
+/// Accesses the disk without changing it. The read reaches the device, and so does the sync on ext4 and XFS. The empty
 /// write waits while the file system is frozen (`file_start_write` in `vfs_write`, `fs/read_write.c`).
 fn probe(path: &Path) -> io::Result<()> {
     let open = |flags| OpenOptions::new().read(true).write(true).custom_flags(flags).open(path);
@@ -274,8 +276,8 @@ fn statistics_of(path: &Path) -> Option<PathBuf> {
     Some(whole.join("stat"))
 }
 
-/// Reads how many bytes a device has transferred. The third field of its statistics has the sectors that were read, and the
-/// seventh those that were written.
+/// Reads how many bytes a device has transferred. The third field of its statistics has the sectors that were read, and
+/// the seventh those that were written.
 fn device_bytes(statistics: &Path) -> Option<u64> {
     let text = fs::read_to_string(statistics).ok()?;
     let sectors = |field: usize| text.split_whitespace().nth(field)?.parse::<u64>().ok();

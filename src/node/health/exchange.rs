@@ -9,7 +9,8 @@
 //!   member's locks if it disappears. A member whose disk has stalled loses them at once.
 //! - [`Comparison`] checks that the member has the same data as this node.
 //!
-//! For `litefs-py member can-stop`, [`HealthExchange::check_stop`] asks all members for a fresh self-test instead.
+//! For `litefs-py member can-stop`, [`HealthExchange::check_stop`] asks all members for a fresh self-test instead,
+//! which is the request [`HealthRequest::Exercise`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -229,9 +230,9 @@ impl HealthExchange {
         Ok(())
     }
 
-    /// Decides whether the cluster can do without the member `name`. With `wipe`, that member will also lose its data. All
-    /// members test themselves first, so that a stop never relies on one that was just wiped or cannot write. Returns `None`
-    /// if there is no such member.
+    /// Decides whether the cluster can do without the member `name`. With `wipe`, that member will also lose its data.
+    /// All members test themselves first, so that a stop never relies on one that was just wiped or cannot write.
+    /// Returns `None` if there is no such member.
     pub async fn check_stop(
         &self,
         engine: &dyn Engine,
@@ -241,7 +242,8 @@ impl HealthExchange {
         let conditions = self.ask_all(HealthRequest::Exercise).await;
         let status = engine.status();
         let member = status.members.iter().find(|one| one.name.eq_ignore_ascii_case(name));
-        // Unless this node is ready and the voters are stable, its lists of members and applications may be out of date.
+        // Unless this node is ready and the voters are stable, its lists of members and applications may be out of
+        // date.
         let doubt = match conditions.ready(&status.name) {
             Err(why) => Some(why),
             Ok(_) if self.context.raft.membership().borrow().joint => {
@@ -295,8 +297,8 @@ calls! {
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 const POSITIONS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Compares a member's data with this node's, whenever the member answers. Otherwise two nodes with different rows would
-/// both look healthy.
+/// Compares a member's data with this node's, whenever the member answers. Otherwise two nodes with different rows
+/// would both look healthy.
 pub struct Comparison {
     context: Arc<NodeContext>,
     view: Arc<HealthView>,
@@ -312,8 +314,8 @@ impl Comparison {
         Positions::of(&self.context.raft.state())
     }
 
-    /// Compares a member's digest of its databases with this node's digest at the same log entry, and logs when a difference
-    /// appears or ends. Nothing changes if this node has no digest for that entry.
+    /// Compares a member's digest of its databases with this node's digest at the same log entry, and logs when a
+    /// difference appears or ends. Nothing changes if this node has no digest for that entry.
     pub(super) async fn compare(&self, node: NodeId, theirs: Fingerprint) {
         let mut applied = self.context.raft.applied();
         let reached =

@@ -1,5 +1,5 @@
-//! Makes a Raft leader whose disk has a lasting fault hand over to a voter whose disk has none, so that the cluster does
-//! not wait for a hung disk. A node with such a fault is called *unfit*.
+//! Makes a Raft leader whose disk has a lasting fault hand over to a voter whose disk has none, so that the cluster
+//! does not wait for a hung disk. A node with such a fault is called *unfit*.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,13 +61,14 @@ impl Handover {
         }
     }
 
-    /// Chooses a voter whose disk is known to have no fault. It prefers one that may run applications, then the one that lags
-    /// least, and then the nearest. Returns `None` if there is none, or if an election would hang.
+    /// Chooses a voter whose disk is known to have no fault. It prefers one that may run applications, then the one
+    /// that lags least, and then the nearest. Returns `None` if there is none, or if an election would hang.
     fn successor(&self) -> Option<NodeId> {
         let health = &self.health;
         let raft = self.context.raft.status();
         let state = self.context.raft.state();
-        // An election waits for the disks of a quorum, while this leader keeps the applications running without any disk.
+        // An election waits for the disks of a quorum, while this leader keeps the applications running without any
+        // disk.
         let syncs_promptly = |node: NodeId| {
             self.context.peers.is_up(node)
                 && health.disk_of(node).is_none_or(|disk| !disk.is_slow())

@@ -125,8 +125,8 @@ impl Inspector {
         let _ = tokio::task::spawn_blocking(inspect).await;
     }
 
-    /// Runs all checks. `set_aside` counts the sets of databases that the node has moved away instead of overwriting them. This
-    /// call blocks.
+    /// Runs all checks. `set_aside` counts the sets of databases that the node has moved away instead of overwriting
+    /// them. This call blocks.
     fn find(&self, engine: &dyn Engine, samples: &[&Metrics], set_aside: usize) -> Vec<Problem> {
         let (config, status, now_ms) = (self.config.running(), engine.status(), signed_unix_ms());
         let name = &status.name;
@@ -138,7 +138,8 @@ impl Inspector {
             add(Kind::JobFailing, what);
         }
         if let Some(disk) = samples.last().and_then(|it| it.machine.disk).filter(|it| is_low(*it)) {
-            // The text has the threshold and not the free space, which would change this node's health at each inspection.
+            // The text has the threshold and not the free space, which would change this node's health at each
+            // inspection.
             add(Kind::DiskLow, format!("its disk has less than {} free", size(low_bytes(disk))));
         }
         if let Some(limit) = exhausted_descriptors() {
@@ -189,7 +190,8 @@ impl Inspector {
         found
     }
 
-    /// Reports the certificates that the node uses, which need not be those in its files, if they expire soon or have expired.
+    /// Reports the certificates that the node uses, which need not be those in its files, if they expire soon or have
+    /// expired.
     fn expiring_certificates(&self, name: &str) -> impl Iterator<Item = Problem> {
         // If the cluster has its own CA, the node renews its certificate when a third of the time is left.
         let is_renewed = self.raft.state().registry().authority().is_some();
@@ -227,8 +229,8 @@ fn is_low(disk: Disk) -> bool {
     disk.free < low_bytes(disk)
 }
 
-/// Returns this process's limit of file descriptors, if over 80% of it is used. At the limit, even the directory that lists
-/// them cannot be opened.
+/// Returns this process's limit of file descriptors, if over 80% of it is used. At the limit, even the directory that
+/// lists them cannot be opened.
 fn exhausted_descriptors() -> Option<u64> {
     let limit = getrlimit(Resource::Nofile).current?;
     let open = match std::fs::read_dir("/proc/self/fd") {
@@ -268,7 +270,8 @@ fn unstable_leader(changes: &[LeaderChange], now_ms: i64) -> Option<Problem> {
     })
 }
 
-/// Reports a backup target that has not passed a test restore for too long. One that hangs reports no failure by itself.
+/// Reports a backup target that has not passed a test restore for too long. One that hangs reports no failure by
+/// itself.
 fn unproven(target: &BackupStatus, interval: Duration, now_ms: i64) -> Option<Problem> {
     let age_max = interval.saturating_mul(2).max(PROOF_AGE_MAX);
     (target.drill_failure.is_none() && age(target.proven_ms?, now_ms) > age_max).then(|| {

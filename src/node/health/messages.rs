@@ -1,8 +1,9 @@
 //! The messages in which nodes tell each other about their health, in JSON.
 //!
-//! Each node long-polls each other one with a [`HealthCall`]. A member's [`Health`] has two halves: the [`NodeInfo`], which
-//! it knows without waiting for its disk, and the [`Condition`], which it has to measure. The *stamp* is a hash of both,
-//! with which a poll says what it knows already. The *tree* is the internal database that stores the ordinary files.
+//! Each node long-polls each other one with a [`HealthCall`]. A member's [`Health`] has two halves: the [`NodeInfo`],
+//! which it knows without waiting for its disk, and the [`Condition`], which it has to measure. The *stamp* is a hash
+//! of both, with which a poll says what it knows already. The *tree* is the internal database that stores the ordinary
+//! files.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hasher};
@@ -33,7 +34,8 @@ pub enum HealthRequest {
     Now,
     /// Answer when the health no longer has this stamp, or after [`HOLD_TIME`].
     Change(u64),
-    /// Run a self-test first: catch up with the log, write to the disk, make the witness write, and read the backup's targets.
+    /// Run a self-test first: catch up with the log, write to the disk, make the witness write, and read the backup's
+    /// targets.
     Exercise,
 }
 
@@ -62,8 +64,8 @@ pub struct Health {
 }
 
 impl Health {
-    /// Hashes the health, without the figures that change all the time. Only the node that has made a stamp compares it, so the
-    /// hash need not be stable between releases.
+    /// Hashes the health, without the figures that change all the time. Only the node that has made a stamp compares
+    /// it, so the hash need not be stable between releases.
     pub fn stamp(&self) -> u64 {
         let mut health = self.clone();
         if let Some(NodeInfo { room, disk, .. }) = &mut health.message.standing {

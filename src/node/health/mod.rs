@@ -6,14 +6,15 @@
 //! - [`OwnHealth`] measures this node, and answers the others. It draws on [`disk`], [`capacity`], the backup's
 //!   [`targets`], and the problems that [`inspection`] and [`container`] find.
 //! - [`HealthExchange`] long-polls each other member with the [`messages`], and compares its data with this node's.
-//! - [`Handover`] moves the leadership off a faulty disk, and [`StateReader`] lets the API answer while that disk hangs.
+//! - [`Handover`] moves the leadership off a faulty disk, and [`StateReader`] lets the API answer while that disk
+//!   hangs.
 //! - [`reports`] fetches the details for `GET /nodes`.
 //!
 //! # Rules
 //!
-//! - **Work leaves a faulty machine only for a sound one.** Applications and the leadership leave a machine whose disk or
-//!   mount has a lasting fault, but only for a machine that is known to have none. Without it, an application stays on a
-//!   hung disk while two sound machines stand by, or circles through machines that are all slow.
+//! - **Work leaves a faulty machine only for a sound one.** Applications and the leadership leave a machine whose disk
+//!   or mount has a lasting fault, but only for a machine that is known to have none. Without it, an application stays
+//!   on a hung disk while two sound machines stand by, or circles through machines that are all slow.
 
 mod capacity;
 mod container;

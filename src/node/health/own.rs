@@ -1,11 +1,12 @@
 //! Measures this node's health every second, and answers the members that ask for it.
 //!
 //! The health has two halves. The [`NodeInfo`] is known without waiting for the disk. The [`Condition`] has to be
-//! measured: whether the node is ready, which content of large files (*blocks*) it lacks, and the problems that its parts
-//! report. Before another node may stop, this one is asked for a *self-test*, which checks more thoroughly.
+//! measured: whether the node is ready, which content of large files (*blocks*) it lacks, and the problems that its
+//! parts report. Before another node may stop, this one is asked for a *self-test*, which checks more thoroughly.
 //!
-//! The node also derives from all members' free space how large the *tree* may grow, which is the internal database that
-//! stores the ordinary files. A *witness* is a third machine without data, which lets one of two nodes continue alone.
+//! The node also derives from all members' free space how large the *tree* may grow, which is the internal database
+//! that stores the ordinary files. A *witness* is a third machine without data, which lets one of two nodes continue
+//! alone.
 
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
@@ -125,8 +126,9 @@ impl OwnHealth {
         *self.restart.lock() = RestartSupport::Announced;
     }
 
-    /// Answers a request for this node's health. A long poll is held until the stamp, a hash of the health, differs from the
-    /// one in the request.
+    /// Answers a request for this node's health. [`HealthRequest::Exercise`] asks for the self-test.
+    ///
+    /// A long poll is held until the stamp, a hash of the health, differs from the one in the request.
     pub async fn answer(self: &Arc<Self>, request: HealthRequest) -> HealthResponse {
         let began = Instant::now();
         let seen = if let HealthRequest::Change(stamp) = request { Some(stamp) } else { None };
@@ -168,8 +170,9 @@ impl OwnHealth {
         if !runs_self_test {
             return self.view.member(self.context.peers.me()).condition;
         }
-        // The node does now what it will have to do when another one has stopped, so that a full disk shows before the stop. Two
-        // timeouts need no handling: a slow disk is a fault anyway, and a slow inspection leaves its last findings in place.
+        // The node does now what it will have to do when another one has stopped, so that a full disk shows before the
+        // stop. Two timeouts need no handling: a slow disk is a fault anyway, and a slow inspection leaves its last
+        // findings in place.
         let engine = self.engine().ok_or(NoCondition::NoAnswer)?;
         let (barrier, witness, targets, _disk, _inspection) = tokio::join!(
             engine.barrier(BARRIER_TIMEOUT),

@@ -1,5 +1,5 @@
-//! Reads the node's state for the API, which must answer while the disk hangs. The reading takes locks whose holders may be
-//! waiting for the disk, so it runs on a thread that can be left behind.
+//! Reads the node's state for the API, which must answer while the disk hangs. The reading takes locks whose holders
+//! may be waiting for the disk, so it runs on a thread that can be left behind.
 
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::sync::{Arc, Weak};

@@ -1,8 +1,9 @@
 //! Finds out whether this node could continue the backup, before it has to. Only the leader uploads, so a stop of the
 //! leader could otherwise end the backup.
 //!
-//! Requests to a target, which is a bucket or a directory, can cost money. So a follower reads its targets until that has
-//! succeeded once, and again for each self-test. In between, it reads only the local files with credentials and keys.
+//! Requests to a target, which is a bucket or a directory, can cost money. So a follower reads its targets until that
+//! has succeeded once, and again for each self-test. In between, it reads only the local files with credentials and
+//! keys.
 
 use std::sync::Arc;
 use std::time::Duration;

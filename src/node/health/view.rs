@@ -31,12 +31,13 @@ pub struct HealthView {
 /// What is known of one member.
 #[derive(Default)]
 struct Member {
-    /// The last health, with the time of its arrival. It holds only for the present connection, because the member may come
-    /// back with an empty disk.
+    /// The last health, with the time of its arrival. It holds only for the present connection, because the member may
+    /// come back with an empty disk.
     health: Option<(MemberHealth, Instant)>,
     /// The last information that the member has sent. It is kept while the member is away.
     info: Option<NodeInfo>,
-    /// How its data differed from this node's at the last comparison. That is kept too, or a broken connection would hide it.
+    /// How its data differed from this node's at the last comparison. That is kept too, or a broken connection would
+    /// hide it.
     difference: Option<DataDifference>,
 }
 
@@ -110,8 +111,8 @@ impl HealthView {
         DataDifference::new(nodes, databases)
     }
 
-    /// The differences that this node has found itself. They include each member that has halted because its log contradicts
-    /// the leader's, since that one no longer answers.
+    /// The differences that this node has found itself. They include each member that has halted because its log
+    /// contradicts the leader's, since that one no longer answers.
     pub(super) fn own_data_differences(&self) -> Vec<DataDifference> {
         let halted = self.context.raft.halted_peers();
         let difference = |node: NodeId| {

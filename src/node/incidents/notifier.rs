@@ -1,12 +1,13 @@
-//! Notifies people of incidents, such as a lost member or a failover, and calls the heartbeat URL of an external monitor.
+//! Notifies people of incidents, such as a lost member or a failover, and calls the heartbeat URL of an external
+//! monitor.
 //!
 //! A *receiver* is a destination of messages in the setting `notify`, such as a URL or a command. Only one of the nodes
-//! that reach each other sends. That node has a [`Voice`], and is normally the leader. It calls [`Notifier::notify`] about
-//! once a second, and the crate `events` decides what is due.
+//! that reach each other sends. That node has a [`Voice`], and is normally the leader. It calls [`Notifier::notify`]
+//! about once a second, and the crate `events` decides what is due.
 //!
-//! The replicated history of incidents also records that a message is on its way, or has arrived, so the next sender does
-//! not repeat it. Only a node that dies between the receiver's answer and the next exchange of the history causes a second
-//! message.
+//! The replicated history of incidents also records that a message is on its way, or has arrived, so the next sender
+//! does not repeat it. Only a node that dies between the receiver's answer and the next exchange of the history causes
+//! a second message.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,7 +33,8 @@ calls! {
     pub NotifyTestCall = 121: Json<()> => Json<Vec<TestDelivery>>;
 }
 
-/// The pause after a heartbeat. A monitor that expects one a minute is satisfied even if the next one has to be repeated.
+/// The pause after a heartbeat. A monitor that expects one a minute is satisfied even if the next one has to be
+/// repeated.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The pause after a failure. ntfy.sh allows a request every 5 s.
@@ -48,7 +50,8 @@ pub struct Notifier {
     config: Arc<RuntimeConfig>,
     /// The names of the destinations that are being called, or whose pause has not ended.
     busy: Mutex<BTreeSet<String>>,
-    /// Why the last call of a destination has failed, by its name. Only the sending node retries, so only it keeps these.
+    /// Why the last call of a destination has failed, by its name. Only the sending node retries, so only it keeps
+    /// these.
     failures: Mutex<BTreeMap<String, String>>,
 }
 

@@ -1,9 +1,9 @@
 //! Records *incidents* in the cluster's history: problems, failovers of applications, restores, and planned stops.
 //!
-//! The history has to work without a quorum, so it is not in the Raft log. Each node stores a copy, and [`IncidentGossip`]
-//! sends it to the others, which merge it into theirs. Every node records the changes of applications, as it applies them
-//! from the log. Problems are found by polling the status, but only one of the nodes that reach each other records them
-//! and sends notifications. That node has the [`Voice`].
+//! The history has to work without a quorum, so it is not in the Raft log. Each node stores a copy, and
+//! [`IncidentGossip`] sends it to the others, which merge it into theirs. Every node records the changes of
+//! applications, as it applies them from the log. Problems are found by polling the status, but only one of the nodes
+//! that reach each other records them and sends notifications. That node has the [`Voice`].
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -86,7 +86,8 @@ impl IncidentService {
         service
     }
 
-    /// Polls the status, updates the incidents from it, and sends the notifications that are due. Runs until the node stops.
+    /// Polls the status, updates the incidents from it, and sends the notifications that are due. Runs until the node
+    /// stops.
     pub async fn observe(self: Arc<Self>, engine: Arc<dyn Engine>) {
         let mut observer = Observer::default();
         let mut connections = self.context.peers.events();
@@ -119,9 +120,9 @@ impl IncidentService {
         }
     }
 
-    /// Decides whether this node is the one that records problems and notifies. With a quorum, that is the leader. Without one,
-    /// it is the node with the lowest id among those that reach each other, unless one of them is ready, and so has a leader.
-    /// Otherwise a node that is cut off would report its stale view.
+    /// Decides whether this node is the one that records problems and notifies. With a quorum, that is the leader.
+    /// Without one, it is the node with the lowest id among those that reach each other, unless one of them is ready,
+    /// and so has a leader. Otherwise a node that is cut off would report its stale view.
     fn voice(&self, status: &Status) -> Option<Voice> {
         if status.quorum.ok {
             return self.context.membership.leads().then_some(Voice::Cluster);
@@ -273,10 +274,11 @@ impl IncidentGossip {
 
 const STORE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Remembers when an application last ran on this machine. After a power cut of all machines, that is the only evidence of
-/// when its outage began.
+/// Remembers when an application last ran on this machine. After a power cut of all machines, that is the only evidence
+/// of when its outage began.
 ///
-/// The time is the modification time of an empty file, which is never synced. A node without applications writes nothing.
+/// The time is the modification time of an empty file, which is never synced. A node without applications writes
+/// nothing.
 pub struct Activity {
     path: PathBuf,
     last: Mutex<Option<SystemTime>>,
@@ -295,8 +297,8 @@ impl Activity {
         i64::try_from(last.duration_since(UNIX_EPOCH).ok()?.as_millis()).ok()
     }
 
-    /// Notes whether an application runs here now. After a start, the log still names this node as an application's machine, so
-    /// its guard, the process that supervises it, has to confirm that.
+    /// Notes whether an application runs here now. After a start, the log still names this node as an application's
+    /// machine, so its guard, the process that supervises it, has to confirm that.
     pub fn observe(&self, status: &Status) {
         let is_active = status.applications.iter().any(|application| {
             let steady_epoch = application.active_findings().and_then(|it| it.steady_epoch);

@@ -4,9 +4,10 @@
 //! level, and the worst one is the cluster's. The engine calls [`complete`] for every status. There is one function for
 //! each area: the quorum, the files, the applications and the backup.
 //!
-//! *Blocks* hold the content of large files, and each member needs its own copy. A member is *unfit* if its disk or mount
-//! has a fault. A *witness* is a third voter without data. An application's *guard* is the process that supervises it on
-//! one machine, and a *standby* is a machine whose guard could take over. A *drained* machine runs no applications.
+//! *Blocks* hold the content of large files, and each member needs its own copy. A member is *unfit* if its disk or
+//! mount has a fault. A *witness* is a third voter without data. An application's *guard* is the process that
+//! supervises it on one machine, and a *standby* is a machine whose guard could take over. A *drained* machine runs no
+//! applications.
 
 use super::condition::{Conditions, NoCondition};
 use super::stop_check::clock_problem;
@@ -32,8 +33,8 @@ const ELECTION_MS_MAX: u64 = 3000;
 /// How long a node that has started may take to find a quorum.
 const START_SECONDS_MAX: u64 = 10;
 
-/// Adds what the members report to a status that has only this node's own view: the guards' findings, the missing blocks,
-/// and the cluster's safety. The `history` of incidents tells which problems follow from planned work.
+/// Adds what the members report to a status that has only this node's own view: the guards' findings, the missing
+/// blocks, and the cluster's safety. The `history` of incidents tells which problems follow from planned work.
 pub fn complete(mut status: Status, conditions: &Conditions, history: &History) -> Status {
     witness::count_copies(&mut status, conditions);
     for application in &mut status.applications {
@@ -89,8 +90,8 @@ pub fn with_litefs(status: &Status, config: &Config) -> Safety {
     Safety::new(status.safety.problems.iter().cloned().filter_map(adapt).collect())
 }
 
-/// Adds the bytes of blocks that each member lacks to this node's own count. A member also lacks the blocks that it has not
-/// heard of, and one whose condition is unknown lacks all.
+/// Adds the bytes of blocks that each member lacks to this node's own count. A member also lacks the blocks that it has
+/// not heard of, and one whose condition is unknown lacks all.
 pub fn count_copies(status: &Status, conditions: &Conditions) -> BlockStatus {
     let held = |blocks: &BlockStatus| blocks.bytes.saturating_sub(blocks.missing_bytes);
     let bytes = conditions.most_bytes(|blocks| blocks.bytes).max(status.blocks.bytes);
@@ -249,7 +250,8 @@ fn separation(application: &ApplicationStatus, status: &Status) -> Option<Proble
     })
 }
 
-/// Reports an operation, such as an update or a restore, that keeps the application from its clients. That is never safe.
+/// Reports an operation, such as an update or a restore, that keeps the application from its clients. That is never
+/// safe.
 fn operation(ApplicationStatus { name, operation, .. }: &ApplicationStatus) -> Option<Problem> {
     let serves = |phase| matches!(phase, OperationPhase::Preparing | OperationPhase::Rolling);
     let operation = operation.as_ref().filter(|it| !serves(it.phase))?;

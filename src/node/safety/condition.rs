@@ -1,8 +1,9 @@
 //! What the members report of themselves, as the input for judging the cluster's safety.
 //!
 //! Each node measures its own [`Condition`] and sends it to the others. [`MemberHealth`] adds what the receiver has
-//! observed, and [`Conditions`] has that for all members. A member is *ready* if the cluster can rely on its vote and its
-//! databases, and *fit* if its disk has no fault either. The methods `describe_*` return sentences for the operator.
+//! observed, and [`Conditions`] has that for all members. A member is *ready* if the cluster can rely on its vote and
+//! its databases, and *fit* if its disk has no fault either. The methods `describe_*` return sentences for the
+//! operator.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -22,8 +23,8 @@ use litefs_py_mesh::CallError;
 pub struct Condition {
     /// Why the cluster cannot rely on its vote or its databases.
     pub not_ready: Option<String>,
-    /// How much content of large files it has and lacks. That is counted after `not_ready` is determined, so the count of a
-    /// ready member is current.
+    /// How much content of large files it has and lacks. That is counted after `not_ready` is determined, so the count
+    /// of a ready member is current.
     pub blocks: BlockStatus,
     /// The number of files whose newest content it has failed to commit to a quorum.
     pub unpublished_files: usize,
@@ -173,8 +174,8 @@ impl Conditions {
         }
     }
 
-    /// Like [`Self::ready`], for a member that has to take over the work of another. Its disk must have no fault either, or the
-    /// other's stop would end all writes.
+    /// Like [`Self::ready`], for a member that has to take over the work of another. Its disk must have no fault
+    /// either, or the other's stop would end all writes.
     pub fn fit(&self, name: &str) -> Result<&Condition, String> {
         self.describe_unfit(name).map_or_else(|| self.ready(name), Err)
     }

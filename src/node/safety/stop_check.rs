@@ -1,18 +1,18 @@
 //! Decides whether the cluster can do without a member, for `litefs-py member can-stop` and for rolling upgrades.
 //!
-//! All members have just tested themselves, and reported their [`Conditions`]. The voters that remain have to be a quorum,
-//! have the *blocks* that hold the content of large files, continue the backup, and run the applications. In a cluster of
-//! two nodes and a *witness*, one node is a quorum if it can borrow the witness's vote.
+//! All members have just tested themselves, and reported their [`Conditions`]. The voters that remain have to be a
+//! quorum, have the *blocks* that hold the content of large files, continue the backup, and run the applications. In a
+//! cluster of two nodes and a *witness*, one node is a quorum if it can borrow the witness's vote.
 //!
 //! # Rules
 //!
 //! - **Only proven voters count.** A voter counts toward a stop only if it has just written to its disk, has room, and
-//!   reaches the other voters that count. The leader may go only if they have just read the backup's targets. Without it,
-//!   the survivor's disk is full, and the stop ends all writes.
-//! - **The remaining clocks agree.** The backup takes its time from a quorum of clocks that agree, the witness's included,
-//!   so that one wrong clock cannot expire its history. While there is a backup, the clocks that would remain after the
-//!   loss of any voter have to be such a quorum. Without it, the witness's clock is an hour off, and the backup stops just
-//!   when new data has one copy.
+//!   reaches the other voters that count. The leader may go only if they have just read the backup's targets. Without
+//!   it, the survivor's disk is full, and the stop ends all writes.
+//! - **The remaining clocks agree.** The backup takes its time from a quorum of clocks that agree, the witness's
+//!   included, so that one wrong clock cannot expire its history. While there is a backup, the clocks that would remain
+//!   after the loss of any voter have to be such a quorum. Without it, the witness's clock is an hour off, and the
+//!   backup stops just when new data has one copy.
 
 use super::condition::{Condition, Conditions};
 use super::witness;
@@ -139,8 +139,8 @@ fn depends_on(application: &ApplicationStatus, conditions: &Conditions, name: &s
         && !machines().any(|machine| machine != name && conditions.fit(machine).is_ok())
 }
 
-/// Reports that the backup would stop without the member `without`, because the remaining voters' clocks disagree. Returns
-/// `None` if too few clocks are known, because then the quorum itself is in doubt.
+/// Reports that the backup would stop without the member `without`, because the remaining voters' clocks disagree.
+/// Returns `None` if too few clocks are known, because then the quorum itself is in doubt.
 pub fn clock_problem(
     status: &Status,
     conditions: &Conditions,

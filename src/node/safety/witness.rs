@@ -1,8 +1,8 @@
 //! What a witness means for the cluster's safety, and for the stop of a node.
 //!
-//! A *witness* is the third voter of a cluster of two nodes, and stores no data. When one node fails, the other *borrows*
-//! the witness's vote, and is then its *holder*. It *works alone*, so new data has one copy, until its partner is back and
-//! has caught up. Then it returns the vote. Only one node can hold the vote at a time.
+//! A *witness* is the third voter of a cluster of two nodes, and stores no data. When one node fails, the other
+//! *borrows* the witness's vote, and is then its *holder*. It *works alone*, so new data has one copy, until its
+//! partner is back and has caught up. Then it returns the vote. Only one node can hold the vote at a time.
 
 use super::condition::{Condition, Conditions};
 use litefs_py_base::engine::SafetyLevel::{Failing, Unknown};
@@ -44,7 +44,8 @@ fn lone_node<'a>(status: &'a Status, conditions: &'a Conditions) -> Option<&'a s
     own_view.and_then(|(_, witness)| witness).is_none_or(|it| it.works_alone).then_some(holder)
 }
 
-/// Sets `has_one_copy` in the status. Data has one copy until the partner has the log and the content of all large files.
+/// Sets `has_one_copy` in the status. Data has one copy until the partner has the log and the content of all large
+/// files.
 pub fn count_copies(status: &mut Status, conditions: &Conditions) {
     let lacks_blocks = voters(status, conditions).any(|(_, one)| one.blocks.missing_bytes > 0);
     let has_one_copy = votes(status) && (lone_node(status, conditions).is_some() || lacks_blocks);

@@ -1,7 +1,7 @@
 //! Checks what a node needs in order to start: the FUSE device, its certificates, its secrets and its addresses.
 //!
-//! `doctor` and `config check` show these checks, also while no node runs. A running node repeats them, and reports each
-//! that fails as a problem, because its next start would fail.
+//! `doctor` and `config check` show these checks, also while no node runs. A running node repeats them, and reports
+//! each that fails as a problem, because its next start would fail.
 
 pub mod identity;
 pub mod named_files;
@@ -13,8 +13,8 @@ use litefs_py_base::engine::{ProblemKind, SafetyProblem, Status};
 use litefs_py_base::report::doctor::{Check, State};
 use litefs_py_config::Config;
 
-/// Returns the failed checks of a running node as problems. The names of unreachable members are not resolved: such a member
-/// is a problem already, and its name may have gone with it.
+/// Returns the failed checks of a running node as problems. The names of unreachable members are not resolved: such a
+/// member is a problem already, and its name may have gone with it.
 pub(crate) fn problems(config: &Config, status: &Status) -> Vec<SafetyProblem> {
     const RUNS: bool = true;
     let mut checks = vec![fuse()];

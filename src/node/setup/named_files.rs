@@ -55,8 +55,8 @@ pub fn secrets(config: &Config) -> Vec<Check> {
     checks
 }
 
-/// Checks that the files for TLS between the nodes can be read. A machine that has none of them is not set up yet, which is
-/// no fault of the configuration.
+/// Checks that the files for TLS between the nodes can be read. A machine that has none of them is not set up yet,
+/// which is no fault of the configuration.
 pub fn certificates(config: &Config) -> Vec<Check> {
     let tls = &config.mesh.tls;
     let files =

@@ -1,11 +1,12 @@
 //! Answers the HTTP API for the embedded engine, which replicates the databases through the node's own Raft log.
 //!
-//! [`EmbeddedEngine`] implements the API's trait [`Engine`]. Most of this file assembles the status, the list of databases
-//! and the metrics from the node's parts. The rest passes requests on: changes of settings, switchovers of the leader,
-//! checks of the copies, and *barriers*, which wait until this node shows all that was committed before.
+//! [`EmbeddedEngine`] implements the API's trait [`Engine`]. Most of this file assembles the status, the list of
+//! databases and the metrics from the node's parts. The rest passes requests on: changes of settings, switchovers of
+//! the leader, checks of the copies, and *barriers*, which wait until this node shows all that was committed before.
 //!
-//! Health checks ask for the status, so it has to answer while the disk hangs. Whatever may wait for the disk goes through
-//! [`EmbeddedEngine::inspect`]. The *arbiter* is the part of the leader that hands out each database's write lock.
+//! Health checks ask for the status, so it has to answer while the disk hangs. Whatever may wait for the disk goes
+//! through [`EmbeddedEngine::inspect`]. The *arbiter* is the part of the leader that hands out each database's write
+//! lock.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -44,8 +45,8 @@ const QUORUM_AGE_MAX: Duration = Duration::from_millis(900);
 /// After this time without a quorum, a switchover is refused at once. Before, it may only have met a pause.
 const SWITCHOVER_QUORUM_AGE_MAX: Duration = Duration::from_secs(3);
 
-/// A node that has heard of a commit helps to elect no candidate that lacks it. That can keep a quorum that was restored
-/// from disk images from electing anybody, so the status names the way out.
+/// A node that has heard of a commit helps to elect no candidate that lacks it. That can keep a quorum that was
+/// restored from disk images from electing anybody, so the status names the way out.
 const LACKS_COMMITTED: &str = "this node has heard of commits that it lacks, and elects only a node that has them; start \
                                such a node, or restart this one if they are lost for good";
 
@@ -88,7 +89,7 @@ pub struct EmbeddedEngine {
     pub files: Option<Arc<Files>>,
     reader: StateReader,
     /// A reference to this engine, which [`Self::inspect`] moves to another thread.
-    this: Weak<Self>,
+    weak_self: Weak<Self>,
 }
 
 impl EmbeddedEngine {
@@ -113,13 +114,13 @@ impl EmbeddedEngine {
             services: services.clone(),
             files,
             reader: StateReader::new(tokio::runtime::Handle::current()),
-            this: Weak::clone(this),
+            weak_self: Weak::clone(this),
         })
     }
 
     /// Runs `read`, which may have to wait for the disk, on another thread. Fails instead of waiting if the disk hangs.
     fn inspect<T: Default + Send + 'static>(&self, read: fn(&Self) -> T) -> Result<T, Unavailable> {
-        let this = self.this.upgrade();
+        let this = self.weak_self.upgrade();
         let read = move || this.as_deref().map_or_default(read);
         self.reader.read(|| self.services.health.disk.blocking_fault(), read)
     }
@@ -145,7 +146,8 @@ impl EmbeddedEngine {
         answer.unwrap_or_else(|error| Copy::Unread { why: error.to_string() })
     }
 
-    /// Describes each member. The caller names the leader, because with LiteFS that is its primary and not Raft's leader.
+    /// Describes each member. The caller names the leader, because with LiteFS that is its primary and not Raft's
+    /// leader.
     pub fn members(&self, leader: Option<NodeId>) -> Vec<MemberStatus> {
         let raft = self.context.raft.status();
         let known = self.context.peers.known();

@@ -36,7 +36,10 @@ impl LagWatch {
     fn update(&mut self, status: &Status, now: Instant) -> Option<Change> {
         // Other log lines say that there is no leader, or that the node is starting.
         let follows = status.role == Role::Replica && status.leader.is_some();
-        match (status.lag_ms.filter(|_| follows), self.behind_since) {
+        if !follows {
+            return None;
+        }
+        match (status.lag_ms, self.behind_since) {
             (Some(LAG_MAX_MS..), None) => {
                 self.behind_since = Some(now);
                 Some(Change::FellBehind)

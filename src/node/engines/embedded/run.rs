@@ -4,11 +4,12 @@
 //!
 //! 1. It waits until the log is replayed into the databases, mounts them, and starts the services and the HTTP API.
 //! 2. It serves until a signal arrives, or until something makes that impossible.
-//! 3. For a *restart*, it pauses the write path and leaves the mount to the next daemon, so that programs keep their open
-//!    files. For a *stop*, it moves the applications away, finishes the last writes and the backup, and unmounts. In both
-//!    cases it hands the leadership over.
+//! 3. For a *restart*, it pauses the write path and leaves the mount to the next daemon, so that programs keep their
+//!    open files. For a *stop*, it moves the applications away, finishes the last writes and the backup, and unmounts.
+//!    In both cases it hands the leadership over.
 //!
-//! A node *halts* when its log contradicts its leader's. It then does not serve until the operator has chosen a history.
+//! A node *halts* when its log contradicts its leader's. It then does not serve until the operator has chosen a
+//! history.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,6 +21,7 @@ use tokio::time::timeout;
 use super::engine::EmbeddedEngine;
 use super::lag_watch::watch_lag;
 use super::mount::mount;
+use super::transfers::TreeIntake;
 use crate::console::NodeConsole;
 use crate::engines::EngineExit;
 use crate::error::{NodeError, run_blocking};
@@ -172,8 +174,8 @@ pub async fn run(
     })
 }
 
-/// Compacts the log, so that the next daemon replays it only from this point, and announces the stop if that is planned.
-/// Applications continue meanwhile.
+/// Compacts the log, so that the next daemon replays it only from this point, and announces the stop if that is
+/// planned. Applications continue meanwhile.
 async fn prepare_next_start(parts: &Parts, services: &Services, signal: Option<Signal>) {
     let announce = async {
         // SIGUSR1 says that something has failed, so that stop is not planned.
@@ -241,8 +243,7 @@ fn start_engine(
     // This cannot fail, because nothing else sets the cell.
     let _ = parts.context.files.set(Arc::clone(&files));
     let databases = Arc::clone(&parts.context.databases);
-    let intake: Arc<dyn Intake> =
-        Arc::new(super::transfers::TreeIntake { databases, files: Arc::clone(&files) });
+    let intake: Arc<dyn Intake> = Arc::new(TreeIntake { databases, files: Arc::clone(&files) });
     let uploads = Uploads::open(&parts.directory.part("imports"), intake);
     let uploads = uploads.map_err(NodeError::io("create the directory for imports"))?;
     Ok(EmbeddedEngine::new(config, &parts.context, services, uploads, Some(files)))

@@ -1,9 +1,9 @@
 //! Imports and exports databases for the HTTP API, with the embedded engine.
 //!
-//! An import arrives in pieces, which [`litefs_py_commit::Uploads`] collects in a file. A database also needs a place in
-//! the *tree*, the internal database that stores the mount's directories and ordinary files. The content of large files
-//! is in *blocks* beside the tree. *Diverged* databases are those that the node has set aside, because their transactions
-//! are not part of the cluster's history.
+//! An import arrives in pieces, which [`litefs_py_commit::Uploads`] collects in a file. A database also needs a place
+//! in the *tree*, the internal database that stores the mount's directories and ordinary files. The content of large
+//! files is in *blocks* beside the tree. *Diverged* databases are those that the node has set aside, because their
+//! transactions are not part of the cluster's history.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -134,8 +134,8 @@ async fn blocking<T: Send + 'static>(
     })
 }
 
-/// Turns a complete upload into a database. If the upload names permissions, it first creates the database's entry in the
-/// tree with them.
+/// Turns a complete upload into a database. If the upload names permissions, it first creates the database's entry in
+/// the tree with them.
 pub(super) struct TreeIntake {
     pub databases: Arc<AllDatabases>,
     pub files: Arc<Files>,

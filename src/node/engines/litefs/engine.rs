@@ -1,11 +1,11 @@
 //! Answers the HTTP API when the databases are replicated by LiteFS, which the node runs as a child process.
 //!
-//! One LiteFS is the *primary* and takes all writes. The cluster's Raft log decides which one, by giving it a *lease*, so
-//! the primary need not be Raft's leader. A *position* is a database's last transaction number with its checksum.
+//! One LiteFS is the *primary* and takes all writes. The cluster's Raft log decides which one, by giving it a *lease*,
+//! so the primary need not be Raft's leader. A *position* is a database's last transaction number with its checksum.
 //!
-//! [`LitefsEngine`] answers for the databases, the primary and switchovers itself. For everything that both engines have
-//! in common (members, configuration, uploads, data that was set aside, the machine) it asks an [`EmbeddedEngine`], which
-//! has no databases here.
+//! [`LitefsEngine`] answers for the databases, the primary and switchovers itself. For everything that both engines
+//! have in common (members, configuration, uploads, data that was set aside, the machine) it asks an
+//! [`EmbeddedEngine`], which has no databases here.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::Read;
@@ -52,7 +52,8 @@ pub struct LitefsEngine {
     common: Arc<EmbeddedEngine>,
     litefs: Arc<Litefs>,
     tasks: Tasks,
-    /// The size and the journal mode of each database, by name. They are cached, so that the API never waits for the disk.
+    /// The size and the journal mode of each database, by name. They are cached, so that the API never waits for the
+    /// disk.
     shapes: Mutex<BTreeMap<String, CachedShape>>,
 }
 

@@ -149,8 +149,8 @@ pub async fn run(
     Ok(outcome)
 }
 
-/// Tells systemd that the node is ready, once LiteFS has mounted. systemd then starts the applications, and they must not
-/// find the empty mount point.
+/// Tells systemd that the node is ready, once LiteFS has mounted. systemd then starts the applications, and they must
+/// not find the empty mount point.
 async fn report_ready_when_mounted(litefs: Arc<Litefs>) {
     while !litefs.mounted() {
         tokio::time::sleep(POLL_INTERVAL).await;
