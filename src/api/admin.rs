@@ -1,12 +1,11 @@
-//! Requests that make the cluster do something: barriers, switchovers, checks, backups.
+//! The requests that make the cluster do something: barriers, switchovers, checks of a database, and backups.
 
 use axum::Json;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::context::Context;
+use crate::context::{Context, Outcome, Rejection, Reply};
 use crate::field::Timeout;
-use crate::reply::{Outcome, Rejection, Reply};
 use crate::request::requests;
 use litefs_py_base::DatabaseName;
 use litefs_py_base::engine::{
@@ -41,6 +40,7 @@ requests! {
     ];
 }
 
+// The body of `POST /switchover`.
 #[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SwitchoverBody {
@@ -49,6 +49,7 @@ pub struct SwitchoverBody {
     pub to: Option<String>,
 }
 
+// The body of `POST /check`.
 #[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CheckBody {
@@ -63,7 +64,7 @@ async fn switchover(
     request: SwitchOver,
     Context { node, .. }: Context,
 ) -> Outcome<Reply<Switchover>> {
-    let asked = node.guard.listener.description();
+    let asked = node.policy.listener.description();
     match node.engine.switchover(request.body.0.to, asked, request.timeout.0).await {
         Ok(answer) => {
             Ok(Reply::with_progress(matches!(answer, Switchover::Accepted { .. }), answer))

@@ -1,4 +1,13 @@
-//! The requests about applications: what operators ask for, and what guards use.
+//! The HTTP requests about applications, which the cluster runs on one machine and fails over to another.
+//!
+//! Operators send the first group. The rest comes from `litefs-py app` and from the *guard* (`litefs-py run`), the
+//! process that supervises an application on one machine. A guard runs an *instance* while it has a lease from the
+//! leader, and the *epoch* numbers the right to do so. An *operation*, such as an update, takes several steps and makes
+//! a *release*. An *approval* is root's permission for all machines to run one definition of an application. A *ticket*
+//! is a file with a secret name in the node's data directory, which proves that the client is root.
+//!
+//! Each declaration in `requests!` names its handler, its path, the access that it needs, and its answer. The handlers
+//! only validate, and call the node's [`Applications`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,10 +20,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::io::copy_bidirectional;
 
-use crate::context::Context;
+use crate::context::{Context, Outcome, Rejection, Reply};
 use crate::field::Timeout;
 use crate::node::{Applications, ByteStream, Tunnel, TunnelRequest};
-use crate::reply::{Outcome, Rejection, Reply};
 use crate::request::{Upgraded, requests};
 use litefs_py_base::applications::{
     ApplicationAction, ApplicationError, ApplicationLog, ApplicationStatus, CHUNKED_TUNNEL,
@@ -147,6 +155,7 @@ requests! {
     } => Upgraded [101: "The instance waits for the command."] + BY_NAME;
 }
 
+// The body of `POST /applications/{name}/move`.
 #[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct MoveBody {
@@ -154,6 +163,7 @@ pub struct MoveBody {
     pub to: Option<String>,
 }
 
+// The body of `POST /applications/{name}/start`.
 #[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct StartBody {
@@ -172,6 +182,7 @@ impl From<ApplicationError> for Rejection {
 }
 
 impl Context {
+    /// Returns the node's service for applications, which it lacks with LiteFS as its engine.
     fn service(&self) -> Outcome<&dyn Applications> {
         self.node
             .applications
@@ -184,13 +195,13 @@ impl Context {
 type SettledStatus = Outcome<Option<ApplicationStatus>>;
 
 async fn applications(_: ListApplications, context: Context) -> Outcome<Vec<ApplicationStatus>> {
-    context.shown(context.node.engine.status().applications).await
+    context.redact(context.node.engine.status().applications).await
 }
 
 async fn application(request: GetApplication, context: Context) -> Outcome<ApplicationStatus> {
     let status =
         context.service()?.watch(&request.name, request.after.unwrap_or(0), WATCH_TIME).await?;
-    context.shown(status).await
+    context.redact(status).await
 }
 
 async fn application_history(
@@ -279,6 +290,7 @@ async fn await_application_commits(request: AwaitCommits, context: Context) -> O
     Ok(context.service()?.barrier(&request.name).await?)
 }
 
+/// Turns the connection into a tunnel, through which a guard forwards one client to the instance on another machine.
 async fn connect_to_application(
     request: ConnectToInstance,
     context: Context,
@@ -291,8 +303,8 @@ async fn connect_to_application(
     let client = context.header(HeaderName::from_static(TUNNEL_CLIENT)).parse().ok();
     let wanted =
         TunnelRequest { epoch: request.epoch, port: request.port.unwrap_or(0) as usize, client };
-    let Tunnel { stream, place } = context.service()?.connect(&request.name, wanted).await?;
-    Ok(upgrade(context, CHUNKED_TUNNEL, stream, place))
+    let Tunnel { stream, permit } = context.service()?.connect(&request.name, wanted).await?;
+    Ok(upgrade(context, CHUNKED_TUNNEL, stream, permit))
 }
 
 async fn exec_in_application(
@@ -303,7 +315,8 @@ async fn exec_in_application(
     Ok(upgrade(context, "tcp", stream, ()))
 }
 
-/// Joins the request's connection to `stream`. `kept` is dropped when they have ended.
+/// Answers 101, and then copies bytes between the request's connection and `stream`. `kept` is dropped when they have
+/// ended.
 fn upgrade(
     mut context: Context,
     protocol: &'static str,

@@ -1,4 +1,7 @@
-//! A fake engine for tests, which returns preset answers and records its requests.
+//! A fake node for the tests of the API and of the commands, which returns preset answers and records its requests.
+//!
+//! By default it is n1, the healthy leader of two members, with the one database `app.db`. A test changes the public
+//! fields to set up a case, and reads them to see what the server has asked for.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -7,8 +10,7 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 
-use crate::node::Console;
-use crate::node::Engine;
+use crate::node::{Console, Engine};
 use litefs_py_base::console::{
     BackupContents, Check, ContentsRequest, Event, EventBatch, EventData, EventFilter, EventStart,
     EventStream, Incident, IncidentKind, ReportedNode, RestoreNote, RestoreRequest, RestoreStatus,
@@ -29,6 +31,7 @@ use litefs_py_base::transfer::{
 use litefs_py_base::{Checksum, DatabaseName, Incarnation, NodeId, Position, Txid};
 use litefs_py_config::{ChangeError, ConfigView, Overlay, example};
 
+/// Implements all traits through which the API asks a node, apart from that for applications.
 pub struct FakeEngine {
     pub status: Mutex<Status>,
     pub barrier: Mutex<Result<BarrierPassed, Unavailable>>,
@@ -75,6 +78,7 @@ impl FakeEngine {
     }
 }
 
+/// The status of a healthy leader.
 fn primary() -> Status {
     let member = |id, role| MemberStatus {
         id: NodeId(id),
@@ -225,11 +229,11 @@ impl Engine for FakeEngine {
 
     fn administer(
         &self,
-        wish: MemberRequest,
+        request: MemberRequest,
         _: Duration,
     ) -> BoxedFuture<'_, Result<Told, MemberRefusal>> {
         Box::pin(async move {
-            match wish {
+            match request {
                 MemberRequest::CreateToken { ttl_seconds, .. } => Ok(Told::Token {
                     token: "lfs1.a.b.c".into(),
                     id: "b".into(),

@@ -1,4 +1,7 @@
-//! The health endpoints, for load balancers. They reveal no data, so anyone may ask.
+//! The health endpoints, for load balancers and monitors. They reveal no data, so anyone may ask.
+//!
+//! Each handler looks in the node's status for a reason to fail. The *primary* is the leader, and a *replica* is any
+//! other node. The cluster is *safe* if it would survive the loss of any one machine, and has a current backup.
 //!
 //! `GET`, `HEAD` and `OPTIONS` give the same code, 200 or 503. The names are Patroni's (its page "REST API",
 //! "Health check endpoints"), as far as they mean something here.
@@ -13,9 +16,8 @@ use schemars::{JsonSchema, SchemaGenerator};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::context::Context;
+use crate::context::{Context, Outcome, Reply};
 use crate::field::Text;
-use crate::reply::{Outcome, Reply};
 use crate::request::{Content, Route, requests};
 use crate::ui::is_browser;
 use litefs_py_base::engine::{Role, SafetyLevel, Status};
@@ -106,12 +108,13 @@ pub struct Health {
     note: Option<String>,
 }
 
-/// 200 without a `reason`, else 503.
+/// Builds the response, whose code is 200 without a `reason` to fail, and 503 with one.
 fn answer(status: &Status, reason: Option<&str>) -> Reply<Health> {
-    noted(status, reason, None)
+    answer_with_note(status, reason, None)
 }
 
-fn noted(status: &Status, reason: Option<&str>, note: Option<String>) -> Reply<Health> {
+/// Like [`answer`], with a warning in the body.
+fn answer_with_note(status: &Status, reason: Option<&str>, note: Option<String>) -> Reply<Health> {
     let code = if reason.is_none() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let state = match status {
         Status { stuck: Some(_), .. } => "stuck",
@@ -132,7 +135,8 @@ fn not_serving(status: &Status) -> Option<&'static str> {
     (!status.serving).then_some("the databases are not being served")
 }
 
-/// Why clients should not be sent to this node's databases.
+/// Why clients should not be sent to this node's databases. A difference that names only this node is one between its
+/// files and its own Raft log.
 fn not_usable(status: &Status) -> Option<&'static str> {
     let is_wrong = status.data_differences.iter().any(|one| one.nodes == [&*status.name]);
     not_serving(status).or(is_wrong.then_some("this node has other data than its log says"))
@@ -144,7 +148,7 @@ const LAG_PLAUSIBLE_MAX: Duration = Duration::from_mins(1);
 /// Whether such a `lag` has been logged already.
 static WARNED: AtomicBool = AtomicBool::new(false);
 
-/// How far behind a node may be.
+/// The parameter `lag`, which says how far behind its leader a node may be.
 #[derive(Debug, Clone)]
 pub struct Lag {
     allowed: Duration,
@@ -197,7 +201,7 @@ fn answer_within(lag: Option<Lag>, status: &Status, reason: Option<&str>) -> Rep
         Some(_) => Some("this node is further behind than asked for"),
         None => Some("the lag of this node is unknown, because it knows of no leader"),
     };
-    noted(status, reason.or(behind), note)
+    answer_with_note(status, reason.or(behind), note)
 }
 
 async fn root(_: CheckRoot, context: Context) -> Outcome<Reply<Health>> {
@@ -235,7 +239,7 @@ async fn health(_: CheckHealth, context: Context) -> Outcome<Reply<Health>> {
     Ok(answer(&status, status.stuck.as_deref().or(not_serving(&status))))
 }
 
-/// The problems are left out, because their texts name data.
+/// Answers only with the level of safety. The problems are left out, because their texts name data.
 async fn safe(_: CheckSafety, context: Context) -> Outcome<Reply<Health>> {
     let status = context.node.engine.status();
     let level = status.safety.level;

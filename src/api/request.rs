@@ -1,4 +1,5 @@
-//! How a request of the API is declared. The router, the description and the client all come from that declaration.
+//! The macro with which each request of the HTTP API is declared once, and the types that it generates code for. The
+//! router, the `OpenAPI` description and the client all come from that declaration.
 //!
 //! Each file of handlers lists its requests in [`requests!`], which makes three things of each:
 //!
@@ -12,9 +13,8 @@ use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::Value;
 
 use crate::access::Access;
-use crate::context::Context;
+use crate::context::{Context, ErrorBody, Rejection};
 use crate::field::{Incoming, Outgoing};
-use crate::reply::{ErrorBody, Rejection};
 use litefs_py_base::engine::BoxedFuture;
 
 /// The meaning of a plain answer to `GET`.
@@ -27,13 +27,14 @@ pub trait Request {
     const METHOD: Method;
     const DURATION: AnswerTime;
 
+    /// Encodes the request's fields into its path, its query and its body.
     fn encode(&self) -> Outgoing;
 }
 
-/// How long the node may take for an answer (bounded-answer).
+/// Which of two time limits applies to a request, on the server and in the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AnswerTime {
-    /// It is the default of `GET`.
+    /// The request only reads. This is the default for `GET`.
     Short,
     /// The request changes something, or waits for the cluster.
     Long,
@@ -78,6 +79,7 @@ pub struct Parameter {
     pub schema: Schema,
 }
 
+/// Decodes a request's fields, calls its handler, and encodes the answer.
 type Handler = fn(Incoming, Context) -> BoxedFuture<'static, Result<Response, Rejection>>;
 
 /// One method on one path, with all that the server and the description need to know.
@@ -122,8 +124,8 @@ impl Route {
 /// } => AnswerType [200: "The meaning.", 202: "Another one." => OtherType, 404: "An error."];
 /// ```
 ///
-/// The word after the path is the [`Access`]. `, Long` may follow it. After the status codes, `+ LIST` adds a list of codes that
-/// several requests share. The handler gets the struct and a [`Context`], and returns the answer, or a
+/// The word after the path is the [`Access`]. `, Long` may follow it. After the status codes, `+ LIST` adds a list of
+/// codes that several requests share. The handler gets the struct and a [`Context`], and returns the answer, or a
 /// [`Reply`](crate::reply::Reply) with it. Its name is also the operation's id in the description.
 macro_rules! requests {
     ($(
@@ -172,7 +174,7 @@ macro_rules! requests {
                         let request = $name {
                             $($field: $crate::field::Field::read(requests!(@name $field), &mut incoming)?,)*
                         };
-                        let reply: $crate::reply::Reply<$answer> = $handler(request, context).await?.into();
+                        let reply: $crate::context::Reply<$answer> = $handler(request, context).await?.into();
                         Ok(reply.into_response())
                     }),
                     id: stringify!($handler).to_owned(),
@@ -190,6 +192,7 @@ macro_rules! requests {
             }),+]
         }
     };
+    // A field's name on the wire, without the prefix of a raw identifier such as `r#type`.
     (@name $field:ident) => { stringify!($field).trim_start_matches("r#") };
     (@duration GET) => { $crate::request::AnswerTime::Short };
     (@duration $method:ident $(Long)?) => { $crate::request::AnswerTime::Long };

@@ -1,8 +1,15 @@
-//! Listens, routes requests, and limits their size, time and number (bounded-answer).
+//! The HTTP/1.1 server of a node's API.
+//!
+//! [`serve`] listens on a Unix socket and on a TCP address. Each listener has its own router, because the listener
+//! decides which requests need a token. The routes come from the declarations of the requests. The number of
+//! connections, and the size of a request's head and the time for it, are limited here, so that no client can exhaust
+//! the node.
 
+use std::fs::Permissions;
 use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
@@ -15,21 +22,21 @@ use hyper::body::Incoming;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use rustix::net::{
+    AddressFamily, SocketAddrUnix, SocketFlags, SocketType, bind, listen, socket_with,
+};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::access::{Guard, ListenerKind};
-use super::context;
-use super::events::{STREAMS_MAX, Streams};
-use super::node::{Applications, ByteStream};
-use super::openapi;
-use super::reply::Rejection;
-use super::socket::bind_socket;
-use super::viewer::Peer;
-use crate::node::Console;
-use crate::node::Engine;
+use crate::access::{AccessPolicy, ListenerKind};
+use crate::context::Rejection;
+use crate::events::{STREAMS_MAX, Streams};
+use crate::node::{Applications, ByteStream, Console, Engine};
+use crate::viewer::Peer;
+use crate::{context, openapi};
+use litefs_py_base::ShortPath;
 use litefs_py_config::ApiSettings;
 
 /// How long a request's head may take to arrive, and how long a connection may be idle. Tests wait less.
@@ -40,6 +47,7 @@ const HEAD_BYTES_MAX: usize = 16 << 10;
 const HEADERS_MAX: usize = 64;
 
 /// The connection limit of each listener. It is separate for each, so that network clients cannot block the socket.
+/// Streams of events may take half of it.
 const CONNECTIONS_MAX: usize = 2 * STREAMS_MAX;
 
 /// How long accepting pauses when it fails, as it does without free file descriptors.
@@ -58,7 +66,7 @@ pub struct Options {
     pub token_file: Option<PathBuf>,
     /// This setting can change while the API is running.
     pub expose_metrics: Arc<AtomicBool>,
-    /// `None`: this node cannot run applications.
+    /// `None` if this node cannot run applications.
     pub applications: Option<Arc<dyn Applications>>,
 }
 
@@ -118,7 +126,7 @@ impl Serving {
     }
 }
 
-/// Begins to serve.
+/// Binds the listeners, and serves them in background tasks.
 ///
 /// # Errors
 /// It cannot listen on one of the addresses; then it listens on none.
@@ -145,36 +153,37 @@ pub async fn serve(
     };
     let stop = CancellationToken::new();
     let mut listeners = JoinSet::new();
-    let mut guard = Guard {
+    let mut policy = AccessPolicy {
         listener: ListenerKind::Socket,
         expose_metrics: options.expose_metrics,
         token_file: options.token_file.map(Arc::new),
         logins: Arc::default(),
     };
-    let router = |guard: &Guard| {
-        router(&Arc::new(context::Shared {
+    let router = |policy: &AccessPolicy| {
+        router(&Arc::new(context::ListenerState {
             engine: Arc::clone(&engine),
             console: Arc::clone(&console),
             applications: options.applications.clone(),
-            guard: guard.clone(),
+            policy: policy.clone(),
             streams: Streams::new(stop.clone()),
         }))
     };
     let mut local_addr = None;
     if let Some(listener) = unix {
-        listeners.spawn(accept_loop(Listener::Unix(listener), router(&guard), stop.clone()));
+        listeners.spawn(accept_loop(Listener::Unix(listener), router(&policy), stop.clone()));
     }
     if let Some(listener) = tcp {
         local_addr = listener.local_addr().ok();
         // An address that is not known is not trusted.
         let loopback = local_addr.is_some_and(|address| address.ip().is_loopback());
-        guard.listener = if loopback { ListenerKind::Loopback } else { ListenerKind::Network };
-        listeners.spawn(accept_loop(Listener::Tcp(listener), router(&guard), stop.clone()));
+        policy.listener = if loopback { ListenerKind::Loopback } else { ListenerKind::Network };
+        listeners.spawn(accept_loop(Listener::Tcp(listener), router(&policy), stop.clone()));
     }
     Ok(Serving { local_addr, socket: options.socket, stop, listeners })
 }
 
-fn router(node: &Arc<context::Shared>) -> Router {
+/// Builds the router of one listener.
+fn router(node: &Arc<context::ListenerState>) -> Router {
     let mut router = Router::new();
     // The route for `GET` answers `HEAD` too, without the body.
     for route in openapi::all_routes().into_iter().filter(|route| route.method != Method::HEAD) {
@@ -198,6 +207,7 @@ enum Listener {
 }
 
 impl Listener {
+    /// Accepts a connection. For TCP, it also returns the two addresses, from which the local user can be looked up.
     async fn accept(&self) -> io::Result<(Box<dyn ByteStream>, Option<Arc<Peer>>)> {
         match self {
             Listener::Tcp(listener) => {
@@ -211,6 +221,7 @@ impl Listener {
     }
 }
 
+/// Accepts connections until `stop` is cancelled, and then waits for the open ones to end.
 async fn accept_loop(listener: Listener, router: Router, stop: CancellationToken) {
     let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let mut connections = JoinSet::new();
@@ -224,12 +235,12 @@ async fn accept_loop(listener: Listener, router: Router, stop: CancellationToken
         match stream {
             // With too many connections, a new one is closed at once: the client sees that and can retry.
             Ok((stream, peer)) => {
-                if let Ok(place) = room.clone().try_acquire_owned() {
+                if let Ok(permit) = room.clone().try_acquire_owned() {
                     let router = router.clone();
                     let stop = stop.clone();
                     connections.spawn(async move {
                         connection(stream, peer, router, stop).await;
-                        drop(place);
+                        drop(permit);
                     });
                 }
             }
@@ -246,6 +257,7 @@ async fn accept_loop(listener: Listener, router: Router, stop: CancellationToken
     while connections.join_next().await.is_some() {}
 }
 
+/// Serves one connection. After `stop` is cancelled, it finishes the current request and closes.
 async fn connection(
     stream: Box<dyn ByteStream>,
     peer: Option<Arc<Peer>>,
@@ -276,4 +288,58 @@ async fn connection(
     if let Err(error) = result {
         tracing::debug!("a connection of the API ended early: {error}");
     }
+}
+
+/// How many connections may wait to be accepted on the Unix socket.
+const BACKLOG: i32 = 128;
+
+/// Listens on a non-blocking Unix socket of mode 0660, which no other user can open at any moment. Its path may be
+/// longer than the system allows for sockets. A socket left by an earlier process is replaced atomically. The directory
+/// is created if it is missing, because /run is empty after each boot.
+///
+/// # Errors
+/// The directory cannot be created or written to, or the group cannot be set.
+pub fn bind_socket(
+    path: &Path,
+    group: Option<u32>,
+) -> io::Result<std::os::unix::net::UnixListener> {
+    let Some(name) = path.file_name() else {
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "the path names no socket"));
+    };
+    let mut new = std::ffi::OsString::from(".");
+    new.push(name);
+    new.push(format!(".{}", std::process::id()));
+    let new = path.with_file_name(new);
+    if let Some(directory) = path.parent().filter(|directory| !directory.as_os_str().is_empty()) {
+        std::fs::create_dir_all(directory)?;
+    }
+    match std::fs::remove_file(&new) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    let listener = bind_new(&new, group);
+    let listener = listener.and_then(|listener| {
+        std::fs::rename(&new, path)?;
+        Ok(listener)
+    });
+    if listener.is_err() {
+        // Best effort: the error that counts is the one above.
+        let _ = std::fs::remove_file(&new);
+    }
+    listener
+}
+
+/// Binds a socket at a path that is free. Nobody can connect before `listen`, and by then its mode and its group are
+/// set.
+fn bind_new(path: &Path, group: Option<u32>) -> io::Result<std::os::unix::net::UnixListener> {
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
+    let short = ShortPath::of(path)?;
+    bind(&socket, &SocketAddrUnix::new(short.as_path())?)?;
+    std::fs::set_permissions(path, Permissions::from_mode(0o660))?;
+    if group.is_some() {
+        std::os::unix::fs::chown(path, None, group)?;
+    }
+    listen(&socket, BACKLOG)?;
+    Ok(std::os::unix::net::UnixListener::from(socket))
 }

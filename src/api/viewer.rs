@@ -1,4 +1,14 @@
-//! Who asks without a token, and which names of the mount they may learn (Rule 182).
+//! Finds out which local user has sent a request without a token, and removes from the answer what they may not learn.
+//!
+//! On a loopback address, anyone may read the node's state. But that state names databases and files on the FUSE mount.
+//! The user is found from the TCP connection's addresses, and [`Viewer::path_filter`] applies their rights on the
+//! mount. Each type of answer implements [`Redact`].
+//!
+//! # Rules
+//!
+//! - **No more names than the mount shows.** Without a token, the API shows a local user only the names that they own
+//!   or could list on the mount, and no text that may contain others. Without it, every account reads the names of all
+//!   customers' databases from the loopback port.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -8,15 +18,15 @@ use axum::http::StatusCode;
 use axum::http::request::Parts;
 use tokio::sync::OnceCell;
 
+use crate::context::{Outcome, Rejection};
 use crate::node::Engine;
-use crate::reply::{Outcome, Rejection};
 use litefs_py_base::DatabaseName;
 use litefs_py_base::applications::ApplicationStatus;
 use litefs_py_base::console::{Event, EventData};
 use litefs_py_base::engine::{SafetyProblem, Status};
 use litefs_py_base::local_user::{LocalUser, Rights};
 
-/// It stands in place of a text that may name a file.
+/// The text that replaces one which may name a file.
 const WITHHELD: &str = "only root, or a client with the token, is told the details";
 
 /// The two ends of a TCP connection. Its user is looked up once, by the first request that depends on it.
@@ -31,6 +41,7 @@ impl Peer {
         Arc::new(Self { client, server, user: OnceCell::new() })
     }
 
+    /// Looks up the user who owns the client's socket. A failed lookup is repeated by the next request.
     pub async fn viewer(&self) -> Viewer {
         let (client, server) = (self.client, self.server);
         let look_up = async || {
@@ -48,25 +59,27 @@ impl Peer {
     }
 }
 
+/// Who is asking, as far as that matters for what an answer may name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Viewer {
     /// Root, the node's own user, or a client with the token or the socket.
     Privileged,
+    /// Any other local user.
     User(Arc<LocalUser>),
     /// No socket of this machine is the other end, as when a firewall has translated the address.
     Unknown,
 }
 
 impl Viewer {
-    /// The user at the other end of a request's connection.
-    pub async fn of_request(head: &Parts) -> Self {
+    /// Finds the user at the other end of a request's connection.
+    pub async fn from_request(head: &Parts) -> Self {
         match head.extensions.get::<Arc<Peer>>() {
             Some(peer) => peer.viewer().await,
             None => Self::Unknown,
         }
     }
 
-    /// Fails for an unknown user, to whom a list would look empty.
+    /// Refuses an unknown user, to whom a filtered list would look empty.
     pub fn known(self) -> Outcome<Self> {
         let why =
             "the node cannot tell which user asks: send the token, or ask through the Unix socket";
@@ -77,8 +90,9 @@ impl Viewer {
         }
     }
 
-    /// A test of whether the viewer may learn a path. It blocks, and remembers what it has read.
-    pub fn sight<'a>(&'a self, engine: &'a dyn Engine) -> impl FnMut(&str) -> bool + 'a {
+    /// Returns a test of whether the viewer may learn a path. The test may wait for the disk, and caches the rights to
+    /// directories.
+    pub fn path_filter<'a>(&'a self, engine: &'a dyn Engine) -> impl FnMut(&str) -> bool + 'a {
         let mut directories = HashMap::new();
         move |path| match self {
             Self::Privileged => true,
@@ -93,50 +107,52 @@ impl Viewer {
         }
     }
 
-    /// Takes from an answer what the viewer may not learn. That reads the tree, so it runs on a thread that may block.
-    pub async fn shown<T: Withhold>(&self, engine: &Arc<dyn Engine>, mut answer: T) -> Option<T> {
+    /// Removes from an answer what the viewer may not learn. That reads permissions from the disk, so it runs on a
+    /// thread that may block. Returns `None` if that thread fails, as when the node stops.
+    pub async fn redact<T: Redact>(&self, engine: &Arc<dyn Engine>, mut answer: T) -> Option<T> {
         if *self == Self::Privileged {
             return Some(answer);
         }
         let (viewer, engine) = (self.clone(), Arc::clone(engine));
         let withheld = tokio::task::spawn_blocking(move || {
-            answer.withhold(&mut viewer.sight(&*engine));
+            answer.redact(&mut viewer.path_filter(&*engine));
             answer
         });
         withheld.await.ok()
     }
 }
 
-/// Whether a user comes upon a path by listing directories, from the top or from one that they own. An application reaches
-/// its own directory through a bind mount, without rights to those above.
+/// Whether a user could find a path by listing directories, from the top or from one that they own. An application
+/// reaches its own directory through a bind mount, without rights to those above.
 fn is_listed(path: &str, mut rights: impl FnMut(&str) -> Rights) -> bool {
     let directories = path.rmatch_indices('/').map(|(end, _)| &path[..end]).chain([""]);
+    // Going upwards, the first directory that is not merely readable decides: it is either owned or forbidden.
     directories.map(&mut rights).find(|rights| *rights != Rights::Reader) != Some(Rights::None)
 }
 
-/// An answer that can name databases and files. The implementations list every field and variant, so that a new one does not
-/// compile before somebody has decided on it.
-pub(super) trait Withhold: Send + 'static {
+/// An answer that can name databases and files. The implementations list every field and variant, so that a new one
+/// does not compile before somebody has decided on it.
+pub(super) trait Redact: Send + 'static {
     /// Removes the paths that fail the test, and the texts that may name any.
-    fn withhold(&mut self, may_learn: &mut dyn FnMut(&str) -> bool);
+    fn redact(&mut self, may_learn: &mut dyn FnMut(&str) -> bool);
 }
 
-fn withhold_text(text: &mut Option<String>) {
+fn redact_text(text: &mut Option<String>) {
     if let Some(text) = text {
         WITHHELD.clone_into(text);
     }
 }
 
-impl<T: Withhold> Withhold for Vec<T> {
-    fn withhold(&mut self, may_learn: &mut dyn FnMut(&str) -> bool) {
+impl<T: Redact> Redact for Vec<T> {
+    fn redact(&mut self, may_learn: &mut dyn FnMut(&str) -> bool) {
         for one in self {
-            one.withhold(may_learn);
+            one.redact(may_learn);
         }
     }
 }
 
-impl Withhold for Status {
-    fn withhold(&mut self, may_learn: &mut dyn FnMut(&str) -> bool) {
+impl Redact for Status {
+    fn redact(&mut self, may_learn: &mut dyn FnMut(&str) -> bool) {
         let Self {
             indeterminate,
             snapshots,
@@ -182,19 +198,20 @@ impl Withhold for Status {
             difference.databases.retain(|name| may_learn(name.as_str()));
         }
         for backup in backups {
-            withhold_text(&mut backup.failure);
-            withhold_text(&mut backup.drill_failure);
+            redact_text(&mut backup.failure);
+            redact_text(&mut backup.drill_failure);
         }
         for failure in catch_up_failures {
             WITHHELD.clone_into(&mut failure.why);
         }
-        applications.withhold(may_learn);
-        safety.problems.withhold(may_learn);
+        applications.redact(may_learn);
+        safety.problems.redact(may_learn);
     }
 }
 
-impl Withhold for SafetyProblem {
-    fn withhold(&mut self, _: &mut dyn FnMut(&str) -> bool) {
+/// A problem's own text may name files, so it is replaced by the general description of its kind.
+impl Redact for SafetyProblem {
+    fn redact(&mut self, _: &mut dyn FnMut(&str) -> bool) {
         let text = format!("{} {} ({WITHHELD})", self.subject, self.kind.describe().meaning);
         let plain = Self::new(self.kind, &self.subject, text.trim_start());
         *self = Self {
@@ -206,8 +223,8 @@ impl Withhold for SafetyProblem {
     }
 }
 
-impl Withhold for ApplicationStatus {
-    fn withhold(&mut self, may_learn: &mut dyn FnMut(&str) -> bool) {
+impl Redact for ApplicationStatus {
+    fn redact(&mut self, may_learn: &mut dyn FnMut(&str) -> bool) {
         let Self {
             failure,
             options,
@@ -228,18 +245,18 @@ impl Withhold for ApplicationStatus {
             release,
             operation,
         } = self;
-        withhold_text(failure);
+        redact_text(failure);
         if let Some(release) = release {
-            withhold_text(&mut release.failure);
+            redact_text(&mut release.failure);
         }
         if let Some(operation) = operation {
-            withhold_text(&mut operation.trouble);
+            redact_text(&mut operation.trouble);
         }
         if options.directory != *name && !may_learn(&options.directory) {
             options.directory.clear();
         }
         for findings in machines.values_mut() {
-            withhold_text(&mut findings.trouble);
+            redact_text(&mut findings.trouble);
             findings.notes.clear();
         }
     }
@@ -248,8 +265,8 @@ impl Withhold for ApplicationStatus {
 /// The events of one batch.
 pub(super) struct Events(pub Vec<Event>);
 
-impl Withhold for Events {
-    fn withhold(&mut self, may_learn: &mut dyn FnMut(&str) -> bool) {
+impl Redact for Events {
+    fn redact(&mut self, may_learn: &mut dyn FnMut(&str) -> bool) {
         let mut may_learn = |name: &DatabaseName| may_learn(name.as_str());
         self.0.retain_mut(|event| match &mut event.data {
             EventData::State(state) => {

@@ -1,7 +1,8 @@
 //! The cluster's web page: one HTML file with its style and its script.
 //!
 //! The file has no data, so anyone may load it. Its script asks the API like any other client, with the token that the
-//! operator has typed (authenticated-access). There is no cookie, so no other site can make the browser change anything.
+//! operator has typed. There is no cookie, so no other site can make the browser change
+//! anything.
 
 use std::sync::LazyLock;
 
@@ -11,8 +12,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use sha2::{Digest, Sha256};
 
-use crate::context::Context;
-use crate::reply::{Outcome, Reply};
+use crate::context::{Context, Outcome, Reply};
 use crate::request::{Body, Content, INFORMATION, requests};
 
 const STYLE: &str = include_str!("style.css");
@@ -69,8 +69,8 @@ async fn ui(_: GetPage, _: Context) -> Outcome<Reply<Page>> {
     Ok(Reply::raw((headers, Html(PAGE.as_str()))))
 }
 
-/// Whether a request comes from a browser. Java's `HttpURLConnection` asks for HTML too, unless it is told otherwise (its
-/// `acceptString`).
+/// Whether a request comes from a browser. Java's `HttpURLConnection` asks for HTML too, unless it is told otherwise
+/// (its `acceptString`).
 pub(crate) fn is_browser(context: &Context) -> bool {
     context.header(header::ACCEPT).contains("text/html")
         && !context.header(header::USER_AGENT).starts_with("Java/")

@@ -1,4 +1,17 @@
-//! The guards on this machine: their reports go to the leader, and the node prepares the directory for each new epoch.
+//! Handles the reports of the guards on this machine.
+//!
+//! A *guard* is the process that supervises one application. It may run an *instance* of it only while this node has a
+//! *grant* from the Raft leader. The grant's number is its *epoch*, and the guard's regular reports renew its lease.
+//! [`Guards::report`] takes each report through these steps:
+//!
+//! 1. It records the report, and refuses a second guard of the same application.
+//! 2. If the instance has stopped, it commits the instance's last writes to a quorum before the grant is released.
+//! 3. It adds what only the node knows, such as its lag, and sends the report to the leader.
+//! 4. Before a new grant, the leader demands a *fence*: no file handle that is open in the application's directory may
+//!    write again. The node fences them, and sends the report once more.
+//! 5. With a new grant, it lets the instance start only when the directory is up to date and free of old locks.
+//!
+//! The last report of each guard also tells where its instance listens, and which problems the guard has found.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -11,23 +24,19 @@ use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::commit_wait::CommitWait;
-use super::leader::Leader;
-use super::messages::{Heard, keeps_changing, unavailable};
-use super::write_behind::WriteBehind;
-use crate::parts::Parts;
+use super::coordinator::Coordinator;
+use super::messages::{ReportOutcome, keeps_changing, unavailable};
+use super::write_behind::{CommitWait, WriteBehind};
+use crate::parts::NodeContext;
+use litefs_py_base::ClusterVersion;
 use litefs_py_base::applications::{
     ApplicationError, ClientSources, GuardAnswer, GuardFindings, GuardReport, InstanceReport,
 };
 use litefs_py_base::engine::{ProblemKind, SafetyProblem};
-use litefs_py_base::{ClusterVersion, NodeId};
-use litefs_py_commit::AllDatabases;
 use litefs_py_files::Files;
 use litefs_py_logic::cluster::applications::{Applications, Fenced, Grant, Guard, Report};
-use litefs_py_members::{Membership, NodeGroup};
 use litefs_py_mesh::client_source::DroppedClients;
 use litefs_py_mesh::open_requests::{Exchange, OpenRequests};
-use litefs_py_supervision::Tasks;
 
 /// A second guard of the same application is refused unless the first one has been silent for this long.
 const SILENCE_OF_DEAD_GUARD: Duration = Duration::from_millis(1500);
@@ -54,67 +63,74 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 type Result<T> = std::result::Result<T, ApplicationError>;
 
-/// Prepares a directory for an epoch. The error says what is in the way.
+/// The work that prepares an application's directory for an epoch. The error says what is in the way.
 type Preparation = Shared<BoxFuture<'static, std::result::Result<(), String>>>;
 
-/// The guard of one application.
+/// A value that is valid for one epoch of an application.
+struct ForEpoch<T> {
+    epoch: u64,
+    value: T,
+}
+
+/// What this node knows of the local guard of one application.
 struct LocalGuard {
-    heard: Instant,
+    reported_at: Instant,
     last: GuardReport,
     commit_wait: CommitWait,
     /// The requests that other nodes have forwarded to its instance.
     requests: Arc<OpenRequests>,
+    /// Tracks the forwarded clients whose connections were dropped, for a note in the status.
     dropped_clients: Arc<DroppedClients>,
     /// Reports are handled one at a time, so that a late one never fences an instance that a later one has let start.
-    turn: Arc<tokio::sync::Mutex<()>>,
+    report_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// How a forwarded client gets to an instance on this machine.
+/// What a tunnel needs in order to connect a forwarded client to an instance on this machine.
 pub struct InstancePort {
     pub address: SocketAddr,
+    /// How the client's own address can be used as the source of the connection, if at all.
     pub sources: Option<ClientSources>,
     pub dropped_clients: Arc<DroppedClients>,
+    /// Counts this connection among the instance's open requests.
     pub exchange: Exchange,
 }
 
+/// The state of all guards on this machine. It exists once the mount is up.
 pub struct Guards {
-    me: NodeId,
-    /// The name of this node.
-    name: String,
-    leader: Arc<Leader>,
-    membership: Arc<Membership>,
-    group: Arc<NodeGroup>,
-    databases: Arc<AllDatabases>,
-    tasks: Tasks,
+    context: Arc<NodeContext>,
+    coordinator: Arc<Coordinator>,
     files: Arc<Files>,
     pub write_behind: WriteBehind,
-    /// The first entry of the log after this node's mount was made, if this daemon made it. The files of an instance
-    /// from before then are dead.
+    /// The index of the first log entry after this daemon created the mount, or 0 if it resumed an earlier daemon's
+    /// mount. An epoch is a log index too, so an instance of a lower epoch has its files open on a mount that is gone.
     first_index_of_mount: u64,
+    /// The guards, by the names of their applications.
     by_name: Mutex<HashMap<String, LocalGuard>>,
-    /// For each application, the last epoch that began here.
-    preparations: Mutex<HashMap<String, (u64, Preparation)>>,
+    /// For each application, the preparation of the last epoch that began here.
+    preparations: Mutex<HashMap<String, ForEpoch<Preparation>>>,
     /// For each application, the last epoch whose guard was told to end it.
     ending_epochs: Mutex<HashMap<String, u64>>,
-    /// For each application, the last restart that was requested, with its epoch.
-    restarts: Mutex<HashMap<String, (u64, u32)>>,
+    /// For each application, the random id of the last restart that an operator requested.
+    restarts: Mutex<HashMap<String, ForEpoch<u32>>>,
+    /// The node is stopping, so each guard is told to end its instance.
     is_mount_ending: AtomicBool,
 }
 
 impl Guards {
-    pub fn new(parts: &Parts, leader: &Arc<Leader>, files: Arc<Files>, is_new_mount: bool) -> Self {
-        let applied = parts.databases.applied().borrow().index;
+    /// `is_new_mount` is false if this daemon has resumed the mount of the previous one.
+    pub fn new(
+        context: &Arc<NodeContext>,
+        coordinator: &Arc<Coordinator>,
+        files: Arc<Files>,
+        is_new_mount: bool,
+    ) -> Self {
+        let applied = context.databases.applied().borrow().index;
         let first_index_of_mount = if is_new_mount { applied + 1 } else { 0 };
         Self {
-            me: parts.peers.me(),
-            name: parts.config.node.name.clone(),
-            leader: Arc::clone(leader),
-            membership: Arc::clone(&parts.membership),
-            group: Arc::clone(&parts.group),
-            databases: Arc::clone(&parts.databases),
-            tasks: parts.tasks.clone(),
+            context: Arc::clone(context),
+            coordinator: Arc::clone(coordinator),
             write_behind: WriteBehind {
-                databases: Arc::clone(&parts.databases),
+                databases: Arc::clone(&context.databases),
                 files: Arc::clone(&files),
             },
             files,
@@ -132,7 +148,7 @@ impl Guards {
     pub async fn hand_over(&self) {
         self.is_mount_ending.store(true, Ordering::Relaxed);
         let deadline = Instant::now() + HANDOVER_TIMEOUT;
-        while let Some(application) = self.awaited() {
+        while let Some(application) = self.held_application() {
             if Instant::now() >= deadline {
                 return tracing::warn!(
                     application,
@@ -143,19 +159,20 @@ impl Guards {
         }
     }
 
-    /// An application that this node still holds. The grant of a dead guard expires. Without a quorum, no guard gets an
-    /// answer and no grant can be released, so there is nothing to wait for.
-    fn awaited(&self) -> Option<String> {
-        let all = self.leader.applications();
-        let (name, _) = all.all().find(|(_, one)| one.grant_on(self.me).is_some())?;
-        self.membership.reaches_majority().then(|| name.clone())
+    /// Returns an application whose grant this node still has. If its guard is dead, the grant expires. Returns `None`
+    /// without a quorum, because no guard gets an answer then and no grant can be released.
+    fn held_application(&self) -> Option<String> {
+        let all = self.coordinator.applications();
+        let (name, _) =
+            all.all().find(|(_, one)| one.grant_on(self.context.peers.me()).is_some())?;
+        self.context.membership.reaches_majority().then(|| name.clone())
     }
 
-    /// Rule 60: where the instance of this epoch listens, if it runs here and is ready. So no client reaches an
-    /// instance of another epoch. The connection counts among the open requests from now on.
+    /// Returns where the instance of `epoch` listens, if it runs here and is ready. `port` is an index into its ports.
+    /// The epoch is checked so that no client reaches an instance of another one.
     pub fn address_of(&self, name: &str, epoch: u64, port: usize) -> Option<InstancePort> {
-        let all = self.leader.applications();
-        all.get(name).filter(|application| !application.is_ending_on(self.me))?;
+        let all = self.coordinator.applications();
+        all.get(name).filter(|application| !application.is_ending_on(self.context.peers.me()))?;
         all.holder_in(name, epoch)?;
         let ready = InstanceReport::Running { epoch, is_ready: true };
         let guards = self.by_name.lock();
@@ -172,14 +189,14 @@ impl Guards {
         })
     }
 
-    /// Waits until this node shows all that was committed in an application's directory before the call. A client then
-    /// finds what it has written through the instance of another machine.
+    /// Waits until readers on this node see all that was committed in an application's directory before the call. A
+    /// client then finds what it has written through the instance of another machine.
     pub async fn barrier(&self, name: &str) -> Result<()> {
-        let all = self.leader.applications();
+        let all = self.coordinator.applications();
         let application =
             all.get(name).ok_or_else(|| ApplicationError::Unknown(name.to_owned()))?;
         let pass = async {
-            let visibility = self.databases.visibility();
+            let visibility = self.context.databases.visibility();
             let index = visibility
                 .until_applied(BARRIER_TIMEOUT)
                 .await
@@ -192,15 +209,20 @@ impl Guards {
             .map_err(|_| unavailable("this node is behind its leader"))?
     }
 
+    /// Puts a new restart id into the answers to the guard, which then restarts the instance of `epoch`.
     pub fn request_restart(&self, name: &str, epoch: u64) {
-        self.restarts.lock().insert(name.to_owned(), (epoch, rand::random()));
+        self.restarts.lock().insert(name.to_owned(), ForEpoch { epoch, value: rand::random() });
     }
 
     fn requested_restart(&self, name: &str, epoch: u64) -> Option<u32> {
-        self.restarts.lock().get(name).filter(|(of, _)| *of == epoch).map(|(_, restart)| *restart)
+        self.restarts
+            .lock()
+            .get(name)
+            .filter(|restart| restart.epoch == epoch)
+            .map(|restart| restart.value)
     }
 
-    /// Whether an instance is ready that was started after the last request.
+    /// Whether an instance is ready that was started after the last [`Self::request_restart`].
     pub fn has_restarted(&self, name: &str, epoch: u64) -> bool {
         let requested = self.requested_restart(name, epoch);
         self.by_name.lock().get(name).is_some_and(|LocalGuard { last, .. }| {
@@ -209,17 +231,19 @@ impl Guards {
         })
     }
 
+    /// The port that the application's guard has last reported.
     pub fn port_of(&self, name: &str) -> Option<u16> {
         self.by_name.lock().get(name)?.last.port
     }
 
-    /// Each text begins with the name of its application and a colon.
+    /// The problems that the guards have recently reported. Each text begins with the name of its application and a
+    /// colon.
     pub fn problems(&self) -> Vec<SafetyProblem> {
         let guards = self.by_name.lock();
-        let node = &self.name;
+        let node = &self.context.config.node.name;
         let mut found = Vec::new();
-        for (name, LocalGuard { heard, last, .. }) in &*guards {
-            if heard.elapsed() >= WARNING_AGE_MAX {
+        for (name, LocalGuard { reported_at, last, .. }) in &*guards {
+            if reported_at.elapsed() >= WARNING_AGE_MAX {
                 continue;
             }
             let mut add = |kind, what: String| {
@@ -246,10 +270,11 @@ impl Guards {
         found
     }
 
-    /// By the names of the applications.
+    /// What the guards have recently found out about their applications, by name, with this node's own notes added.
     pub fn findings(&self) -> BTreeMap<String, GuardFindings> {
         let guards = self.by_name.lock();
-        let recent = guards.iter().filter(|(_, guard)| guard.heard.elapsed() < WARNING_AGE_MAX);
+        let recent =
+            guards.iter().filter(|(_, guard)| guard.reported_at.elapsed() < WARNING_AGE_MAX);
         let findings = |(name, guard): (&String, &LocalGuard)| {
             let mut findings = guard.last.findings.clone()?;
             findings
@@ -263,12 +288,13 @@ impl Guards {
         recent.filter_map(findings).collect()
     }
 
+    /// Handles one report of a guard, and returns whether and in which epoch it may run the application.
     pub async fn report(&self, name: &str, from_guard: GuardReport) -> Result<GuardAnswer> {
-        let turn = self.admit(name, &from_guard).await?;
-        let turn = Arc::new(turn.lock_owned().await);
+        let report_lock = self.admit(name, &from_guard).await?;
+        let report_lock = Arc::new(report_lock.lock_owned().await);
         self.check_disk(name, &from_guard.instance)?;
         self.write_behind.follow(&from_guard);
-        let answer = self.pass_on(name, &from_guard, &turn).await;
+        let answer = self.send_to_leader(name, &from_guard, &report_lock).await;
         if let Ok(GuardAnswer { epoch: Some(epoch), is_ending: true, .. }) = answer {
             self.ending_epochs.lock().insert(name.to_owned(), epoch);
         }
@@ -280,12 +306,12 @@ impl Guards {
         answer
     }
 
-    /// Rule 78: on a slow disk or a stuck mount, an instance may never finish stopping. So it has only the rest of its
-    /// lease for that.
+    /// Refuses to renew the lease of an instance that was told to end, while the disk or the mount hangs. Such an
+    /// instance may never finish stopping, so it gets only the rest of its lease for that.
     fn check_disk(&self, name: &str, instance: &InstanceReport) -> Result<()> {
         let InstanceReport::Running { epoch, .. } = instance else { return Ok(()) };
         let is_ending = self.ending_epochs.lock().get(name) == Some(epoch);
-        if is_ending && let Some(fault) = self.leader.health.disk.blocking_fault() {
+        if is_ending && let Some(fault) = self.coordinator.health.disk.blocking_fault() {
             return Err(unavailable(&format!(
                 "the node does not renew the lease, because {fault}"
             )));
@@ -293,55 +319,68 @@ impl Guards {
         Ok(())
     }
 
+    /// Records a report, and returns the lock that serializes this application's reports. If another guard process has
+    /// reported before, this waits to see whether that one is dead, and fails if it is not.
     async fn admit(&self, name: &str, report: &GuardReport) -> Result<Arc<tokio::sync::Mutex<()>>> {
-        let other_heard = |all: &HashMap<String, LocalGuard>| {
-            all.get(name).filter(|known| known.last.guard != report.guard).map(|known| known.heard)
+        let other_reported_at = |all: &HashMap<String, LocalGuard>| {
+            all.get(name)
+                .filter(|known| known.last.guard != report.guard)
+                .map(|known| known.reported_at)
         };
-        let before = other_heard(&self.by_name.lock());
-        if let Some(heard) = before {
-            sleep(SILENCE_OF_DEAD_GUARD.saturating_sub(heard.elapsed())).await;
+        let before = other_reported_at(&self.by_name.lock());
+        if let Some(reported_at) = before {
+            sleep(SILENCE_OF_DEAD_GUARD.saturating_sub(reported_at.elapsed())).await;
         }
         let mut all = self.by_name.lock();
-        let is_reporting = all.get(name).is_some_and(|known| known.turn.try_lock().is_err());
-        if other_heard(&all).is_some_and(|heard| Some(heard) != before || is_reporting) {
+        let is_reporting = all.get(name).is_some_and(|known| known.report_lock.try_lock().is_err());
+        if other_reported_at(&all)
+            .is_some_and(|reported_at| Some(reported_at) != before || is_reporting)
+        {
             return Err(ApplicationError::Refused(format!(
                 "cannot run {name}: another guard of it is running on this machine; stop that one first"
             )));
         }
-        let turn = all.get(name).map_or_default(|known| Arc::clone(&known.turn));
-        let heard = Instant::now();
+        let report_lock = all.get(name).map_or_default(|known| Arc::clone(&known.report_lock));
+        let reported_at = Instant::now();
         let known =
             all.get(name).filter(|known| known.last.commits_behind == report.commits_behind);
         let mut commit_wait = known.map_or_default(|known| known.commit_wait);
-        commit_wait.measure(heard, || self.databases.commit_wait_in(&report.options.directory));
+        commit_wait.measure(reported_at, || {
+            self.context.databases.commit_wait_in(&report.options.directory)
+        });
         let requests = all.get(name).map_or_default(|known| Arc::clone(&known.requests));
         requests.set_draining(report.has_closed_ports());
         let guard = LocalGuard {
-            heard,
+            reported_at,
             last: report.clone(),
             commit_wait,
             requests,
             dropped_clients: all
                 .get(name)
                 .map_or_default(|known| Arc::clone(&known.dropped_clients)),
-            turn: Arc::clone(&turn),
+            report_lock: Arc::clone(&report_lock),
         };
         all.insert(name.to_owned(), guard);
-        Ok(turn)
+        Ok(report_lock)
     }
 
-    async fn pass_on(
+    /// Sends a report to the leader, and fences the directory as often as the leader demands that.
+    async fn send_to_leader(
         &self,
         name: &str,
         from_guard: &GuardReport,
-        turn: &Arc<tokio::sync::OwnedMutexGuard<()>>,
+        report_lock: &Arc<tokio::sync::OwnedMutexGuard<()>>,
     ) -> Result<GuardAnswer> {
         let mut report = self.complete(name, from_guard)?;
         self.publish_before_release(&report).await?;
         for _ in 0..FENCES_MAX {
-            match self.leader.ask_about(&report).await? {
-                Heard::Guard(answer) => return Ok(self.prepare(&report, from_guard, answer).await),
-                Heard::Fence { index } => report.fenced = self.fence(name, index, turn).await?,
+            match self.coordinator.send_report(&report).await? {
+                ReportOutcome::Guard(answer) => {
+                    return Ok(self.prepare(&report, from_guard, answer).await);
+                }
+                ReportOutcome::Fence { index } => {
+                    report.fenced = self.fence(name, index, report_lock).await?;
+                }
             }
         }
         Err(keeps_changing())
@@ -350,26 +389,27 @@ impl Guards {
     /// Completes a guard's report with what only the node knows.
     fn complete(&self, name: &str, report: &GuardReport) -> Result<Report> {
         let GuardReport { options, version, instance, is_leaving, is_cut_off, .. } = report.clone();
-        let is_new = self.leader.applications().get(name).is_none_or(|it| it.options != options);
-        if let Some(preferred) = options.preferred.as_deref().filter(|_| is_new) {
-            self.leader.member(preferred)?;
+        let is_new =
+            self.coordinator.applications().get(name).is_none_or(|it| it.options != options);
+        if is_new && let Some(preferred) = options.preferred.as_deref() {
+            self.coordinator.member(preferred)?;
         }
         if report.every_machine {
-            let version = self.leader.raft.cluster_version();
+            let version = self.context.raft.cluster_version();
             version
                 .require(ClusterVersion::V6, "--every-machine")
                 .map_err(|error| unavailable(&error))?;
         }
-        let is_preferred = options.preferred.as_ref() == Some(&self.name);
-        let is_fit = !self.databases.shared().is_read_only()
-            && !self.databases.is_catching_up()
-            && !self.databases.has_other_history()
-            && !self.tasks.is_stopping()
-            && self.group.lag().is_some_and(|lag| lag < LAG_MAX);
-        let (disk_fault, steady_for) = self.leader.health.disk.steady_fault();
+        let is_preferred = options.preferred.as_ref() == Some(&self.context.config.node.name);
+        let is_fit = !self.context.databases.shared().is_read_only()
+            && !self.context.databases.is_catching_up()
+            && !self.context.databases.has_other_history()
+            && !self.context.tasks.is_stopping()
+            && self.context.group.lag().is_some_and(|lag| lag < LAG_MAX);
+        let (disk_fault, steady_for) = self.coordinator.health.disk.steady_fault();
         Ok(Report {
             name: name.to_owned(),
-            node: self.me,
+            node: self.context.peers.me(),
             options,
             every_machine: report.every_machine,
             guard: Guard { version, is_preferred },
@@ -391,8 +431,10 @@ impl Guards {
         })
     }
 
+    /// If the report says that the instance has stopped, waits until a quorum has its last writes. The leader releases
+    /// the grant on this report, and the next instance must find them.
     async fn publish_before_release(&self, report: &Report) -> Result<()> {
-        let all = self.leader.applications();
+        let all = self.coordinator.applications();
         let Some(application) = all.get(&report.name) else { return Ok(()) };
         let InstanceReport::Idle { last_epoch, .. } = &report.instance else { return Ok(()) };
         let is_ending = |grant: &Grant| grant.epoch <= *last_epoch;
@@ -410,26 +452,27 @@ impl Guards {
         self.write_behind.settle_epoch(grant.epoch).await
     }
 
-    /// Fences the handles in the application's directory, so that no earlier instance overwrites what a later one wrote
-    /// (Rule 54). Returns `None` if this node does not have the application's state as of this index.
+    /// Fences the handles in the application's directory, so that no earlier instance overwrites what a later one
+    /// writes. `index` is the log entry that last changed the application, as the leader saw it. Returns `None` if the
+    /// application has changed again since.
     async fn fence(
         &self,
         name: &str,
         index: u64,
-        turn: &Arc<tokio::sync::OwnedMutexGuard<()>>,
+        report_lock: &Arc<tokio::sync::OwnedMutexGuard<()>>,
     ) -> Result<Option<Fenced>> {
         let has_reached = |all: &Applications| all.get(name).is_some_and(|it| it.index >= index);
-        let all = timeout(CATCH_UP_TIMEOUT, self.leader.until(has_reached)).await;
+        let all = timeout(CATCH_UP_TIMEOUT, self.coordinator.until(has_reached)).await;
         let all = all.map_err(|_| unavailable("this node is behind its leader"))?;
         let Some(application) = all.get(name).filter(|it| it.index == index) else {
             return Ok(None);
         };
         let directory = application.options.directory.clone();
-        let turn = Arc::clone(turn);
+        let report_lock = Arc::clone(report_lock);
         let files = Arc::clone(&self.files);
-        let databases = Arc::clone(&self.databases);
+        let databases = Arc::clone(&self.context.databases);
         let fence = move || {
-            let _turn = turn;
+            let _report_lock = report_lock;
             files.epochs.fence_directory(&directory).map(|()| databases.fence_directory(&directory))
         };
         let first =
@@ -437,8 +480,9 @@ impl Guards {
         Ok(Some(Fenced { index, first: first.map_err(|error| unavailable(&error))? }))
     }
 
-    /// Rule 56: an instance starts only when this node shows all that its predecessors have committed, or it would read
-    /// old data.
+    /// Completes the leader's answer for the guard. It orders the end of an instance that has lost its files or its
+    /// commits. It also holds a new instance back until this node shows all that the earlier ones have committed,
+    /// because that instance would otherwise read old data.
     async fn prepare(
         &self,
         report: &Report,
@@ -452,7 +496,7 @@ impl Guards {
             let silence = guards.get(&report.name).and_then(|it| it.requests.shortest_silence());
             answer.request_silence_ms = silence.map(|it| it.as_millis() as u64);
         }
-        let databases = &self.databases;
+        let databases = &self.context.databases;
         let loses_files =
             epoch < self.first_index_of_mount || self.is_mount_ending.load(Ordering::Relaxed);
         if loses_files
@@ -480,15 +524,17 @@ impl Guards {
         answer
     }
 
+    /// Returns the preparation of the directory for `epoch`, which waits for earlier commits and frees old locks.
+    ///
     /// All reports of an epoch share one preparation. A report can still be on its way when the instance starts, and a
     /// second preparation would free the locks that the instance has taken.
     fn preparation(&self, report: &Report, epoch: u64) -> Preparation {
         let mut all = self.preparations.lock();
-        if let Some((_, begun)) = all.get(&report.name).filter(|(of, _)| *of == epoch) {
-            return begun.clone();
+        if let Some(begun) = all.get(&report.name).filter(|begun| begun.epoch == epoch) {
+            return begun.value.clone();
         }
         let files = Arc::clone(&self.files);
-        let databases = Arc::clone(&self.databases);
+        let databases = Arc::clone(&self.context.databases);
         let directory = report.options.directory.clone();
         let every_machine = report.every_machine;
         let prepare = async move {
@@ -500,13 +546,13 @@ impl Guards {
             files.epochs.begin_epoch(&directory).await.map_err(|error| error.to_string())
         };
         let preparation = prepare.boxed().shared();
-        all.insert(report.name.clone(), (epoch, preparation.clone()));
+        all.insert(report.name.clone(), ForEpoch { epoch, value: preparation.clone() });
         preparation
     }
 
     /// Makes sure that no earlier instance changes the files of a stopped application.
     pub async fn close_epoch(&self, directory: &str) -> Result<()> {
-        if self.databases.shared().is_read_only() {
+        if self.context.databases.shared().is_read_only() {
             return Ok(());
         }
         self.files.epochs.begin_epoch(directory).await.map_err(|error| unavailable(&error))

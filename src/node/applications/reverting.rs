@@ -1,6 +1,7 @@
-//! Rule 159: brings back the data of an operation whose command has died.
+//! Undoes an operation on an application, such as an update or a restore, whose command has died halfway.
 //!
-//! That writes through the mount, which the daemon must not do itself, so a child process does it.
+//! The application would otherwise stay stopped. Bringing its data back means writing through the mount, which the
+//! daemon must not do itself, so it runs `litefs-py app revert` as a child process.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -10,7 +11,7 @@ use std::time::Duration;
 use tokio::process::Command;
 use tokio::time::sleep;
 
-use super::leader::Leader;
+use super::coordinator::Coordinator;
 use litefs_py_base::NodeId;
 use litefs_py_logic::cluster::applications::{Applications, Operation};
 
@@ -30,15 +31,15 @@ fn waiting(all: &Applications, me: NodeId) -> Vec<String> {
     all.operations().filter(is_waiting).map(|(name, _)| name.clone()).collect()
 }
 
-/// Runs until the node stops. `socket` is that of its API.
-pub async fn revert_abandoned(leader: Arc<Leader>, socket: PathBuf) {
-    let me = leader.peers.me();
+/// Reverts each abandoned operation, until the node stops. `socket` is the path of the node's API.
+pub async fn revert_abandoned(coordinator: Arc<Coordinator>, socket: PathBuf) {
+    let me = coordinator.context.peers.me();
     loop {
-        leader.until(|all| !waiting(all, me).is_empty()).await;
-        if !leader.membership.leads() {
+        coordinator.until(|all| !waiting(all, me).is_empty()).await;
+        if !coordinator.context.membership.leads() {
             sleep(FOLLOWER_DELAY).await;
         }
-        for application in waiting(&leader.applications(), me) {
+        for application in waiting(&coordinator.applications(), me) {
             let mut command = Command::new("/proc/self/exe");
             command.arg0("litefs-py").args(["app", "revert", &application]);
             command.arg(format!("--api=unix:{}", socket.display()));
@@ -54,7 +55,7 @@ pub async fn revert_abandoned(leader: Arc<Leader>, socket: PathBuf) {
                 Err(error) => tracing::warn!(application, %error, "cannot take an operation back"),
             }
         }
-        if !waiting(&leader.applications(), me).is_empty() {
+        if !waiting(&coordinator.applications(), me).is_empty() {
             sleep(RETRY_DELAY).await;
         }
     }

@@ -1,5 +1,9 @@
-//! The leader orders drills on a schedule, and a follower does them. The leader does one itself if no follower sees the
-//! same target.
+//! Schedules and runs *drills*, the automatic test restores that prove the backup.
+//!
+//! The Raft leader uploads to each *target*, which is a bucket or a directory, and runs [`Drills::schedule`] for it.
+//! When a drill is due, the leader orders a follower to do it, and polls that node until it has ended. It does the
+//! drill itself if no follower sees the same target. A node recognises the target by its *catalog*, the index of the
+//! backup, which must have the *claim*, a random number, that the leader has written there.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
@@ -11,17 +15,15 @@ use rand::seq::SliceRandom;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::peers::{ANSWER_TIMEOUT, DrillCall, DrillOrder, Stage};
-use crate::parts::Parts;
+use super::messages::{ANSWER_TIMEOUT, DrillCall, DrillOrder, DrillStage};
+use crate::parts::NodeContext;
 use litefs_py_backup::{
     BackupError, BlockCheck, Catalog, Cluster, Findings, Progress, Target, Uploader, drill,
 };
 use litefs_py_base::{DatabaseName, NodeId, panics};
 use litefs_py_config::{BackupSettings, BackupTarget};
 use litefs_py_files::TreeCopy;
-use litefs_py_members::Peers;
 use litefs_py_mesh::Call;
-use litefs_py_raft::RaftNode;
 
 /// How often the leader checks whether a drill is due or has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -38,31 +40,32 @@ enum DrillError {
     OtherCatalog { url: String },
 }
 
+/// Orders drills while this node leads, and runs those that it is ordered to.
 pub struct Drills {
-    peers: Peers,
-    raft: Arc<RaftNode>,
+    context: Arc<NodeContext>,
+    /// The directory into which databases are restored.
     scratch: PathBuf,
     settings: watch::Receiver<BackupSettings>,
-    /// This node's last drill of each target, with the id of its order.
-    last: Mutex<HashMap<String, (u64, Stage)>>,
+    /// This node's last drill of each target, by the target's URL.
+    last: Mutex<HashMap<String, LastDrill>>,
+}
+
+/// A drill that this node runs, or has run.
+struct LastDrill {
+    order_id: u64,
+    stage: DrillStage,
 }
 
 impl Drills {
     pub fn new(
-        parts: &Parts,
+        context: &Arc<NodeContext>,
         scratch: PathBuf,
         settings: watch::Receiver<BackupSettings>,
     ) -> Arc<Self> {
-        Arc::new(Self {
-            peers: parts.peers.clone(),
-            raft: Arc::clone(&parts.raft),
-            scratch,
-            settings,
-            last: Mutex::default(),
-        })
+        Arc::new(Self { context: Arc::clone(context), scratch, settings, last: Mutex::default() })
     }
 
-    /// Runs on the leader, for as long as it sends to this target.
+    /// Orders the drills of one target, and records their results. Runs on the leader, for as long as it uploads there.
     pub async fn schedule(self: &Arc<Self>, url: &str, uploader: &Uploader, cluster: &dyn Cluster) {
         // The time is kept here, because the catalog cannot record a drill while the target is unreachable.
         let mut ordered: Option<Instant> = None;
@@ -77,7 +80,7 @@ impl Drills {
                 continue;
             };
             let (node, findings) = self.order(&order).await;
-            let node = self.peers.name_of(node);
+            let node = self.context.peers.name_of(node);
             if let Some(why) = &findings.failure {
                 tracing::error!(url, node, why, "a test restore of the backup has failed");
             } else {
@@ -93,7 +96,8 @@ impl Drills {
         }
     }
 
-    /// The drill that is to begin now.
+    /// Returns the drill that is due now, if any. All databases are tested at `drill_interval` and after a failure, and
+    /// the changed ones at `drill_changed_interval`.
     fn due(
         &self,
         url: &str,
@@ -116,7 +120,7 @@ impl Drills {
         };
         let Some(last) = &progress.drill else { return order(None) };
         if last.failure.is_some() {
-            return order(None).filter(|_| age(last.ended_ms) >= retry_delay(settings));
+            return if age(last.ended_ms) >= retry_delay(settings) { order(None) } else { None };
         }
         if progress.proven_ms.is_none_or(|ms| age(ms) >= settings.drill_interval) {
             return order(None);
@@ -125,7 +129,7 @@ impl Drills {
         if interval.is_zero() || age(last.ended_ms) < interval || progress.index == last.index {
             return None;
         }
-        let state = self.raft.state();
+        let state = self.context.raft.state();
         let changed = state
             .databases()
             .filter(|(name, at)| at.index > last.index && !settings.excludes(name));
@@ -133,10 +137,11 @@ impl Drills {
         if changed.is_empty() { None } else { order(Some(changed)) }
     }
 
-    /// Asks one node after the other, until one has done the drill.
+    /// Asks the other nodes in random order, and then this one, until one has done the drill. Returns that node and its
+    /// findings.
     async fn order(self: &Arc<Self>, order: &DrillOrder) -> (NodeId, Findings) {
-        let me = self.peers.me();
-        let mut nodes = self.peers.others();
+        let me = self.context.peers.me();
+        let mut nodes = self.context.peers.others();
         nodes.shuffle(&mut rand::rng());
         let mut failure = None;
         for node in nodes.into_iter().chain([me]) {
@@ -144,14 +149,14 @@ impl Drills {
                 let stage = if node == me {
                     self.stage(order)
                 } else {
-                    DrillCall::call(&self.peers, node, order, ANSWER_TIMEOUT)
+                    DrillCall::call(&self.context.peers, node, order, ANSWER_TIMEOUT)
                         .await
-                        .unwrap_or_else(Stage::impossible)
+                        .unwrap_or_else(DrillStage::impossible)
                 };
                 match stage {
-                    Stage::Running => sleep(POLL_INTERVAL).await,
-                    Stage::Ended(findings) => return (node, findings),
-                    Stage::Impossible(why) => break Some(why),
+                    DrillStage::Running => sleep(POLL_INTERVAL).await,
+                    DrillStage::Ended(findings) => return (node, findings),
+                    DrillStage::Impossible(why) => break Some(why),
                 }
             };
             tracing::warn!(
@@ -164,39 +169,44 @@ impl Drills {
         (me, Findings { failure, ..Findings::default() })
     }
 
-    /// Begins the drill on this node, or says how far it is. It waits for one that an earlier leader has ordered.
-    pub fn stage(self: &Arc<Self>, order: &DrillOrder) -> Stage {
+    /// Begins the drill on this node, or returns how far it is. While a drill from an earlier leader still runs, the
+    /// new one is reported as running too, and begins at a later call.
+    pub fn stage(self: &Arc<Self>, order: &DrillOrder) -> DrillStage {
         let mut last = self.last.lock();
-        if let Some((id, stage)) = last.get(&order.url)
-            && (*id == order.id || matches!(stage, Stage::Running))
+        if let Some(LastDrill { order_id, stage }) = last.get(&order.url)
+            && (*order_id == order.id || matches!(stage, DrillStage::Running))
         {
             return stage.clone();
         }
         let target =
             self.settings.borrow().targets.iter().find(|target| target.url == order.url).cloned();
         let Some(target) = target else {
-            return Stage::Impossible("its backup.targets lack this target".into());
+            return DrillStage::Impossible("its backup.targets lack this target".into());
         };
-        let me = Arc::clone(self);
+        let this = Arc::clone(self);
         let ordered = order.clone();
         let drill = panics::watch(move || {
-            let stage = me.run(&target, &ordered).map_or_else(Stage::impossible, Stage::Ended);
-            me.last.lock().insert(ordered.url, (ordered.id, stage));
+            let stage =
+                this.run(&target, &ordered).map_or_else(DrillStage::impossible, DrillStage::Ended);
+            this.last.lock().insert(ordered.url, LastDrill { order_id: ordered.id, stage });
         });
         let thread = std::thread::Builder::new().name("drill".into()).spawn(drill);
-        let stage = thread.map_or_else(Stage::impossible, |_| Stage::Running);
-        last.insert(order.url.clone(), (order.id, stage.clone()));
+        let stage = thread.map_or_else(DrillStage::impossible, |_| DrillStage::Running);
+        last.insert(order.url.clone(), LastDrill { order_id: order.id, stage: stage.clone() });
         stage
     }
 
+    /// Restores the ordered databases into the scratch directory, and checks them. This call blocks.
     fn run(&self, target: &BackupTarget, order: &DrillOrder) -> Result<Findings, DrillError> {
         let target = Target::open(target)?;
         let catalog = Catalog::read(&target)?;
         if catalog.summary.claim != order.claim {
             return Err(DrillError::OtherCatalog { url: order.url.clone() });
         }
+        // This node's own position of a database, if the backup has the same database and not an earlier one of that
+        // name.
         let position_of = |name: &DatabaseName| {
-            let own = *self.raft.state().database(name)?;
+            let own = *self.context.raft.state().database(name)?;
             let line = catalog.live_line(name).filter(|line| !line.is_stale)?;
             (line.incarnation == own.incarnation).then_some(own.position)
         };
@@ -205,6 +215,7 @@ impl Drills {
     }
 }
 
+/// The shortest time between two drills.
 fn retry_delay(settings: &BackupSettings) -> Duration {
     let intervals = [settings.drill_interval, settings.drill_changed_interval];
     intervals.into_iter().filter(|interval| !interval.is_zero()).fold(RETRY_DELAY, Duration::min)

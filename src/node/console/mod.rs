@@ -1,4 +1,7 @@
-//! What the API offers on top of either engine ([`Console`]).
+//! Implements [`Console`], the part of the HTTP API that is the same whichever engine replicates the databases.
+//!
+//! It has the stream of events, the members' reports, the history of incidents, and the actions of the web page. Most
+//! methods only pass the request to one of the node's services. [`commands`] runs those that need a child process.
 
 mod commands;
 
@@ -10,11 +13,10 @@ use commands::Commands;
 use crate::events::{EventSource, subscribe};
 use crate::health::{HealthExchange, collect_reports};
 use crate::incidents::IncidentService;
-use crate::parts::Parts;
+use crate::parts::NodeContext;
 use crate::runtime_config::RuntimeConfig;
 use crate::services::Services;
-use litefs_py_api::Console;
-use litefs_py_api::Engine;
+use litefs_py_api::{Console, Engine};
 use litefs_py_backup::{BackupError, SharedDirectory};
 use litefs_py_base::console::{
     BackupContents, Check, ContentsRequest, EventFilter, EventStart, EventStream, Incident,
@@ -23,8 +25,10 @@ use litefs_py_base::console::{
 use litefs_py_base::engine::{BoxedFuture, StopCheck, Unavailable};
 use litefs_py_members::Peers;
 
+/// How long a read from a backup target may take.
 const TARGET_TIMEOUT: Duration = Duration::from_mins(1);
 
+/// The node's implementation of [`Console`].
 pub struct NodeConsole {
     engine: Arc<dyn Engine>,
     events: Arc<EventSource>,
@@ -36,23 +40,28 @@ pub struct NodeConsole {
 }
 
 impl NodeConsole {
-    /// From now on the other nodes get this one's report and condition, and its problems become incidents.
-    pub fn new(engine: Arc<dyn Engine>, parts: &Parts, services: &Services) -> Arc<Self> {
+    /// Creates the console. It also starts the two tasks that need the engine: one measures this node's health for the
+    /// other members, and one records problems as incidents.
+    pub fn new(
+        engine: Arc<dyn Engine>,
+        context: &Arc<NodeContext>,
+        services: &Services,
+    ) -> Arc<Self> {
         let Services { events, exchange, incidents, .. } = services;
-        exchange.own.start(parts, &engine);
-        parts.tasks.spawn(Arc::clone(incidents).observe(Arc::clone(&engine)));
+        exchange.own.start(context, &engine);
+        context.tasks.spawn(Arc::clone(incidents).observe(Arc::clone(&engine)));
         Arc::new(Self {
             engine,
             events: Arc::clone(events),
-            peers: parts.peers.clone(),
+            peers: context.peers.clone(),
             exchange: Arc::clone(exchange),
             incidents: Arc::clone(incidents),
-            commands: Commands::new(&parts.config.api.socket, parts.tasks.clone()),
+            commands: Commands::new(&context.config.api.socket, context.tasks.clone()),
             config: Arc::clone(&services.runtime_config),
         })
     }
 
-    /// Reads from one of this node's backup targets.
+    /// Calls `read` on a backup target that is a local directory. Only this node's configured targets are allowed.
     async fn read_target<T: Send + 'static>(
         &self,
         url: String,

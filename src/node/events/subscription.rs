@@ -1,22 +1,29 @@
-//! One client's stream of events.
+//! Builds the stream of events for one client of `GET /events`, or for one webhook.
 //!
-//! The client pulls: nothing is queued for it, so a slow one costs no memory and delays no writer. If it falls behind
-//! all backlogs, it gets the state in place of the events.
+//! The stream merges three sources: the changes in the Raft log, this node's health, and the *incidents*, which are the
+//! cluster's history of problems and failovers.
+//!
+//! The client pulls: nothing is queued for it, so a slow one costs no memory and delays no writer. Each node keeps only
+//! the newest events. A client that falls behind those of all nodes gets the current state in place of what it missed.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
 
+use super::polling;
 use super::source::{EventSource, Missed};
-use super::{incidents, polling};
 use litefs_py_api::Engine;
-use litefs_py_base::console::{EventBatch, EventFilter, EventStart, EventStream, EventType};
+use litefs_py_base::console::{
+    Event, EventBatch, EventData, EventFilter, EventStart, EventStream, EventType, Incident,
+};
 use litefs_py_config::EngineKind;
+use litefs_py_members::History;
 
 /// The pause between two batches of a client that keeps up. Without it, each COMMIT would wake every client.
 const BATCH_INTERVAL: Duration = Duration::from_millis(10);
 
+/// Returns the events from `start` on that pass the filter.
 pub async fn subscribe(
     source: &Arc<EventSource>,
     engine: &Arc<dyn Engine>,
@@ -24,9 +31,9 @@ pub async fn subscribe(
     filter: EventFilter,
 ) -> EventStream {
     let health = filter.has_type(EventType::Health).then(|| polling::health(Arc::clone(engine)));
-    let history = Arc::clone(&source.leaders.history);
-    let incidents = filter.has_type(EventType::Incident).then(|| incidents::follow(history));
-    let changes = match source.engine {
+    let history = Arc::clone(&source.context.leaders.history);
+    let incidents = filter.has_type(EventType::Incident).then(|| follow_incidents(history));
+    let changes = match source.context.config.engine {
         EngineKind::Embedded => from_log(Arc::clone(source), start, filter).await,
         EngineKind::Litefs => {
             polling::changes(Arc::clone(engine), filter, start != EventStart::Now)
@@ -37,6 +44,8 @@ pub async fn subscribe(
     stream::select(changes, others).boxed()
 }
 
+/// Returns the events of the log. The stream begins with the current state, unless it can resume where the client left
+/// off.
 async fn from_log(source: Arc<EventSource>, start: EventStart, filter: EventFilter) -> EventStream {
     let cursor = match &start {
         EventStart::Now => None,
@@ -51,16 +60,18 @@ async fn from_log(source: Arc<EventSource>, start: EventStart, filter: EventFilt
     stream::unfold(subscription, next).boxed()
 }
 
+/// A client's place in the events of the log.
 struct Subscription {
     source: Arc<EventSource>,
     filter: EventFilter,
     /// The client has everything up to this id.
     cursor: u64,
-    /// The state that it begins with, until that is sent.
+    /// The state with which the stream begins, until that is sent.
     first: Option<EventBatch>,
 }
 
 impl Subscription {
+    /// Waits for the next batch, and until readers on this node see what it reports.
     async fn next(&mut self) -> EventBatch {
         let batch = match self.first.take() {
             Some(state) => state,
@@ -89,4 +100,26 @@ impl Subscription {
         }
         EventBatch { events, cursor: Some(records.until) }
     }
+}
+
+/// Returns a stream of the incidents that are open, and then of each one that begins, changes or ends.
+fn follow_incidents(history: Arc<History>) -> EventStream {
+    let news = history.news();
+    let known = history.incidents();
+    let open = incident_batch(known.iter().filter(|incident| incident.is_open()));
+    let later = stream::unfold((history, news, known), async |(history, mut news, known)| {
+        news.changed().await.ok()?;
+        let all = history.incidents();
+        Some((
+            incident_batch(all.iter().filter(|incident| !known.contains(incident))),
+            (history, news, all),
+        ))
+    });
+    stream::iter([open]).chain(later).boxed()
+}
+
+fn incident_batch<'a>(incidents: impl Iterator<Item = &'a Incident>) -> EventBatch {
+    let event =
+        |incident: &Incident| Event { id: None, data: EventData::Incident(incident.clone()) };
+    EventBatch { events: incidents.map(event).collect(), cursor: None }
 }

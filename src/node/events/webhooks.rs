@@ -1,8 +1,10 @@
-//! Delivers events to the webhooks, while this node leads.
+//! Posts the cluster's events, such as commits and changes of the leader, to the configured webhooks while this node
+//! leads.
 //!
-//! Each webhook is a subscriber with at most one request in flight. Its cursor advances only when it has acknowledged
-//! that request, and a new leader continues at the cursor. So an event may be delivered twice, but never before the
-//! preceding one.
+//! An event's id is the index of its entry in the Raft log. A webhook's *cursor* is the id up to which it has
+//! acknowledged all events. Each webhook has at most one request in flight, and its cursor advances only after that
+//! request has succeeded. The leader stores the cursors in the log, and a new leader continues at them. So an event may
+//! be delivered twice, but never before the preceding one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,8 +17,8 @@ use tokio::sync::watch;
 
 use super::source::EventSource;
 use super::subscription::subscribe;
-use crate::bookmarks::{BookmarkError, Bookmarks};
-use crate::parts::Parts;
+use crate::leader_metadata::{LeaderMetadata, LeaderMetadataError};
+use crate::parts::NodeContext;
 use litefs_py_api::Engine;
 use litefs_py_base::Backoff;
 use litefs_py_base::console::{Event, EventFilter, EventStart};
@@ -25,7 +27,6 @@ use litefs_py_commit::peers::Group;
 use litefs_py_config::{WebhookSettings, without_tokens};
 use litefs_py_events::{Webhook, WebhookError};
 use litefs_py_logic::cluster::Cursors;
-use litefs_py_members::NodeGroup;
 
 /// The pause after a failure. It doubles with each further one.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
@@ -38,46 +39,63 @@ const STORE_INTERVAL: Duration = Duration::from_secs(1);
 /// cluster would never come to rest otherwise.
 const IDLE_ENTRIES_MAX: u64 = 100;
 
+/// The service that delivers to all webhooks.
 pub struct Webhooks {
-    /// The name of the cluster.
-    cluster: String,
-    group: Arc<NodeGroup>,
+    context: Arc<NodeContext>,
     source: Arc<EventSource>,
-    bookmarks: Bookmarks,
-    /// Each webhook, with the last event id at the time when this node learned of it. A new webhook begins there.
-    settings: watch::Sender<Vec<(WebhookSettings, u64)>>,
+    leader_metadata: LeaderMetadata,
+    /// The configured webhooks.
+    settings: watch::Sender<Vec<Configured>>,
     /// The cursors that this node has moved as the leader, until they are stored.
     moved: Mutex<Cursors>,
     /// The progress of each webhook by URL, while this node leads.
     progress: Mutex<BTreeMap<String, Progress>>,
 }
 
+/// A webhook in the configuration.
+#[derive(Clone, PartialEq)]
+struct Configured {
+    settings: WebhookSettings,
+    /// The last event id at the time when this node learned of the webhook. One without a cursor begins there.
+    first_id: u64,
+}
+
+/// How the delivery to one webhook is going.
 #[derive(Default)]
 struct Progress {
+    /// Since when the current step has been tried. `None` if there is nothing to deliver.
     trying_since: Option<Instant>,
     failure: Option<String>,
 }
 
 impl Webhooks {
-    pub fn new(parts: &Parts, source: &Arc<EventSource>, bookmarks: &Bookmarks) -> Arc<Self> {
+    pub fn new(
+        context: &Arc<NodeContext>,
+        source: &Arc<EventSource>,
+        leader_metadata: &LeaderMetadata,
+    ) -> Arc<Self> {
         let webhooks = Arc::new(Self {
-            cluster: parts.config.cluster.clone(),
-            group: Arc::clone(&parts.group),
+            context: Arc::clone(context),
             source: Arc::clone(source),
-            bookmarks: bookmarks.clone(),
+            leader_metadata: leader_metadata.clone(),
             settings: watch::Sender::default(),
             moved: Mutex::default(),
             progress: Mutex::default(),
         });
-        webhooks.set(&parts.config.webhooks);
+        webhooks.set(&context.config.webhooks);
         webhooks
     }
 
+    /// Replaces the list of webhooks.
     pub fn set(&self, all: &[WebhookSettings]) {
         self.settings.send_modify(|known| {
             let with_first_id = |settings: &WebhookSettings| {
-                let before = known.iter().find(|(before, _)| before.url == settings.url);
-                (settings.clone(), before.map_or_else(|| self.source.last_id(), |(_, id)| *id))
+                let before = known.iter().find(|before| before.settings.url == settings.url);
+                Configured {
+                    settings: settings.clone(),
+                    first_id: before
+                        .map_or_else(|| self.source.last_id(), |before| before.first_id),
+                }
             };
             *known = all.iter().map(with_first_id).collect();
         });
@@ -92,10 +110,11 @@ impl Webhooks {
         self.progress.lock().iter().map(one).collect()
     }
 
-    /// Runs until the node stops.
+    /// Delivers while this node leads, and begins again whenever the settings or the leadership change. Runs until the
+    /// node stops.
     pub async fn run(self: Arc<Self>, engine: Arc<dyn Engine>) {
         let mut settings = self.settings.subscribe();
-        let mut leadership = self.group.leadership();
+        let mut leadership = self.context.group.leadership();
         let mut term = 0;
         loop {
             self.progress.lock().clear();
@@ -105,7 +124,7 @@ impl Webhooks {
                 self.moved.lock().clear();
             }
             let deliveries =
-                all.iter().map(|(webhook, id)| self.deliver(&engine, webhook, now.term, *id));
+                all.iter().map(|one| self.deliver(&engine, &one.settings, now.term, one.first_id));
             let lead = join(join_all(deliveries), self.store_cursors(now.term));
             let goes_on = tokio::select! {
                 _ = lead, if now.ready && !all.is_empty() => false,
@@ -118,7 +137,7 @@ impl Webhooks {
         }
     }
 
-    /// `new`: its cursor, if it has none yet.
+    /// Delivers events to one webhook, until this future is dropped. `new` is its cursor if it has none yet.
     async fn deliver(
         &self,
         engine: &Arc<dyn Engine>,
@@ -130,7 +149,7 @@ impl Webhooks {
         let mut noted = self.retry(url, || self.resume(url, term, new)).await;
         let filter = EventFilter { databases: databases.clone(), types: types.clone() };
         let mut batches = subscribe(&self.source, engine, EventStart::AfterId(noted), filter).await;
-        let webhook = Webhook::new(&self.cluster, settings);
+        let webhook = Webhook::new(&self.context.config.cluster, settings);
         while let Some(batch) = batches.next().await {
             let events: Arc<[Event]> = batch.events.into();
             let mut sent = 0;
@@ -145,22 +164,24 @@ impl Webhooks {
         }
     }
 
-    /// Returns the id after which a webhook continues, which is `new` if it has no cursor yet. The cursor is stored when this
-    /// returns, so no later leader treats the webhook as new and skips events.
-    async fn resume(&self, url: &str, term: u64, new: u64) -> Result<u64, BookmarkError> {
+    /// Returns the id after which a webhook continues, which is `new` if it has no cursor yet. The cursor is stored
+    /// when this returns, so no later leader treats the webhook as new and skips events.
+    async fn resume(&self, url: &str, term: u64, new: u64) -> Result<u64, LeaderMetadataError> {
         let moved = self.moved.lock().get(url).copied();
-        if let Some(id) = moved.or(self.bookmarks.cursor(url).await?) {
+        if let Some(id) = moved.or(self.leader_metadata.cursor(url).await?) {
             return Ok(id);
         }
-        self.bookmarks.move_cursors(term, [(url.to_owned(), new)].into()).await.map(|()| new)
+        self.leader_metadata.move_cursors(term, [(url.to_owned(), new)].into()).await.map(|()| new)
     }
 
-    /// Runs for as long as this node leads.
+    /// Writes the cursors that have moved into the log, at intervals, for as long as this node leads.
     async fn store_cursors(&self, term: u64) {
         loop {
             tokio::time::sleep(STORE_INTERVAL).await;
             let moved = self.moved.lock().clone();
-            if !moved.is_empty() && self.bookmarks.move_cursors(term, moved.clone()).await.is_ok() {
+            if !moved.is_empty()
+                && self.leader_metadata.move_cursors(term, moved.clone()).await.is_ok()
+            {
                 self.moved.lock().retain(|url, id| moved.get(url) != Some(id));
             }
         }
@@ -172,6 +193,7 @@ impl Webhooks {
         url: &str,
         step: impl Fn() -> F,
     ) -> T {
+        // Updates the progress, and returns whether the previous attempt had failed.
         let note = |trying_since, failure| {
             let before =
                 self.progress.lock().insert(url.to_owned(), Progress { trying_since, failure });
@@ -212,7 +234,7 @@ enum PostError {
     Task(#[from] tokio::task::JoinError),
 }
 
-/// Returns how many events from `first` on were acknowledged.
+/// Sends one request with events from index `first` on, and returns how many the webhook has acknowledged.
 async fn post(webhook: Webhook, events: Arc<[Event]>, first: usize) -> Result<usize, PostError> {
     let posted =
         tokio::task::spawn_blocking(move || webhook.post(events.get(first..).unwrap_or_default()))

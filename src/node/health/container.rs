@@ -1,5 +1,5 @@
-//! The problems that `litefs-py serve` finds in its container, such as a failing application. It hands them to its node,
-//! which counts them for the cluster's safety.
+//! The problems that `litefs-py serve` finds in its container, such as a failing application. It hands them to its
+//! node, which counts them for the cluster's safety.
 //!
 //! They are kept in a file in memory, so that a full disk cannot leave an outdated list in place.
 
@@ -16,7 +16,7 @@ use litefs_py_base::engine::{ProblemKind, SafetyLevel, SafetyProblem};
 /// The variable that gives the node the path of that file.
 const PATH_VARIABLE: &str = "LITEFS_PY_CONTAINER_PROBLEMS";
 
-/// The list of problems, as `serve` writes it.
+/// The list of problems, as `serve` writes it. The node reads it through `/proc`.
 pub struct ContainerProblems(File);
 
 impl ContainerProblems {

@@ -1,19 +1,26 @@
-//! Measures the disk of the data directory, and the mount. The syncs of the Raft log do that on a busy node, and a probe
-//! that writes nothing does it on an idle one. Reading the result never waits for the disk.
+//! Watches the disk of the data directory and the FUSE mount for faults.
+//!
+//! A node has a *fault*, and is called *unfit*, if its disk is slow, fails or lacks room, or if its mount does not
+//! answer. The cluster then moves applications and the leadership away from it. On a busy node, the syncs of the Raft
+//! log show how fast the disk is. An idle one runs a probe that writes nothing. Reading the result never waits for the
+//! disk.
+//!
+//! [`Traffic`] tells a disk that other programs keep busy from one that is failing.
 
+use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
-use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use parking_lot::Mutex;
 
-use super::traffic::Traffic;
-use crate::parts::Parts;
+use crate::parts::NodeContext;
 use litefs_py_base::engine::DiskCondition;
+use litefs_py_base::procfs::{mounts, own_disk_bytes};
 use litefs_py_base::report::size;
 use litefs_py_blocks::{RESERVE_BYTES, reserve_on};
 use litefs_py_mount::MountWatch;
@@ -29,28 +36,30 @@ const MOUNT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const BUSY_SYNC_TIME_MAX: Duration = Duration::from_mins(2);
 const TRAFFIC_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A node makes new files all the time, such as when it opens a database.
+/// The number of inodes that have to be free. A node makes new files all the time, such as when it opens a database.
 const RESERVE_INODES: u64 = 32;
 
-/// What a node with LiteFS needs for its log and its databases. A small disk needs less.
+/// The free space that a node with LiteFS needs for its log and its databases. On a small disk, less is demanded.
 const LITEFS_RESERVE_BYTES: u64 = 128 << 20;
 
 /// `O_DIRECT` needs an address and a length that are multiples of the disk's sector (open(2)).
 #[repr(align(4096))]
 struct Sector([u8; 4096]);
 
-/// How far a node goes to learn its condition.
+/// How thoroughly a node checks itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Effort {
+pub enum CheckDepth {
     /// It does only what is cheap, or overdue.
     Routine,
-    /// It does what the stop of another node would demand of it (Rule 113).
-    Exercise,
+    /// It does what it would have to do if another node stopped, such as writing to its disk.
+    SelfTest,
 }
 
+/// The state of this node's disk and mount, which background tasks keep up to date.
 pub struct DiskWatch {
     /// A file of the data directory that is not empty.
     path: PathBuf,
+    /// The free space below which the disk has a fault.
     reserve_bytes: u64,
     raft: Arc<RaftNode>,
     probe_timer: SyncTimer,
@@ -59,33 +68,38 @@ pub struct DiskWatch {
     /// The error or the lack of room that the last probe found.
     fault: Mutex<Option<String>>,
     is_mount_stuck: AtomicBool,
-    /// Other programs are transferring much data.
+    /// Whether other programs are transferring much data.
     is_busy: AtomicBool,
-    /// Whether this node was unfit when that was last checked, and since when.
-    last_check: Mutex<(bool, Instant)>,
+    last_check: Mutex<FaultState>,
+}
+
+/// Whether the node had a fault when that was last checked, and since when that has been so.
+struct FaultState {
+    has_fault: bool,
+    since: Instant,
 }
 
 impl DiskWatch {
-    pub(super) fn new(parts: &Parts) -> Self {
+    pub(super) fn new(context: &Arc<NodeContext>) -> Self {
         Self {
-            path: parts.directory.part("identity"),
-            reserve_bytes: if parts.config.has_files() {
+            path: context.config.data_dir.join("identity"),
+            reserve_bytes: if context.config.has_files() {
                 RESERVE_BYTES
             } else {
                 LITEFS_RESERVE_BYTES
             },
-            raft: Arc::clone(&parts.raft),
+            raft: Arc::clone(&context.raft),
             probe_timer: SyncTimer::default(),
             must_write: Arc::default(),
             fault: Mutex::default(),
             is_mount_stuck: AtomicBool::new(false),
             is_busy: AtomicBool::new(false),
-            last_check: Mutex::new((false, Instant::now())),
+            last_check: Mutex::new(FaultState { has_fault: false, since: Instant::now() }),
         }
     }
 
-    /// Rule 122: a disk that is slow only because other programs keep it busy has no fault, because moving the
-    /// applications would not help.
+    /// Returns the disk's sync time and its fault. A disk that is slow only because other programs keep it busy has no
+    /// fault, because moving the applications would not help.
     pub fn condition(&self) -> DiskCondition {
         let mut condition = self.measured();
         let is_excused = condition.is_slow()
@@ -97,7 +111,8 @@ impl DiskWatch {
         condition
     }
 
-    /// Programs use the disk through the mount, so a stuck mount counts as a fault of the disk.
+    /// Returns the condition, whatever causes a slowness. Programs use the disk through the mount, so a stuck mount
+    /// counts as a fault of the disk.
     fn measured(&self) -> DiskCondition {
         let latency = self.probe_timer.latency().max(self.raft.sync_timer().latency());
         let sync_ms = u64::try_from(latency.as_millis()).unwrap_or(u64::MAX);
@@ -113,24 +128,25 @@ impl DiskWatch {
         condition
     }
 
-    /// This node's fault, and for how long it has had one, or has had none. [`super::Handover`] asks twice a second.
+    /// Returns this node's fault, and for how long it has had one, or has had none. That time is measured between
+    /// calls, and [`super::Handover`] calls twice a second.
     pub fn steady_fault(&self) -> (Option<String>, Duration) {
         let mut last = self.last_check.lock();
         let fault = self.condition().fault;
-        if last.0 != fault.is_some() {
-            *last = (fault.is_some(), Instant::now());
+        if last.has_fault != fault.is_some() {
+            *last = FaultState { has_fault: fault.is_some(), since: Instant::now() };
         }
-        (fault, last.1.elapsed())
+        (fault, last.since.elapsed())
     }
 
     /// The fault, if it is one that makes programs and threads wait.
     pub fn blocking_fault(&self) -> Option<String> {
         let disk = self.measured();
         let blocks = disk.is_slow() || self.is_mount_stuck.load(Ordering::Relaxed);
-        disk.fault.filter(|_| blocks)
+        if blocks { disk.fault } else { None }
     }
 
-    /// Runs until the node stops.
+    /// Marks the mount as stuck while two polls in a row find the same request waiting. Runs until the node stops.
     pub async fn watch_mount(self: Arc<Self>, mount: MountWatch) {
         let mut last = None;
         loop {
@@ -141,27 +157,28 @@ impl DiskWatch {
         }
     }
 
-    /// Runs until the node stops. It is apart from [`Self::run`], which waits for the disk.
+    /// Samples the disk's traffic until the node stops. This is a task of its own, because [`Self::run`] waits for the
+    /// disk.
     pub(super) async fn watch_traffic(self: Arc<Self>) {
-        let mut traffic = Traffic::of(&self.path);
+        let mut traffic = Traffic::for_path(&self.path);
         loop {
             self.is_busy.store(traffic.sample(), Ordering::Relaxed);
             tokio::time::sleep(TRAFFIC_INTERVAL).await;
         }
     }
 
-    /// Runs until the node stops.
+    /// Probes the disk at intervals, until the node stops.
     pub(super) async fn run(self: Arc<Self>) {
         loop {
-            self.inspect(Effort::Routine).await;
+            self.inspect(CheckDepth::Routine).await;
             tokio::time::sleep(PROBE_INTERVAL).await;
         }
     }
 
     /// Updates the condition. If the disk hangs, this keeps one thread waiting.
-    pub(super) async fn inspect(self: &Arc<Self>, effort: Effort) {
+    pub(super) async fn inspect(self: &Arc<Self>, depth: CheckDepth) {
         let mut must_write = Arc::clone(&self.must_write).lock_owned().await;
-        *must_write |= effort == Effort::Exercise;
+        *must_write |= depth == CheckDepth::SelfTest;
         let this = Arc::clone(self);
         let inspect = move || {
             let fault = this.find_fault(&mut must_write);
@@ -172,6 +189,7 @@ impl DiskWatch {
         let _ = tokio::task::spawn_blocking(inspect).await;
     }
 
+    /// Probes the disk, and describes a lack of space or inodes. An error means that the disk fails. This call blocks.
     fn find_fault(&self, must_write: &mut bool) -> io::Result<Option<String>> {
         if self.raft.sync_timer().idle() > PROBE_INTERVAL {
             self.probe_timer.measure(|| probe(&self.path))?;
@@ -202,8 +220,8 @@ fn write_and_remove(path: &Path) -> io::Result<()> {
     written.and(std::fs::remove_file(path))
 }
 
-/// The read reaches the device, and so does the sync on ext4 and XFS. The empty write changes nothing, but waits while the
-/// file system is frozen (`file_start_write` in `vfs_write`, `fs/read_write.c`).
+/// Accesses the disk without changing it. The read reaches the device, and so does the sync on ext4 and XFS. The empty
+/// write waits while the file system is frozen (`file_start_write` in `vfs_write`, `fs/read_write.c`).
 fn probe(path: &Path) -> io::Result<()> {
     let open = |flags| OpenOptions::new().read(true).write(true).custom_flags(flags).open(path);
     let read = |file: File| file.read_at(&mut Sector([0; 4096]).0, 0).map(|_| file);
@@ -214,6 +232,87 @@ fn probe(path: &Path) -> io::Result<()> {
     };
     file.write_at(&[], 0)?;
     file.sync_data()
+}
+
+/// Even a slow SD card transfers this much, and a failing disk does not.
+const BUSY_BYTES_PER_SECOND: u128 = 1 << 20;
+
+/// The traffic is averaged over this time, because a card pauses while it erases.
+const WINDOW: Duration = Duration::from_secs(4);
+
+/// The kernel counts in this unit on every device (`Documentation/block/stat.rst`).
+const SECTOR_BYTES: u64 = 512;
+
+/// Tells a disk that is busy with the work of other programs from one that is failing, by how much it transfers.
+pub struct Traffic {
+    /// The statistics of the whole device. There are none for a file system such as tmpfs or ZFS.
+    statistics: Option<PathBuf>,
+    /// The samples of the last [`WINDOW`], oldest first.
+    samples: VecDeque<Sample>,
+}
+
+/// The bytes transferred so far by the whole device, and by this process.
+struct Sample {
+    at: Instant,
+    device_bytes: u64,
+    own_bytes: u64,
+}
+
+/// Finds the sysfs file with the statistics of the block device that holds `path`.
+fn statistics_of(path: &Path) -> Option<PathBuf> {
+    let by_number = |device: u64| {
+        let name = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
+        Path::new("/sys/dev/block").join(name).canonicalize().ok()
+    };
+    // The files of btrfs have no real device number.
+    let by_source = || {
+        let path = path.canonicalize().ok()?;
+        let above = mounts().ok()?.into_iter().filter(|mount| path.starts_with(&mount.point));
+        let mount = above.max_by_key(|mount| mount.point.as_os_str().len())?;
+        by_number(fs::metadata(mount.source).ok()?.rdev())
+    };
+    let device = by_number(path.metadata().ok()?.dev()).or_else(by_source)?;
+    let whole = if device.join("partition").exists() { device.parent()? } else { &device };
+    Some(whole.join("stat"))
+}
+
+/// Reads how many bytes a device has transferred. The third field of its statistics has the sectors that were read, and
+/// the seventh those that were written.
+fn device_bytes(statistics: &Path) -> Option<u64> {
+    let text = fs::read_to_string(statistics).ok()?;
+    let sectors = |field: usize| text.split_whitespace().nth(field)?.parse::<u64>().ok();
+    Some((sectors(2)? + sectors(6)?) * SECTOR_BYTES)
+}
+
+impl Traffic {
+    pub fn for_path(path: &Path) -> Self {
+        Self { statistics: statistics_of(path), samples: VecDeque::new() }
+    }
+
+    /// Takes a sample, and returns whether other programs keep the disk busy. It never waits for the disk.
+    pub fn sample(&mut self) -> bool {
+        let Some(device_bytes) = self.statistics.as_deref().and_then(device_bytes) else {
+            return false;
+        };
+        self.add(Sample {
+            at: Instant::now(),
+            device_bytes,
+            own_bytes: own_disk_bytes().unwrap_or_default(),
+        })
+    }
+
+    fn add(&mut self, now: Sample) -> bool {
+        while self.samples.get(1).is_some_and(|next| now.at - next.at >= WINDOW) {
+            self.samples.pop_front();
+        }
+        let is_busy = self.samples.front().is_some_and(|first| {
+            let all = now.device_bytes.saturating_sub(first.device_bytes);
+            let others = all.saturating_sub(now.own_bytes.saturating_sub(first.own_bytes));
+            u128::from(others) * 1000 > BUSY_BYTES_PER_SECOND * (now.at - first.at).as_millis()
+        });
+        self.samples.push_back(now);
+        is_busy
+    }
 }
 
 #[cfg(test)]
@@ -228,5 +327,20 @@ mod tests {
         probe(file.path()).unwrap();
         assert_eq!(std::fs::read(&file).unwrap(), b"identity");
         assert_eq!(file.path().metadata().unwrap().modified().unwrap(), std::time::UNIX_EPOCH);
+    }
+
+    #[test]
+    fn only_the_recent_traffic_of_other_programs_makes_a_disk_busy() {
+        let mut traffic = Traffic { statistics: None, samples: VecDeque::new() };
+        let began = Instant::now();
+        let mut is_busy = |second: u64, device_mib: u64, own_mib: u64| {
+            let at = began + Duration::from_secs(second);
+            traffic.add(Sample { at, device_bytes: device_mib << 20, own_bytes: own_mib << 20 })
+        };
+        assert!(!is_busy(0, 0, 0));
+        assert!(!is_busy(1, 15, 15), "the node itself has written that");
+        assert!(is_busy(2, 30, 15));
+        assert!(is_busy(4, 30, 15), "the card may be erasing");
+        assert!(!is_busy(7, 30, 15));
     }
 }

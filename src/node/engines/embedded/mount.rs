@@ -1,4 +1,8 @@
-//! Mounts the databases where the configuration says.
+//! Creates the FUSE mount of the embedded engine, or resumes that of the previous daemon.
+//!
+//! While the daemon restarts, systemd's file descriptor store keeps the FUSE connection open, and programs that use the
+//! mount wait. The next daemon *inherits* the connection. That mount stays *paused* until the Raft log is replayed, and
+//! [`mount`] then resumes it. If it cannot be resumed, it is ended, and programs have to open their files again.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -21,7 +25,8 @@ use litefs_py_mount::{HelperConfig, Mount, MountConfig, MountError, PausedMount}
 /// Each start of the node has a range of file handles of its own, with this many bits.
 const HANDLE_BITS: u32 = 24;
 
-/// Tests shorten the lease of file locks, and the time for which unused content stays, with these variables.
+/// Returns the lease time of file locks, and the time for which unused content of files stays. Tests shorten both with
+/// environment variables.
 fn timing() -> Timing {
     let set = |name| Some(Duration::from_millis(std::env::var(name).ok()?.parse().ok()?));
     let Timing { lease, expiry } = Timing::default();
@@ -31,7 +36,7 @@ fn timing() -> Timing {
     }
 }
 
-/// Builds the mount's configuration.
+/// Loads the state of the ordinary files, and builds the mount's configuration around it.
 pub fn mount_config(
     config: &Config,
     directory: &DataDirectory,
@@ -100,7 +105,7 @@ pub async fn mount(config: &Config, parts: &Parts) -> Result<Mount, NodeError> {
             return Ok(run_blocking(move || paused.serve()).await??);
         }
         Some(ended) => {
-            let databases = Arc::clone(&parts.databases);
+            let databases = Arc::clone(&parts.context.databases);
             disconnect_programs(ended, databases, "the mount was taken away").await;
         }
         None => {}
@@ -111,12 +116,12 @@ pub async fn mount(config: &Config, parts: &Parts) -> Result<Mount, NodeError> {
         ErrorKind::AlreadyExists | ErrorKind::NotConnected => Ok(()),
         _ => Err(NodeError::Io { what: "make the mount point", source: error }),
     })?;
-    let databases = &parts.databases;
-    let blocks = &parts.blocks;
+    let databases = &parts.context.databases;
+    let blocks = &parts.context.blocks;
     let mount_config = mount_config(config, &parts.directory, databases, blocks, Start::NewMount)?;
     let started = Instant::now();
     loop {
-        let databases = Arc::clone(&parts.databases);
+        let databases = Arc::clone(&parts.context.databases);
         let config = mount_config.clone();
         match run_blocking(move || Mount::start(config, databases)).await? {
             // The mount of a daemon that was just killed ends a little later than its lock.

@@ -1,18 +1,22 @@
-//! LiteFS as the engine, as the API and the command line see it.
+//! Answers the HTTP API when the databases are replicated by LiteFS, which the node runs as a child process.
 //!
-//! It answers for databases, the primary and switchovers itself. For everything that both engines have in common
-//! (members, configuration, uploads, what was set aside, the machine) it asks an [`EmbeddedEngine`], which has no
-//! databases here.
+//! One LiteFS is the *primary* and takes all writes. The cluster's Raft log decides which one, by giving it a *lease*,
+//! so the primary need not be Raft's leader. A *position* is a database's last transaction number with its checksum.
+//!
+//! [`LitefsEngine`] answers for the databases, the primary and switchovers itself. For everything that both engines
+//! have in common (members, configuration, uploads, data that was set aside, the machine) it asks an
+//! [`EmbeddedEngine`], which has no databases here.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::Read;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
-use super::import::LitefsIntake;
 use crate::engines::embedded::EmbeddedEngine;
 use crate::error::NodeError;
 use crate::parts::Parts;
@@ -30,7 +34,7 @@ use litefs_py_base::transfer::{
     Diverged, Export, Imported, TransferError, Transfers, Upload, UploadId, Uploaded,
 };
 use litefs_py_base::{DatabaseName, Incarnation, Position};
-use litefs_py_commit::Uploads;
+use litefs_py_commit::{Intake, Uploads, look_through};
 use litefs_py_config::{ChangeError, Config, ConfigView, JournalPolicy};
 use litefs_py_litefs::{Litefs, LitefsShape, Positions, holds_all_of, litefs_shape};
 use litefs_py_logic::cluster::Tenure;
@@ -43,12 +47,21 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a barrier checks whether this node has caught up.
 const BARRIER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
+/// The LiteFS engine, as the API sees it.
 pub struct LitefsEngine {
     common: Arc<EmbeddedEngine>,
     litefs: Arc<Litefs>,
     tasks: Tasks,
-    /// Size and journal mode of each database's file, and the position that they were read at.
-    shapes: Mutex<BTreeMap<String, (Position, LitefsShape)>>,
+    /// The size and the journal mode of each database, by name. They are cached, so that the API never waits for the
+    /// disk.
+    shapes: Mutex<BTreeMap<String, CachedShape>>,
+}
+
+/// The size and the journal mode of a database's file, and the position at which they were read.
+#[derive(Clone, Copy)]
+struct CachedShape {
+    position: Position,
+    shape: LitefsShape,
 }
 
 impl LitefsEngine {
@@ -64,15 +77,16 @@ impl LitefsEngine {
         let uploads = Uploads::open(&uploads, intake);
         let uploads = uploads.map_err(NodeError::io("create the directory for imports"))?;
         let engine = Arc::new(Self {
-            common: EmbeddedEngine::new(config, parts, services, uploads, None),
+            common: EmbeddedEngine::new(config, &parts.context, services, uploads, None),
             litefs,
-            tasks: parts.tasks.clone(),
+            tasks: parts.context.tasks.clone(),
             shapes: Mutex::default(),
         });
-        parts.tasks.spawn(Arc::clone(&engine).watch_files());
+        parts.context.tasks.spawn(Arc::clone(&engine).watch_files());
         Ok(engine)
     }
 
+    /// Converts the history of the lease into the API's changes of the leader.
     fn leader_changes(&self, tenures: &VecDeque<Tenure>) -> Vec<LeaderChange> {
         let name = |id| self.common.name_of(id);
         let changes = tenures.iter().map(|tenure| LeaderChange {
@@ -88,7 +102,7 @@ impl LitefsEngine {
         changes.collect()
     }
 
-    /// Runs until the node stops.
+    /// Reads the shape of each database again when its position has changed. Runs until the node stops.
     async fn watch_files(self: Arc<Self>) {
         loop {
             let directory = self.litefs.settings().directory.clone();
@@ -96,10 +110,10 @@ impl LitefsEngine {
             let known = self.shapes.lock().clone();
             let read = tokio::task::spawn_blocking(move || {
                 let one = |(name, at): (String, Position)| {
-                    let same = known.get(&name).filter(|(known, _)| *known == at);
-                    let shape = same.map(|(_, shape)| *shape);
+                    let same = known.get(&name).filter(|cached| cached.position == at);
+                    let shape = same.map(|cached| cached.shape);
                     let shape = shape.or_else(|| litefs_shape(&directory, &name));
-                    shape.map(|shape| (name, (at, shape)))
+                    shape.map(|shape| (name, CachedShape { position: at, shape }))
                 };
                 seen.positions.into_iter().filter_map(one).collect()
             });
@@ -119,6 +133,7 @@ impl LitefsEngine {
 }
 
 impl Engine for LitefsEngine {
+    /// Takes the common status, and replaces Raft's leader and lag by LiteFS's primary and lag.
     fn status(&self) -> Status {
         let mut status = self.common.own_status();
         let seen = self.litefs.seen();
@@ -152,7 +167,7 @@ impl Engine for LitefsEngine {
     fn databases(&self) -> Result<Vec<DatabaseStatus>, Unavailable> {
         let shapes = self.shapes.lock();
         let one = |(name, position): (String, Position)| {
-            let (_, shape) = shapes.get(&name)?;
+            let shape = &shapes.get(&name)?.shape;
             Some(DatabaseStatus {
                 name: DatabaseName::new(name.clone()).ok()?,
                 incarnation: Incarnation::default(),
@@ -260,10 +275,10 @@ impl Engine for LitefsEngine {
 
     fn administer(
         &self,
-        wish: MemberRequest,
+        request: MemberRequest,
         timeout: Duration,
     ) -> BoxedFuture<'_, Result<Told, MemberRefusal>> {
-        self.common.administer(wish, timeout)
+        self.common.administer(request, timeout)
     }
 
     fn back_up(
@@ -347,5 +362,37 @@ impl Transfers for LitefsEngine {
 
     fn drop_diverged(&self, id: String) -> BoxedFuture<'_, Result<Diverged, TransferError>> {
         self.common.drop_diverged(id)
+    }
+}
+
+/// Turns a complete upload into a database of LiteFS.
+pub struct LitefsIntake {
+    pub litefs: Arc<Litefs>,
+    /// Whether imported databases are switched to WAL mode, as the setting `journal: wal` demands.
+    pub as_wal: bool,
+}
+
+impl Intake for LitefsIntake {
+    fn must_be_free(&self, name: &DatabaseName) -> Result<(), TransferError> {
+        self.litefs.must_be_free(name)
+    }
+
+    fn take_in(
+        self: Arc<Self>,
+        _id: UploadId,
+        upload: Upload,
+        data: PathBuf,
+    ) -> BoxFuture<'static, Result<Imported, TransferError>> {
+        Box::pin(async move {
+            let name = upload.database.clone();
+            let looked = tokio::task::spawn_blocking(move || look_through(&upload, &data));
+            let outside = match looked.await {
+                Ok(outside) => outside?,
+                Err(_) => {
+                    return Err(TransferError::Unavailable("the node is stopping".to_owned()));
+                }
+            };
+            self.litefs.import_database(name, outside, self.as_wal).await
+        })
     }
 }

@@ -1,23 +1,76 @@
-//! Reads an application's log from this machine's journal, or from the file that `litefs-py dev` keeps in its place.
+//! Reads an application's log for `litefs-py app logs` and the web page.
+//!
+//! Each machine has its own log, so [`read_log`] asks the node on the machine in question. That node runs journalctl(1)
+//! for the systemd units of the application and of its guard, the process that supervises it. A node of `litefs-py dev`
+//! has no journal, and reads a [`LogFile`] instead. Clients page through a log with cursors, in either direction.
 
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::log_file::{DEV_APPLICATIONS_VARIABLE, LogFile};
-use super::log_limits::{ANSWER_BYTES_MAX, DROPPED, LINE_BYTES_MAX};
 use super::messages::unavailable;
+use litefs_py_base::NodeId;
 use litefs_py_base::applications::{
     ApplicationError, ApplicationLog, GUARDS_DIRECTORY, LOG_UNITS_FILE, LogLine, LogRequest,
     is_valid_name,
 };
+use litefs_py_members::Peers;
+use litefs_py_mesh::{Call, calls};
 
-pub const READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long journalctl may take.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The longest line of a log. A longer one is cut.
+pub const LINE_BYTES_MAX: usize = 8 << 10;
+
+/// An answer ends when its lines have this size together.
+pub const ANSWER_BYTES_MAX: usize = 128 << 10;
+
+/// The line that stands in for those that a reader has missed.
+pub const DROPPED: &str =
+    "[lines may be missing here, because the log has only room for its newest ones]";
+
+/// How much longer than its journalctl another node may take to answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+type Result<T> = std::result::Result<T, ApplicationError>;
+
+calls! {
+    /// Asks a node for lines of an application's log on its machine.
+    pub LogCall = 91: Json<NamedLogRequest> => Json<Result<ApplicationLog>>;
+}
+
+/// A request for lines of the log of the application `name`.
+#[derive(Serialize, Deserialize)]
+pub struct NamedLogRequest {
+    pub name: String,
+    pub request: LogRequest,
+}
+
+impl NamedLogRequest {
+    pub async fn answer(&self) -> Result<ApplicationLog> {
+        read_local(&self.name, &self.request).await
+    }
+}
+
+/// Reads the log of an application on a member's machine.
+pub async fn read_log(
+    peers: &Peers,
+    node: NodeId,
+    request: NamedLogRequest,
+) -> Result<ApplicationLog> {
+    if node == peers.me() {
+        return request.answer().await;
+    }
+    let timeout = READ_TIMEOUT + ANSWER_TIMEOUT;
+    LogCall::call(peers, node, &request, timeout).await.map_err(|error| unavailable(&error))?
+}
 
 /// One entry in the JSON format of journalctl(1).
 #[derive(Deserialize)]
@@ -28,13 +81,13 @@ struct Entry {
     time_us: String,
     #[serde(rename = "MESSAGE")]
     message: Option<Message>,
-    /// journald has this field in its note that the unit has exceeded the rate limit. It writes that note before the unit's
-    /// next line, and `--unit` includes it.
+    /// journald has this field in its note that the unit has exceeded the rate limit. It writes that note before the
+    /// unit's next line, and `--unit` includes it.
     #[serde(rename = "N_DROPPED")]
     dropped_count: Option<Message>,
 }
 
-/// A message with control characters, or one that is not UTF-8, is an array of bytes.
+/// The value of a field of the journal. One with control characters, or that is not UTF-8, is an array of bytes.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum Message {
@@ -71,8 +124,9 @@ impl Entry {
     }
 }
 
-/// The units come from a file that only root can write, so a client of the API cannot choose whose journal it reads.
-pub async fn read(name: &str, request: &LogRequest) -> Result<ApplicationLog, ApplicationError> {
+/// Reads the application's log on this machine. The names of its units come from a file that only root can write, so a
+/// client of the API cannot choose whose journal it reads.
+async fn read_local(name: &str, request: &LogRequest) -> Result<ApplicationLog> {
     if !is_valid_name(name) {
         return Err(ApplicationError::Unknown(name.to_owned()));
     }
@@ -110,6 +164,7 @@ pub async fn read(name: &str, request: &LogRequest) -> Result<ApplicationLog, Ap
     Ok(log)
 }
 
+/// The cursor at which reading begins, if the request has one.
 fn start_of(request: &LogRequest) -> Option<&String> {
     request.before.as_ref().or(request.after.as_ref())
 }
@@ -118,6 +173,7 @@ fn is_backwards(request: &LogRequest) -> bool {
     request.before.is_some() || request.after.is_none()
 }
 
+/// Runs journalctl, and collects its entries until the answer is full.
 async fn collect(mut command: Command, request: &LogRequest) -> std::io::Result<ApplicationLog> {
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = command.env_remove("NOTIFY_SOCKET").kill_on_drop(true).spawn()?;

@@ -1,4 +1,13 @@
-//! The leader's side: it gives the [`Scheduler`] a clock, and commits what that decides.
+//! Brings requests about applications to the Raft leader, and decides them while this node leads.
+//!
+//! The leader chooses the machine that runs an application by giving its node a *grant*, whose number is the *epoch*. A
+//! *guard*, the process that supervises the application on one machine, renews the grant's lease with each report. A
+//! *standby* is a machine whose guard could take over. An *operation* is an update, a rollback or a restore in several
+//! steps, and its *worker* is the process that carries it out, also under a lease.
+//!
+//! The decisions are those of the [`Scheduler`], a state machine without I/O. [`Coordinator`] gives it the time and
+//! commits its changes to the Raft log. The methods `send_*` run on any node and find the leader, where the methods
+//! `handle_*` do the work. [`Coordinator::run`] is the timer that lets the leases of silent guards expire.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,24 +19,22 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::messages::{
-    APPLICATIONS_METHOD, Act, ActCall, Drain, DrainCall, GuardCall, Heard, Logged, Operate,
-    OperateCall, keeps_changing, unavailable,
+    APPLICATIONS_METHOD, ActCall, ActionRequest, ChangeCommitted, DrainCall, DrainRequest,
+    GuardCall, OperateCall, ReportOutcome, StepRequest, keeps_changing, unavailable,
 };
 use crate::health::HealthView;
-use crate::parts::Parts;
+use crate::parts::NodeContext;
 use litefs_py_base::NodeId;
 use litefs_py_base::applications::{ApplicationAction, ApplicationError};
 use litefs_py_base::approvals::Approval;
 use litefs_py_base::clock::signed_unix_ms;
-use litefs_py_commit::AllDatabases;
 use litefs_py_logic::cluster::applications::{
     ApplicationChange, Applications, Conflict, Decision, Goal, OperationConflict, OperationStep,
     Report, Scheduler, Step,
 };
 use litefs_py_logic::cluster::{Change, Refused};
-use litefs_py_members::{ChangeFailure, Membership, NodeGroup, Peers};
+use litefs_py_members::ChangeFailure;
 use litefs_py_mesh::{Call, HandlerError, Json};
-use litefs_py_raft::RaftNode;
 
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -48,28 +55,40 @@ const REPORT_RETRY_TIME: Duration = Duration::from_secs(1);
 /// ([`NodeGroup::quorum_age_max`]), because every pause between two of them would otherwise restart the leases.
 const QUORUM_AGE_MAX: Duration = Duration::from_secs(1);
 
-/// Rule 58: a new leader counts from its election, so that it gives away no grant that its predecessor has just
-/// renewed. It begins by at most this much before it can hear the guards.
+/// A new leader counts all leases from its election, so that it gives away no grant that its predecessor has just
+/// renewed. That count begins at most this long before its scheduler starts and can take reports.
 const HEAD_START_MAX: Duration = Duration::from_secs(1);
 
-/// A report leads to a few changes at most, unless other guards keep coming first.
+/// How often one request may go through the scheduler. It leads to a few changes at most, unless those of other guards
+/// keep coming first.
 const ROUNDS_MAX: usize = 16;
 
 type Result<T> = std::result::Result<T, ApplicationError>;
 
-pub struct Leader {
-    pub(super) peers: Peers,
-    pub(super) membership: Arc<Membership>,
-    pub(super) raft: Arc<RaftNode>,
-    group: Arc<NodeGroup>,
-    databases: Arc<AllDatabases>,
+/// Forwards requests about applications to the leader, and runs the [`Scheduler`] while this node leads.
+pub struct Coordinator {
+    pub(super) context: Arc<NodeContext>,
     pub health: Arc<HealthView>,
+    /// The origin of the scheduler's clock. Its times are durations since this instant.
     started: Instant,
     quorum_age_max: Duration,
-    /// The last term for which this node was elected, and when.
-    elected: Mutex<Option<(u64, Duration)>>,
-    /// The scheduler, with the term that it belongs to.
-    scheduler: Mutex<Option<(u64, Scheduler)>>,
+    /// When this node was last elected, by the scheduler's clock.
+    elected: Mutex<Option<ForTerm<Duration>>>,
+    /// The scheduler of the last term that this node led. Each term begins with a new one.
+    scheduler: Mutex<Option<ForTerm<Scheduler>>>,
+}
+
+/// A value that is valid for one Raft term.
+struct ForTerm<T> {
+    term: u64,
+    value: T,
+}
+
+/// A result of the scheduler, with the term and the state in which it was computed.
+struct Decided<T> {
+    term: u64,
+    all: Arc<Applications>,
+    result: T,
 }
 
 fn refused(what: &str, conflict: &Conflict) -> ApplicationError {
@@ -80,17 +99,13 @@ fn leader_has_changed() -> ApplicationError {
     unavailable("the leader has changed; try again")
 }
 
-impl Leader {
-    pub fn new(parts: &Parts, health: &Arc<HealthView>) -> Arc<Self> {
+impl Coordinator {
+    pub fn new(context: &Arc<NodeContext>, health: &Arc<HealthView>) -> Arc<Self> {
         Arc::new(Self {
-            peers: parts.peers.clone(),
-            membership: Arc::clone(&parts.membership),
-            raft: Arc::clone(&parts.raft),
-            group: Arc::clone(&parts.group),
-            databases: Arc::clone(&parts.databases),
+            context: Arc::clone(context),
             health: Arc::clone(health),
             started: Instant::now(),
-            quorum_age_max: parts.group.quorum_age_max(QUORUM_AGE_MAX),
+            quorum_age_max: context.group.quorum_age_max(QUORUM_AGE_MAX),
             elected: Mutex::default(),
             scheduler: Mutex::default(),
         })
@@ -98,42 +113,46 @@ impl Leader {
 
     /// The applications as this node has applied them.
     pub fn applications(&self) -> Arc<Applications> {
-        Arc::clone(&self.databases.shared().applications.borrow())
+        Arc::clone(&self.context.databases.shared().applications.borrow())
     }
 
     pub fn watch_applications(&self) -> watch::Receiver<Arc<Applications>> {
-        self.databases.shared().applications.subscribe()
+        self.context.databases.shared().applications.subscribe()
     }
 
     /// Waits until this node's applications satisfy `is_so`, and returns them.
-    pub async fn until(&self, is_so: impl Fn(&Applications) -> bool) -> Arc<Applications> {
+    pub async fn until(&self, condition: impl Fn(&Applications) -> bool) -> Arc<Applications> {
         let mut all = self.watch_applications();
         // The sender lives as long as this node.
-        let reached = all.wait_for(|all| is_so(all)).await.map(|all| Arc::clone(&all));
+        let reached = all.wait_for(|all| condition(all)).await.map(|all| Arc::clone(&all));
         reached.unwrap_or_default()
     }
 
     /// Passes a guard's report on to the leader.
-    pub async fn ask_about(&self, report: &Report) -> Result<Heard> {
-        self.ask::<GuardCall, _, _>(report, REPORT_RETRY_TIME, || self.hear(report)).await
+    pub async fn send_report(&self, report: &Report) -> Result<ReportOutcome> {
+        self.send::<GuardCall, _, _>(report, REPORT_RETRY_TIME, || self.handle_report(report)).await
     }
 
-    pub async fn ask_to_act(&self, act: &Act) -> Result<Logged> {
-        let here = || self.logged(self.act(&act.name, &act.action));
-        self.ask::<ActCall, _, _>(act, REQUEST_TIMEOUT, here).await
+    /// Asks the leader to move, stop, start or forget an application.
+    pub async fn send_action(&self, act: &ActionRequest) -> Result<ChangeCommitted> {
+        let here = || self.with_index(self.handle_action(&act.name, &act.action));
+        self.send::<ActCall, _, _>(act, REQUEST_TIMEOUT, here).await
     }
 
-    pub async fn ask_to_drain(&self, drain: &Drain) -> Result<Logged> {
-        let here = || self.logged(self.drain(drain.node, drain.is_drained));
-        self.ask::<DrainCall, _, _>(drain, REQUEST_TIMEOUT, here).await
+    /// Asks the leader to move all applications off a node, or to let them return.
+    pub async fn send_drain(&self, drain: &DrainRequest) -> Result<ChangeCommitted> {
+        let here = || self.with_index(self.handle_drain(drain.node, drain.is_drained));
+        self.send::<DrainCall, _, _>(drain, REQUEST_TIMEOUT, here).await
     }
 
-    pub async fn ask_to_operate(&self, request: &Operate) -> Result<Logged> {
-        self.ask::<OperateCall, _, _>(request, REQUEST_TIMEOUT, || self.operate(request)).await
+    /// Asks the leader to record a step of an operation.
+    pub async fn send_step(&self, request: &StepRequest) -> Result<ChangeCommitted> {
+        self.send::<OperateCall, _, _>(request, REQUEST_TIMEOUT, || self.handle_step(request)).await
     }
 
-    /// Has the leader answer a request, or `here` if this node leads. A frozen leader is not waited for once it is replaced.
-    async fn ask<C: Call<Answer = Result<T>>, T, F: Future<Output = Result<T>>>(
+    /// Sends a request to the leader, or calls `here` if this node leads. While the leader is unavailable, the request
+    /// is repeated for `retry_time`. A frozen leader is not waited for once it is replaced.
+    async fn send<C: Call<Answer = Result<T>>, T, F: Future<Output = Result<T>>>(
         &self,
         request: &C::Request,
         retry_time: Duration,
@@ -141,15 +160,16 @@ impl Leader {
     ) -> Result<T> {
         let began = Instant::now();
         let deadline = began + REQUEST_TIMEOUT;
-        let mut leadership = self.raft.leadership();
+        let mut leadership = self.context.raft.leadership();
         loop {
             let leader = leadership.borrow_and_update().leader;
             let send = async {
                 match leader {
                     None => Err(unavailable("no leader is known; is a quorum of the nodes up?")),
-                    Some(leader) if leader == self.peers.me() => here().await,
+                    Some(leader) if leader == self.context.peers.me() => here().await,
                     Some(leader) => {
-                        let answer = C::call(&self.peers, leader, request, REQUEST_TIMEOUT).await;
+                        let answer =
+                            C::call(&self.context.peers, leader, request, REQUEST_TIMEOUT).await;
                         answer.map_err(|error| unavailable(&error))?
                     }
                 }
@@ -170,43 +190,49 @@ impl Leader {
         }
     }
 
-    /// Answers another node.
+    /// Answers a report, an action or a drain that another node has sent to this one as its leader.
     pub async fn answer(&self, request: &[u8]) -> std::result::Result<Bytes, HandlerError> {
         match Json::tag(request) {
-            GuardCall::TAG => {
-                GuardCall::write_answer(&self.hear(&GuardCall::read_request(request)?).await)
-            }
+            GuardCall::TAG => GuardCall::write_answer(
+                &self.handle_report(&GuardCall::read_request(request)?).await,
+            ),
             ActCall::TAG => {
-                let Act { name, action } = ActCall::read_request(request)?;
-                ActCall::write_answer(&self.logged(self.act(&name, &action)).await)
+                let ActionRequest { name, action } = ActCall::read_request(request)?;
+                ActCall::write_answer(&self.with_index(self.handle_action(&name, &action)).await)
             }
             DrainCall::TAG => {
-                let Drain { node, is_drained } = DrainCall::read_request(request)?;
-                DrainCall::write_answer(&self.logged(self.drain(node, is_drained)).await)
+                let DrainRequest { node, is_drained } = DrainCall::read_request(request)?;
+                DrainCall::write_answer(&self.with_index(self.handle_drain(node, is_drained)).await)
             }
             _ => Err(HandlerError::UnknownTag(APPLICATIONS_METHOD)),
         }
     }
 
-    async fn logged(&self, change: impl Future<Output = Result<()>>) -> Result<Logged> {
+    /// Awaits a change, and returns a log index that includes it. The requesting node waits for that index.
+    async fn with_index(
+        &self,
+        change: impl Future<Output = Result<()>>,
+    ) -> Result<ChangeCommitted> {
         change.await?;
-        Ok(Logged::Done { index: self.raft.state().applied().index })
+        Ok(ChangeCommitted::Done { index: self.context.raft.state().applied().index })
     }
 
-    /// Runs until the node stops. A node without applications never wakes up for it.
+    /// Commits what the scheduler's timers demand, whenever this node leads. Runs until the node stops. A node without
+    /// applications never wakes up for it.
     pub async fn run(self: Arc<Self>) {
-        let mut leadership = self.raft.leadership();
+        let mut leadership = self.context.raft.leadership();
         while let Ok(term) = leadership.wait_for(|now| now.me_leading).await.map(|now| now.term) {
             self.elected_at(term);
             self.until(|all| !all.is_empty()).await;
-            let has_quorum = self.group.quorum_age().is_some_and(|age| age < self.quorum_age_max);
+            let has_quorum =
+                self.context.group.quorum_age().is_some_and(|age| age < self.quorum_age_max);
             let due = self.decide(|scheduler, now, all| {
                 if !has_quorum {
                     scheduler.restart_timers(now);
                 }
                 scheduler.tick(now, all)
             });
-            if let Ok((term, _, changes)) = due {
+            if let Ok(Decided { term, result: changes, .. }) = due {
                 // The next tick proposes again whatever has failed.
                 join_all(changes.into_iter().map(|change| self.commit(term, change))).await;
             }
@@ -218,34 +244,36 @@ impl Leader {
     /// leader before it voted, so all those leases began before then.
     fn elected_at(&self, term: u64) -> Duration {
         let mut elected = self.elected.lock();
-        elected.take_if(|(of, _)| *of != term);
-        elected.get_or_insert_with(|| (term, self.started.elapsed())).1
+        elected.take_if(|known| known.term != term);
+        elected.get_or_insert_with(|| ForTerm { term, value: self.started.elapsed() }).value
     }
 
     /// The term that this node leads, once it has applied everything that earlier leaders committed.
     fn term(&self) -> Result<u64> {
-        let leadership = *self.raft.leadership().borrow();
+        let leadership = *self.context.raft.leadership().borrow();
         let leads = leadership.me_leading && leadership.first_entry_applied;
         leads.then_some(leadership.term).ok_or_else(leader_has_changed)
     }
 
-    /// Runs one decision of this term's scheduler. Returns the term and the state on which it was made, too.
+    /// Calls `decide` with this term's scheduler, the time and the applications. Fails unless this node leads.
     fn decide<T>(
         &self,
         decide: impl FnOnce(&mut Scheduler, Duration, &Applications) -> T,
-    ) -> Result<(u64, Arc<Applications>, T)> {
+    ) -> Result<Decided<T>> {
         let mut kept = self.scheduler.lock();
         let term = self.term()?;
         let now = self.started.elapsed();
         let all = self.applications();
-        kept.take_if(|(of, _)| *of != term);
+        kept.take_if(|known| known.term != term);
         let began = || self.elected_at(term).clamp(now.saturating_sub(HEAD_START_MAX), now);
-        let (_, scheduler) = kept.get_or_insert_with(|| (term, Scheduler::new(began())));
-        let decided = decide(scheduler, now, &all);
-        Ok((term, all, decided))
+        let scheduler =
+            kept.get_or_insert_with(|| ForTerm { term, value: Scheduler::new(began()) });
+        let result = decide(&mut scheduler.value, now, &all);
+        Ok(Decided { term, all, result })
     }
 
-    /// Returns when the application has changed, by this entry or by another one that came first.
+    /// Proposes a change, and returns when the application has changed, by this entry or by another one that came
+    /// first. A change names the index on which it is based, and has no effect if that is outdated.
     async fn commit(&self, term: u64, change: ApplicationChange) -> Result<()> {
         let change = change.at(signed_unix_ms());
         let is_settled = |all: &Applications| match &change {
@@ -259,20 +287,22 @@ impl Leader {
                 all.history(name).map_or(0, |history| history.index) != *base
             }
         };
-        // Rule 58: a later term may follow one in which another leader renewed the grant, which must not be given away
-        // then.
-        let submitted = self.raft.submit_change(term, Change::Application(change.clone()));
+        // The entry is appended only in the term of the decision. Before a later term, another leader may have renewed
+        // the grant, which must not be given away then.
+        let submitted = self.context.raft.submit_change(term, Change::Application(change.clone()));
         submitted.await.map_err(|error| unavailable(&error))?;
         let settled = timeout(COMMIT_TIMEOUT, self.until(is_settled)).await;
         settled.map_err(|_| unavailable("no quorum answered in time; try again"))?;
         Ok(())
     }
 
-    async fn hear(&self, report: &Report) -> Result<Heard> {
+    /// Decides on a guard's report, as the leader. After each committed change, the scheduler sees the report again,
+    /// until it has an answer.
+    async fn handle_report(&self, report: &Report) -> Result<ReportOutcome> {
         // A new leader waits for its first entry, because a refusal would cost a distant guard another round trip.
-        self.membership.until_leading().await;
+        self.context.membership.until_leading().await;
         for _ in 0..ROUNDS_MAX {
-            let (term, all, decision) =
+            let Decided { term, all, result: decision } =
                 self.decide(|scheduler, now, all| scheduler.hear(now, all, report))?;
             let decision =
                 decision.map_err(|conflict| refused(&format!("run {}", report.name), &conflict))?;
@@ -282,64 +312,71 @@ impl Leader {
                     self.commit(term, change).await?;
                     continue;
                 }
-                Decision::Fence => return Ok(Heard::Fence { index }),
+                Decision::Fence => return Ok(ReportOutcome::Fence { index }),
                 Decision::Renew(epoch) => self.confirm(term).await.map(|()| Some(epoch))?,
                 Decision::Wait => None,
             };
             let revision = self.approval(&report.name).map(|approval| approval.revision);
-            return Ok(Heard::Guard(report.answer(&all, epoch, revision)));
+            return Ok(ReportOutcome::Guard(report.answer(&all, epoch, revision)));
         }
         Err(keeps_changing())
     }
 
+    /// The record by which root has allowed all machines to run the application's definition.
     fn approval(&self, name: &str) -> Option<Approval> {
-        self.raft.state().approvals().get(name).cloned()
+        self.context.raft.state().approvals().get(name).cloned()
     }
 
     /// Takes a step of an operation, as the leader.
-    pub async fn operate(&self, Operate { name, worker, action }: &Operate) -> Result<Logged> {
+    pub async fn handle_step(
+        &self,
+        StepRequest { name, worker, action }: &StepRequest,
+    ) -> Result<ChangeCommitted> {
         let refuse = |conflict| match conflict {
             OperationConflict::Unknown => ApplicationError::Unknown(name.clone()),
             conflict => ApplicationError::Refused(format!("cannot change {name}: {conflict}")),
         };
-        let machine = self.peers.name_of(worker.node);
+        let machine = self.context.peers.name_of(worker.node);
         let step = OperationStep::Request { worker: *worker, machine, action: action.clone() };
         for _ in 0..ROUNDS_MAX {
-            let (term, all, has_lease) =
+            let Decided { term, all, result: has_lease } =
                 self.decide(|scheduler, now, _| scheduler.hear_worker(now, name, *worker))?;
             if !has_lease {
                 return Err(refuse(OperationConflict::NotWorker));
             }
             if !all.check_step(name, &step, self.approval(name)).map_err(refuse)? {
-                // Rule 160: a renewal counts only if no other leader can have ended the lease.
-                return self.logged(self.confirm(term)).await;
+                // The step changes nothing, and only renews the worker's lease. That counts only if no other leader can
+                // have ended the lease.
+                return self.with_index(self.confirm(term)).await;
             }
             let change = all.operation_change(name, step.clone()).at(signed_unix_ms());
             match self
+                .context
                 .peers
                 .propose(Change::Application(change), "this operation", COMMIT_TIMEOUT)
                 .await
             {
                 Err(ChangeFailure::Refused(Refused::ApplicationChanged)) => {}
-                proposed => return Ok(Logged::Done { index: proposed? }),
+                proposed => return Ok(ChangeCommitted::Done { index: proposed? }),
             }
         }
         Err(keeps_changing())
     }
 
-    /// Rule 57: a quorum confirms that no other leader had been elected when the report arrived. Otherwise a renewal
-    /// could keep an instance running beside its successor.
+    /// Confirms with a quorum that no other leader had been elected when the request arrived. Otherwise a renewal could
+    /// keep an instance running beside its successor.
     async fn confirm(&self, term: u64) -> Result<()> {
-        let confirmed = self.raft.read_index(COMMIT_TIMEOUT).await;
+        let confirmed = self.context.raft.read_index(COMMIT_TIMEOUT).await;
         confirmed.map_err(|error| unavailable(&error))?;
         if self.term()? == term { Ok(()) } else { Err(leader_has_changed()) }
     }
 
+    /// Waits briefly for a standby that is about to be ready, so that a move is not refused for lack of one.
     async fn wait_for_standby(&self, name: &str, to: Option<&str>) -> Result<()> {
         let to = to.map(|to| self.member(to)).transpose()?;
         let deadline = Instant::now() + STANDBY_TIMEOUT;
         loop {
-            let (_, _, is_awaited) =
+            let Decided { result: is_awaited, .. } =
                 self.decide(|scheduler, now, all| scheduler.awaits_standby(now, all, name, to))?;
             if !is_awaited || Instant::now() >= deadline {
                 return Ok(());
@@ -348,7 +385,8 @@ impl Leader {
         }
     }
 
-    async fn act(&self, name: &str, action: &ApplicationAction) -> Result<()> {
+    /// Carries out an operator's action, as the leader.
+    async fn handle_action(&self, name: &str, action: &ApplicationAction) -> Result<()> {
         if let ApplicationAction::Move { to } = action {
             self.wait_for_standby(name, to.as_deref()).await?;
         }
@@ -356,7 +394,7 @@ impl Leader {
             self.abandon(name).await?;
         }
         for _ in 0..ROUNDS_MAX {
-            let (term, all, step) =
+            let Decided { term, all, result: step } =
                 self.decide(|scheduler, now, all| self.plan(scheduler, now, all, name, action))?;
             let Some(step) = step? else { return Ok(()) };
             let Some(application) = all.get(name) else { return Ok(()) };
@@ -367,9 +405,10 @@ impl Leader {
             };
             let mut changes = vec![change];
             if let Step::Move(planned) = step {
+                // The applications that are tied to this one move with it.
                 let followers =
                     self.decide(|scheduler, _, all| scheduler.followers(all, name, planned));
-                changes.extend(followers?.2);
+                changes.extend(followers?.result);
             }
             try_join_all(changes.into_iter().map(|change| self.commit(term, change))).await?;
             let all = self.applications();
@@ -394,16 +433,17 @@ impl Leader {
         Err(keeps_changing())
     }
 
-    /// A start ends an operation that cannot be taken back, and accepts the data as they are.
+    /// Ends an operation that cannot be undone, if there is one. By starting the application, the operator accepts the
+    /// data as they are.
     async fn abandon(&self, name: &str) -> Result<()> {
-        let (term, all, ()) = self.decide(|_, _, _| ())?;
+        let Decided { term, all, .. } = self.decide(|_, _, _| ())?;
         if all.check_step(name, &OperationStep::Abandon, self.approval(name)).is_ok() {
             self.commit(term, all.operation_change(name, OperationStep::Abandon)).await?;
         }
         Ok(())
     }
 
-    /// The step that carries out what an operator asks for. `None`: there is nothing to do.
+    /// Returns the step that carries out an operator's action, or `None` if there is nothing to do.
     fn plan(
         &self,
         scheduler: &Scheduler,
@@ -414,8 +454,8 @@ impl Leader {
     ) -> Result<Option<Step>> {
         let application =
             all.get(name).ok_or_else(|| ApplicationError::Unknown(name.to_owned()))?;
-        if let Some(operation) =
-            all.operation(name).filter(|_| !matches!(action, ApplicationAction::Move { .. }))
+        if let Some(operation) = all.operation(name)
+            && !matches!(action, ApplicationAction::Move { .. })
         {
             return Err(refused(
                 &format!("change {name}"),
@@ -441,8 +481,9 @@ impl Leader {
         })
     }
 
-    async fn drain(&self, node: NodeId, is_drained: bool) -> Result<()> {
-        let (term, _, stuck) = self.decide(|scheduler, _, all| {
+    /// Marks a node as drained or not, as the leader. A drain is refused if one of the node's applications cannot move.
+    async fn handle_drain(&self, node: NodeId, is_drained: bool) -> Result<()> {
+        let Decided { term, result: stuck, .. } = self.decide(|scheduler, _, all| {
             let mut leaving = all.all().filter(|(_, one)| is_drained && one.holder() == Some(node));
             leaving.find_map(|(name, application)| {
                 let lacks_standby =
@@ -458,8 +499,9 @@ impl Leader {
         self.commit(term, ApplicationChange::Drain { node, is_drained }).await
     }
 
+    /// Finds a member of the cluster by its name.
     pub fn member(&self, name: &str) -> Result<NodeId> {
-        self.peers.known().by_name(name).ok_or_else(|| {
+        self.context.peers.known().by_name(name).ok_or_else(|| {
             ApplicationError::Refused(format!(
                 "there is no member {name:?}; litefs-py member list shows them"
             ))
