@@ -2,18 +2,19 @@
 
 use std::time::Duration;
 
-use super::arguments::duration;
 use super::output::{json, print};
 use super::target::Target;
 use super::{Failure, block_on};
 use litefs_py_api::requests::{Barrier, Timeout};
+use litefs_py_config::parse_duration;
 
+/// The arguments of `litefs-py barrier`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
     target: Target,
     /// How long to wait, such as 5s. The maximum is 60s.
-    #[arg(long, default_value = "10s", value_parser = duration)]
+    #[arg(long, default_value = "10s", value_parser = parse_duration)]
     timeout: Duration,
     /// Print JSON.
     #[arg(long)]

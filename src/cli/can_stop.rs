@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::output::{json, print, tell};
+use super::output::{eprint_line, json, print};
 use super::target::Target;
 use super::{Exit, Failure, block_on};
 use crate::progress::StatusLine;
@@ -11,6 +11,7 @@ use litefs_py_base::engine::{SafetyProblem, StopCheck};
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// The arguments of `litefs-py member can-stop`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// The name of the member.
@@ -41,7 +42,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         let is_reason =
             |it: &&SafetyProblem| check.reasons.iter().any(|why| why.contains(&it.text));
         for problem in check.problems.iter().filter(|it| !is_reason(it)) {
-            tell(&format!("note: {problem}"));
+            eprint_line(&format!("note: {problem}"));
         }
     }
     if check.can_stop {
@@ -58,6 +59,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     Err(Failure::new(exit, format!("{name} cannot {action} {when}\n{}", check.reasons.join("\n"))))
 }
 
+/// Asks the node once, or with `--wait` until the answer is yes or waiting cannot help.
 async fn final_answer(args: &Args) -> Result<StopCheck, Failure> {
     let request = CanStop { name: args.name.clone(), wipe: args.wipe };
     let mut status = StatusLine::default();

@@ -1,9 +1,13 @@
-//! `litefs-py check`: compares the copies of a database on all nodes, byte by byte, while it is used.
+//! `litefs-py check`: compares the copies of each database on all nodes, byte by byte, while it is in use.
+//!
+//! The nodes do the reading. This command sends one request for each database, prints a row for each node's copy, and
+//! turns the findings into an exit code. A copy is *sound* if it is not damaged, and its *position* is its transaction
+//! number and checksum.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use super::output::{json, print, table, tell};
+use super::output::{eprint_line, json, print, table};
 use super::progress::Progress;
 use super::target::Target;
 use super::{Exit, Failure, block_on, mount_path};
@@ -14,6 +18,7 @@ use litefs_py_api::requests::{
 use litefs_py_base::DatabaseName;
 use litefs_py_base::engine::{CheckedDatabase, Copy};
 
+/// The arguments of `litefs-py check`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// The databases to check, by their paths on the mount. By default, all are checked.
@@ -29,9 +34,9 @@ pub struct Args {
 pub fn run(args: &Args) -> Result<(), Failure> {
     let names = args.names.iter().map(|path| mount_path::database(path, &args.target));
     let checked = block_on(check_all(args, names.collect::<Result<_, _>>()?))?;
-    print(&if args.json { json(&checked)? } else { shown(&checked) })?;
+    print(&if args.json { json(&checked)? } else { render(&checked) })?;
     // A difference may concern a database that this node does not have, and that was therefore not read.
-    let status = args.target.ask(&GetStatus {})?;
+    let status = args.target.send_blocking(&GetStatus {})?;
     if let Some(difference) = status.data_differences.first() {
         return Err(Failure::new(Exit::Software, difference.to_string()));
     }
@@ -42,6 +47,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+/// Checks the named databases one after the other. Without names it checks all, including the internal one for files.
 async fn check_all(
     args: &Args,
     mut names: Vec<DatabaseName>,
@@ -54,7 +60,9 @@ async fn check_all(
     let away = unreachable_members(&client).await?;
     if !away.is_empty() {
         let away = away.join(", ");
-        tell(&format!("litefs-py: these nodes cannot be reached, and will not be read: {away}"));
+        eprint_line(&format!(
+            "litefs-py: these nodes cannot be reached, and will not be read: {away}"
+        ));
     }
     let mut checked = Vec::new();
     let progress = Progress::start("reading the databases");
@@ -66,7 +74,7 @@ async fn check_all(
     Ok(checked)
 }
 
-/// The members that the node cannot reach.
+/// Returns the names of the members that the node cannot reach, after giving them a moment to reconnect.
 async fn unreachable_members(client: &Client) -> Result<Vec<String>, Failure> {
     let begun = Instant::now();
     loop {
@@ -83,7 +91,8 @@ async fn unreachable_members(client: &Client) -> Result<Vec<String>, Failure> {
     }
 }
 
-pub fn shown(checked: &[CheckedDatabase]) -> String {
+/// Formats the findings as a table, with a row for each database and node.
+pub fn render(checked: &[CheckedDatabase]) -> String {
     let mut rows = Vec::new();
     for database in checked {
         for (node, copy) in &database.copies {
@@ -104,7 +113,7 @@ pub fn shown(checked: &[CheckedDatabase]) -> String {
     table(["NAME", "NODE", "POSITION", "FOUND"], &rows)
 }
 
-/// The exit code: 70 if a copy is damaged or differs, 75 if one could not be read.
+/// Fails with the exit code 70 if a copy is damaged or differs, and with 75 if one could not be read.
 pub fn outcome(checked: &[CheckedDatabase]) -> Result<(), Failure> {
     let bad: Vec<_> = checked.iter().filter(|database| !database.is_sound()).collect();
     if let Some(first) = bad.first() {

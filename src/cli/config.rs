@@ -1,5 +1,9 @@
-//! `litefs-py config`: checks and shows configuration files, writes their manual, and changes settings of a
-//! running node.
+//! `litefs-py config`: checks and shows configuration files, and changes the settings of a running node.
+//!
+//! A node runs with the settings of its file, overlaid with the changes of `config set`, which it stores apart from the
+//! file. Some settings, such as the backup's, are *shared*: a change goes to all nodes unless `--local` is given.
+//! `config set` and `config diff` ask the node, and print a table of what differs from the file. The other subcommands
+//! need no running node. Parsing and validation are in the crate `config`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -8,7 +12,7 @@ use std::path::{Path, PathBuf};
 use serde_json::Value;
 
 use super::config_file::{load_config, read_file};
-use super::output::{json, print, table, tell};
+use super::output::{eprint_line, json, print, table};
 use super::target::{ConfigFile, Target};
 use super::{CONFIG_PATH, Exit, Failure, block_on, doctor};
 use litefs_py_api::requests::GetConfig;
@@ -20,18 +24,19 @@ use litefs_py_config::{self as config, Format, SecretUrl, flat, hide_tokens, is_
 use litefs_py_litefs::{ImportOptions, import_config};
 use litefs_py_node::setup::named_files;
 
+/// The arguments of `litefs-py config`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(subcommand)]
-    what: What,
+    command: Command,
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum What {
+enum Command {
     /// Check a file and the secrets that it names. Each problem is printed on one line, and the exit code is then 78.
     Check {
         #[command(flatten)]
-        file: File,
+        file: FileArgs,
         /// Check only the file itself, for example on a machine that does not have the secrets.
         #[arg(long)]
         text_only: bool,
@@ -40,7 +45,7 @@ enum What {
         json: bool,
     },
     /// Print a configuration file with all defaults filled in.
-    Show(File),
+    Show(FileArgs),
     /// Change a setting of the running node; backup.*, webhooks, notify and heartbeat change on all nodes. The change
     /// survives restarts, and `null` undoes it.
     Set {
@@ -74,20 +79,22 @@ enum What {
     Assignments { file: PathBuf },
 }
 
+/// The configuration file to read, given as a positional argument or by the usual options.
 #[derive(Debug, clap::Args)]
-struct File {
+struct FileArgs {
     #[arg(conflicts_with = "dir", help = format!("The file, as with --config [default: {CONFIG_PATH}]"))]
     file: Option<PathBuf>,
     #[command(flatten)]
     of_node: ConfigFile,
 }
 
-impl File {
+impl FileArgs {
     fn path(&self) -> Result<PathBuf, Failure> {
         self.file.clone().map_or_else(|| self.of_node.path(), Ok)
     }
 }
 
+/// The arguments of `config import-litefs`.
 #[derive(Debug, clap::Args)]
 struct ImportLitefs {
     /// The path of the `litefs.yml`.
@@ -105,28 +112,28 @@ struct ImportLitefs {
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {
-    match &args.what {
-        What::Check { file, text_only, json: as_json } => {
+    match &args.command {
+        Command::Check { file, text_only, json: as_json } => {
             let file = file.path()?;
-            let verdict = check(&file, *text_only)?;
+            let summary = check(&file, *text_only)?;
             print(&if *as_json {
-                json(&serde_json::json!({"file": file.to_string_lossy(), "verdict": verdict}))?
+                json(&serde_json::json!({"file": file.to_string_lossy(), "verdict": summary}))?
             } else {
-                format!("{}: {verdict}\n", file.display())
+                format!("{}: {summary}\n", file.display())
             })
         }
-        What::Show(file) => {
+        Command::Show(file) => {
             let file = file.path()?;
             let shown = config::show(&load_config(&file)?).map_err(|error| {
                 Failure::new(Exit::Software, format!("cannot show {}: {error}", file.display()))
             })?;
             print(&shown)
         }
-        What::Set { .. } | What::Diff { .. } => print(&block_on(ask(args))?),
-        What::ImportLitefs(import) => import_litefs(import),
-        What::Schema => print(&json(&config::schema())?),
-        What::Docs => print(&config::manual()),
-        What::Assignments { file } => {
+        Command::Set { .. } | Command::Diff { .. } => print(&block_on(ask(args))?),
+        Command::ImportLitefs(import) => import_litefs(import),
+        Command::Schema => print(&json(&config::schema())?),
+        Command::Docs => print(&config::manual()),
+        Command::Assignments { file } => {
             let text = read_file(file)?;
             let lines = text::assignments(&text).map(|(name, value)| format!("{name}={value}\n"));
             print(&lines.collect::<String>())
@@ -134,7 +141,8 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     }
 }
 
-/// Returns the verdict on a valid file.
+/// Checks a configuration file, and unless `text_only` also the certificates and secrets that it names. Prints warnings,
+/// and returns the summary to show for a valid file.
 fn check(file: &Path, text_only: bool) -> Result<&'static str, Failure> {
     let config = load_config(file)?;
     let shown = file.display();
@@ -156,17 +164,17 @@ fn check(file: &Path, text_only: bool) -> Result<&'static str, Failure> {
         return Err(Failure::new(Exit::Config, wrong.join("\n")));
     }
     // A problem that the running node reports is not the file's fault, so it does not change the exit code.
-    let status = Target::of(file).ask(&GetStatus {}).ok();
+    let status = Target::for_config(file).send_blocking(&GetStatus {}).ok();
     let mut running = status.map_or_default(|status| doctor::cluster::inspect(&status));
     running.retain(|check| matches!(&*check.name, "backup" | "settings"));
     for check in files.iter().chain(&running).filter(|check| check.state != State::Fine) {
-        tell(&format!("warning: {}", line(check)));
+        eprint_line(&format!("warning: {}", line(check)));
     }
     let fails = running.iter().any(|check| check.state == State::Wrong);
     Ok(if fails { "valid, but the backup fails" } else { "fine" })
 }
 
-/// Prints the configuration to standard output, and the notes to standard error.
+/// Converts a `litefs.yml`. Prints the configuration to standard output, and notes on the conversion to standard error.
 fn import_litefs(args: &ImportLitefs) -> Result<(), Failure> {
     let text = read_file(&args.file)?;
     let hostname = rustix::system::uname().nodename().to_string_lossy().into_owned();
@@ -184,26 +192,27 @@ fn import_litefs(args: &ImportLitefs) -> Result<(), Failure> {
         Failure::new(Exit::Software, format!("cannot write the configuration: {error}"))
     })?;
     for (key, why) in &made.notes {
-        tell(&format!("litefs-py: {key}: {why}"));
+        eprint_line(&format!("litefs-py: {key}: {why}"));
     }
     print(&shown)
 }
 
-/// The subcommands that ask a running node.
+/// Runs `config set` or `config diff`, which ask a running node, and returns the text to print.
 pub async fn ask(args: &Args) -> Result<String, Failure> {
-    match &args.what {
-        What::Set { target, key, value, local } => {
+    match &args.command {
+        Command::Set { target, key, value, local } => {
             set(target, key, value, !local && is_shared(key)).await
         }
-        What::Diff { target, json: true } => json(&differences(target).await?),
-        What::Diff { target, json: false } => diff(target).await,
+        Command::Diff { target, json: true } => json(&differences(target).await?),
+        Command::Diff { target, json: false } => diff(target).await,
         _ => Ok(String::new()),
     }
 }
 
-/// Changes a setting, and shows what differs from the file afterwards.
+/// Changes a setting, on all nodes if `everywhere`. Returns the table of what differs from the file afterwards.
 async fn set(target: &Target, key: &str, value: &str, everywhere: bool) -> Result<String, Failure> {
-    // `true`, `3` and `null` mean what they mean in YAML. Anything else is text.
+    // The value is read as JSON, or as a YAML list or map. Anything else is a string, which the settings that take a list
+    // get as their only element.
     let value = serde_json::from_str(value).unwrap_or_else(|_| match key {
         _ if value.trim_start().starts_with(['[', '{']) => {
             config::parse_value(value).unwrap_or_else(|_| value.into())
@@ -224,13 +233,13 @@ async fn set(target: &Target, key: &str, value: &str, everywhere: bool) -> Resul
     if everywhere {
         let status = client.send(&GetStatus {}).await?;
         for member in status.members.iter().filter(|member| !member.reachable) {
-            tell(&format!(
+            eprint_line(&format!(
                 "{} cannot be reached, and gets the change when it is back",
                 member.name
             ));
         }
         for difference in status.config_differences.iter().filter(|one| one.key == key) {
-            tell(&format!("warning: {difference}; see the log there"));
+            eprint_line(&format!("warning: {difference}; see the log there"));
         }
     }
     if sets_heartbeat {
@@ -239,7 +248,8 @@ async fn set(target: &Target, key: &str, value: &str, everywhere: bool) -> Resul
     diff(target).await
 }
 
-/// The value of `notify` for a single URL, if that says which format it takes.
+/// Builds the value of `notify`, the list of receivers of alerts, from a single URL. Fails unless the URL shows which
+/// service's message format it takes.
 fn receiver_at(url: String) -> Result<Value, Failure> {
     // ntfy shows its topics without a scheme.
     let url = SecretUrl(if url.starts_with("ntfy.") { format!("https://{url}") } else { url });
@@ -256,12 +266,13 @@ fn receiver_at(url: String) -> Result<Value, Failure> {
     Ok(serde_json::json!([{ format.key(): url }]))
 }
 
-/// Warns that a heartbeat guards nothing yet. A monitor such as Healthchecks raises no alarm before its first call.
+/// Warns if the heartbeat URL is not being called yet. It is called only while the cluster is safe, and a monitor such as
+/// Healthchecks raises no alarm before its first call.
 fn warn_of_silent_heartbeat(status: &Status) {
     let safety = &status.safety;
     if safety.level != SafetyLevel::Safe {
         let cause = safety.problems.first().map_or_default(|one| format!(" ({})", one.text));
-        tell(&format!(
+        eprint_line(&format!(
             "warning: the heartbeat is not called yet, because the cluster's safety is \"{}\"{cause}. Your monitor may raise \
              no alarm before its first call, so solve the problems that litefs-py status lists.",
             safety.level.words()
@@ -269,8 +280,8 @@ fn warn_of_silent_heartbeat(status: &Status) {
     }
 }
 
-/// A value as `config set` takes it. The entries of a list, such as backup targets, show only what is set.
-fn shown(value: &Value) -> String {
+/// Formats a value as `config set` takes it. The entries of a list, such as backup targets, show only what is set.
+fn render_value(value: &Value) -> String {
     let mut value = value.clone();
     for entry in value.as_array_mut().into_iter().flatten().filter_map(Value::as_object_mut) {
         entry.retain(|_, field| !field.is_null());
@@ -280,15 +291,16 @@ fn shown(value: &Value) -> String {
 
 /// A setting that differs from the file. The secrets in its values are hidden.
 #[derive(Debug, serde::Serialize)]
-struct Differing {
+struct Difference {
     key: String,
     file: Value,
     running: Value,
     why: &'static str,
 }
 
-/// Compares the running configuration with the file, as it is now if it can be read here.
-async fn differences(target: &Target) -> Result<Vec<Differing>, Failure> {
+/// Compares the running configuration with the file. That is read again if it is on this machine. Otherwise it is the
+/// file as the node has read it.
+async fn differences(target: &Target) -> Result<Vec<Difference>, Failure> {
     let view = target.send(&GetConfig {}).await?;
     let file = match target.file().await? {
         Some(path) => serde_json::to_value(load_config(&path)?).unwrap_or_default(),
@@ -297,13 +309,14 @@ async fn differences(target: &Target) -> Result<Vec<Differing>, Failure> {
     let file = flat(&file);
     let running = flat(&view.running);
     let keys = file.keys().chain(running.keys()).collect::<BTreeSet<_>>();
-    let of = |values: &BTreeMap<String, Value>, key| values.get(key).cloned().unwrap_or_default();
-    let differing: Vec<Differing> = keys
+    let value_in =
+        |values: &BTreeMap<String, Value>, key| values.get(key).cloned().unwrap_or_default();
+    let differing: Vec<Difference> = keys
         .into_iter()
-        .map(|key| Differing {
+        .map(|key| Difference {
             key: key.clone(),
-            file: of(&file, key),
-            running: of(&running, key),
+            file: value_in(&file, key),
+            running: value_in(&running, key),
             why: if view.changed.has(key) {
                 "changed while it runs"
             } else {
@@ -321,6 +334,7 @@ async fn differences(target: &Target) -> Result<Vec<Differing>, Failure> {
     Ok(differing)
 }
 
+/// Formats the differences between the running configuration and the file as a table.
 async fn diff(target: &Target) -> Result<String, Failure> {
     let differing = differences(target).await?;
     if differing.is_empty() {
@@ -328,7 +342,14 @@ async fn diff(target: &Target) -> Result<String, Failure> {
     }
     let rows: Vec<_> = differing
         .iter()
-        .map(|one| [one.key.clone(), shown(&one.file), shown(&one.running), one.why.to_owned()])
+        .map(|one| {
+            [
+                one.key.clone(),
+                render_value(&one.file),
+                render_value(&one.running),
+                one.why.to_owned(),
+            ]
+        })
         .collect();
     Ok(table(["KEY", "FILE", "RUNNING", "WHY"], &rows))
 }

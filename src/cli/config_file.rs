@@ -25,6 +25,7 @@ pub fn load_config(path: &Path) -> Result<Config, Failure> {
     with_overrides(path, &own, &overrides)
 }
 
+/// Merges the file `overrides` into `own`, which is the content of `path`, and checks the result.
 fn with_overrides(path: &Path, own: &Config, overrides: &Path) -> Result<Config, Failure> {
     let mut whole = serde_json::to_value(own)
         .map_err(|error| Failure::new(Exit::Config, format!("{}: {error}", path.display())))?;
@@ -35,7 +36,7 @@ fn with_overrides(path: &Path, own: &Config, overrides: &Path) -> Result<Config,
         merge(&mut whole, settings);
     }
     parse(&whole.to_string()).map_err(|mut error| {
-        // The places are in neither file.
+        // The line numbers refer to the merged text, and so to neither file.
         for problem in &mut error.0 {
             problem.at = None;
         }
@@ -57,7 +58,7 @@ pub fn load_own_config(path: &Path) -> Result<Config, Failure> {
     parse(&read_config(path)?).map_err(|error| config_failure(path, &error))
 }
 
-/// Sections are merged by key. Any other value, including a list, is replaced.
+/// Merges `settings` into `whole`. Sections are merged by key, and any other value, including a list, is replaced.
 fn merge(whole: &mut Value, settings: Value) {
     match (whole, settings) {
         (Value::Object(whole), Value::Object(settings)) => {
@@ -69,6 +70,7 @@ fn merge(whole: &mut Value, settings: Value) {
     }
 }
 
+/// Reads the text of a configuration file. A failure gets advice on its likely cause.
 fn read_config(path: &Path) -> Result<String, Failure> {
     read_file(path).map_err(|Failure { exit, message }| {
         let advice = match exit {
@@ -83,19 +85,20 @@ fn read_config(path: &Path) -> Result<String, Failure> {
     })
 }
 
-/// One line for each problem of this file.
+/// Returns a failure with one line for each problem of the file.
 pub fn config_failure(path: &Path, error: &ConfigError) -> Failure {
     let lines: Vec<String> =
         error.0.iter().map(|problem| format!("{}: {problem}", path.display())).collect();
     Failure::new(Exit::Config, lines.join("\n"))
 }
 
-/// The text of a file, in whichever encoding its editor saved it.
+/// Reads the text of a file, in whichever encoding its editor has saved it.
 pub fn read_file(path: &Path) -> Result<String, Failure> {
     text::decode(&read_bytes(path)?)
         .map_err(|error| Failure::new(Exit::Data, format!("{}: {error}", path.display())))
 }
 
+/// Reads the first [`FILE_BYTES_MAX`] bytes of a file.
 pub fn read_bytes(path: &Path) -> Result<Vec<u8>, Failure> {
     use std::io::Read;
     let failed = |error: std::io::Error| {

@@ -1,17 +1,22 @@
-//! `litefs-py convert`: converts a stopped node's data from one engine to the other. The original is kept.
+//! `litefs-py convert`: copies a stopped node's data into the format of the other engine. The original is kept.
+//!
+//! The *engine* is the part that replicates: the built-in one (`embedded`), or LiteFS. Each has its own kind of data
+//! directory. The crate `node` does the conversion. This file finds the two directories, prints the checksums before and
+//! after, and tells the user which settings to change.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use super::config_file::load_config;
-use super::import::{tell_of_cut, unusable};
-use super::output::{json, print, size, table, tell};
+use super::import::{sqlite_file_failure, warn_of_dropped_transaction};
+use super::output::{eprint_line, json, print, size, table};
 use super::progress::while_showing;
 use super::target::ConfigFile;
 use super::{Exit, Failure};
 use litefs_py_config::{Config, EngineKind};
 use litefs_py_node::{Conversion, ConvertError, Converted, DataDirectoryError, Part, convert};
 
+/// The arguments of `litefs-py convert`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// The engine to convert to.
@@ -40,6 +45,8 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     let file = args.config.path()?;
     let config = load_config(&file)?;
     let to = args.to;
+    // The configuration names only one engine's directory: the destination if it was switched already, or else the
+    // source.
     let is_new = config.engine == to;
     let from = directory("--from", args.from.as_deref(), !is_new, &config, &file)?;
     let into = directory("--into", args.into.as_deref(), is_new, &config, &file)?;
@@ -47,24 +54,29 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     let conversion = Conversion { to, from, into, config: &config, check };
     let converted = while_showing("converting the databases", || convert(&conversion))
         .map_err(|error| failure(&error))?;
-    converted.databases.iter().filter(|one| one.cut).for_each(|one| tell_of_cut(&one.name));
+    converted
+        .databases
+        .iter()
+        .filter(|one| one.cut)
+        .for_each(|one| warn_of_dropped_transaction(&one.name));
     if to == EngineKind::Litefs {
-        tell(
+        eprint_line(
             "LiteFS holds only databases, so directories and ordinary files stay in the old data directory",
         );
     }
-    print(&if args.json { json(&converted)? } else { shown(to, &converted) })
+    print(&if args.json { json(&converted)? } else { render(to, &converted) })
 }
 
-/// Returns the directory given on the command line, or else the data directory of the configured engine.
+/// Returns the directory that was given with `option`. Without one, it returns the data directory of the configured
+/// engine if `configured` says that this is the one that is meant, and fails otherwise.
 fn directory(
     option: &str,
-    said: Option<&Path>,
+    given: Option<&Path>,
     configured: bool,
     config: &Config,
     file: &Path,
 ) -> Result<PathBuf, Failure> {
-    match (said, configured) {
+    match (given, configured) {
         (Some(path), _) => std::path::absolute(path).map_err(|error| {
             Failure::new(Exit::Io, format!("cannot use {}: {error}", path.display()))
         }),
@@ -83,6 +95,7 @@ fn directory(
     }
 }
 
+/// Gives the error of a conversion its exit code.
 fn failure(error: &ConvertError) -> Failure {
     let exit = match error {
         ConvertError::InUse(_)
@@ -95,7 +108,7 @@ fn failure(error: &ConvertError) -> Failure {
         ConvertError::Io { source, .. } if source.kind() == ErrorKind::PermissionDenied => {
             Exit::NoPermission
         }
-        ConvertError::Database(error) => return unusable(error),
+        ConvertError::Database(error) => return sqlite_file_failure(error),
         ConvertError::Impossible => Exit::Software,
         ConvertError::Io { .. }
         | ConvertError::Store(_)
@@ -105,7 +118,8 @@ fn failure(error: &ConvertError) -> Failure {
     Failure::new(exit, error.to_string())
 }
 
-fn shown(to: EngineKind, converted: &Converted) -> String {
+/// Formats the converted databases as a table, followed by the user's next steps.
+fn render(to: EngineKind, converted: &Converted) -> String {
     let rows: Vec<[String; 6]> = converted
         .databases
         .iter()

@@ -5,6 +5,7 @@ use super::target::Target;
 use super::{Failure, block_on, views};
 use litefs_py_api::requests::ListDatabases;
 
+/// The arguments of `litefs-py databases`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]

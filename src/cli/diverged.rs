@@ -1,5 +1,9 @@
-//! `litefs-py diverged`: lists, exports and removes data that was set aside on a node because another history
-//! replaced it (nothing-discarded).
+//! `litefs-py diverged`: lists, exports and deletes the data that a node has set aside.
+//!
+//! A node never discards data silently (the promise `nothing-discarded`). Before it replaces a database, for example
+//! because that has transactions which are not part of the cluster's history, it moves the old copy aside under an id.
+//! These subcommands ask the running node for such copies, so that an operator can rescue what is in them and free the
+//! space.
 
 use std::path::PathBuf;
 
@@ -15,6 +19,7 @@ use litefs_py_base::clock::unix_seconds;
 use litefs_py_base::transfer::Diverged;
 use litefs_py_store::quick_check;
 
+/// The arguments of `litefs-py diverged`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(subcommand)]
@@ -70,12 +75,12 @@ struct DropArgs {
     target: Target,
 }
 
-/// What was written.
+/// The result of `diverged export`, as `--json` prints it.
 #[derive(Serialize)]
 struct Exported {
     id: String,
     file: PathBuf,
-    /// SQLite checked it and found no problem.
+    /// Whether SQLite's quick check has found the file intact.
     sound: bool,
     /// The problem that SQLite found.
     why: Option<String>,
@@ -98,10 +103,11 @@ async fn list(args: &ListArgs) -> Result<String, Failure> {
     if args.json {
         return json(&diverged);
     }
-    Ok(shown(&diverged, unix_seconds()))
+    Ok(render(&diverged, unix_seconds()))
 }
 
-fn shown(diverged: &[Diverged], now: u64) -> String {
+/// Formats the entries as a table. `now` is in seconds since 1970.
+fn render(diverged: &[Diverged], now: u64) -> String {
     let rows: Vec<_> = diverged
         .iter()
         .map(|one| {
@@ -123,6 +129,7 @@ fn shown(diverged: &[Diverged], now: u64) -> String {
     table(["ID", "DATABASES", "SET ASIDE", ">SIZE", "WHY"], &rows)
 }
 
+/// Downloads a database into a file, and checks it. A damaged one is still written, because it may be the only copy.
 async fn export(args: &ExportArgs, database: Option<DatabaseName>) -> Result<String, Failure> {
     NewFile::check_name(&args.file, args.force)?;
     let client = args.target.client().await?;
@@ -166,7 +173,7 @@ mod tests {
             databases: vec![database(name), database(None)],
         };
         assert_eq!(
-            shown(&[one], 1_764_300_090),
+            render(&[one], 1_764_300_090),
             "ID                   DATABASES        SET ASIDE      SIZE  WHY\n\
              app.db-1-1764300000  app.db, unknown  1m 30s ago  4.0 KiB  damaged: page 2\n"
         );

@@ -1,4 +1,4 @@
-//! The name of an engine on the command line.
+//! Parses the name of an engine, the part that replicates, on the command line.
 
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 

@@ -1,4 +1,5 @@
-//! `litefs-py export`: writes a database to an SQLite file, as of one position, while it is used.
+//! `litefs-py export`: downloads a consistent copy of a database from the running node into an SQLite file, while
+//! programs use it. The copy has one *position*, which is a transaction number and a checksum.
 //!
 //! The database is written to a temporary file, synced and then renamed. So if the export fails, whatever had the
 //! name before is still there.
@@ -13,19 +14,18 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::Serialize;
 use tokio::signal::unix::SignalKind;
 
-use super::arguments::duration;
 use super::output::{json, print, size};
 use super::progress::Progress;
 use super::target::Target;
 use super::{Exit, Failure, block_on, mount_path};
 use crate::runtime::listen_for;
-use litefs_py_api::Client;
-use litefs_py_api::Request;
 use litefs_py_api::requests::{ExportDatabase, POSITION, SqliteFile, Timeout};
-use litefs_py_base::DatabaseName;
-use litefs_py_base::durable;
+use litefs_py_api::{Client, Request};
+use litefs_py_base::{DatabaseName, durable};
+use litefs_py_config::parse_duration;
 use litefs_py_store::beside;
 
+/// The arguments of `litefs-py export`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// The database to export, by its path on the mount.
@@ -41,7 +41,7 @@ pub struct Args {
     #[arg(long)]
     stale: bool,
     /// How long to wait for the latest commits, such as 5s. The maximum is 60s.
-    #[arg(long, default_value = "30s", value_parser = duration)]
+    #[arg(long, default_value = "30s", value_parser = parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     target: Target,
@@ -50,7 +50,7 @@ pub struct Args {
     json: bool,
 }
 
-/// What was written.
+/// The result of the command, as `--json` prints it.
 #[derive(Serialize)]
 struct Exported {
     database: DatabaseName,
@@ -69,6 +69,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     print(&format!("{database} at {position}: {} in {}\n", size(bytes), file.display()))
 }
 
+/// Downloads the database, and gives the file its name.
 async fn ask(args: &Args, database: DatabaseName) -> Result<Exported, Failure> {
     NewFile::check_name(&args.file, args.force)?;
     let client = args.target.client().await?;
@@ -83,8 +84,8 @@ async fn ask(args: &Args, database: DatabaseName) -> Result<Exported, Failure> {
     Ok(Exported { database, position, bytes, file: args.file.clone() })
 }
 
-/// Downloads a database into a new file, and returns that file and the database's position.
-/// Ctrl-C leaves nothing behind.
+/// Downloads a database into a temporary file. Returns that file, which the caller has to [finish](NewFile::finish),
+/// and the database's position. Ctrl-C leaves nothing behind.
 pub async fn fetch(
     client: &Client,
     request: &impl Request<Answer = SqliteFile>,
@@ -110,12 +111,15 @@ pub async fn fetch(
     Ok((new, position.unwrap_or("-").to_owned()))
 }
 
-/// A private file that gets its name when it is complete. If this is dropped before, it is removed.
+/// A temporary file with the mode 600, which is renamed to `path` when it is complete. If this is dropped before, the
+/// file is removed.
 pub struct NewFile {
     path: PathBuf,
     temporary: PathBuf,
     file: File,
+    /// Whether an existing file at `path` may be replaced.
     force: bool,
+    /// How much has been written so far.
     bytes: u64,
     is_finished: bool,
 }
@@ -140,6 +144,8 @@ impl NewFile {
         Ok(())
     }
 
+    /// Creates the temporary file beside `path`.
+    ///
     /// # Errors
     /// The name is taken, or a file cannot be made there.
     fn begin(path: &Path, force: bool) -> Result<Self, Failure> {

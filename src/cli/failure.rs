@@ -1,4 +1,7 @@
-//! Failures of a subcommand: a message and an exit code.
+//! [`Failure`], the error type of all subcommands: a message for the user, and an exit code for scripts.
+//!
+//! `main` prints it to standard error, as text or with `--json` as one line of JSON, and exits with its code. The `From`
+//! implementations here and beside the subcommands decide which code each error of another crate gets.
 
 use std::fmt;
 use std::path::Path;
@@ -7,7 +10,7 @@ use std::process::ExitCode;
 use hyper::StatusCode;
 use serde::Serialize;
 
-use crate::output::{json_line, tell};
+use crate::output::{eprint_line, json_line};
 use litefs_py_api::ClientError;
 use litefs_py_base::report::CommandError;
 use litefs_py_supervision::StartError;
@@ -59,14 +62,15 @@ impl Failure {
         ExitCode::from(self.exit as u8)
     }
 
-    /// Writes it to standard error, as JSON if the command line asks for that.
+    /// Writes the failure to standard error, as JSON if the command line asks for that.
     pub fn print(&self) {
         match json_line(&self.report()) {
-            Ok(line) if is_json_wanted() => tell(line.trim_end()),
-            _ => tell(&self.to_string()),
+            Ok(line) if is_json_wanted() => eprint_line(line.trim_end()),
+            _ => eprint_line(&self.to_string()),
         }
     }
 
+    /// Returns the JSON form, in which the advice after the first semicolon has a field of its own.
     fn report(&self) -> CommandError {
         let code = serde_json::json!(self.exit).as_str().unwrap_or_default().to_owned();
         match self.message.split_once("; ") {
@@ -79,7 +83,7 @@ impl Failure {
     }
 }
 
-/// Whether the command line has `--json`. This also works for one that cannot be parsed.
+/// Returns whether the command line has `--json`. It reads the raw arguments, so it also works if they cannot be parsed.
 pub fn is_json_wanted() -> bool {
     std::env::args_os().take_while(|word| word != "--").any(|word| word == "--json")
 }
@@ -108,6 +112,7 @@ impl From<ClientError> for Failure {
     }
 }
 
+/// Returns the exit code for an HTTP status with which the node has refused a request.
 fn exit_of_status(code: StatusCode) -> Exit {
     match code {
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => Exit::NoPermission,
@@ -134,7 +139,7 @@ impl From<litefs_py_base::UpgradeUnfinished> for Failure {
     }
 }
 
-/// The failure of an operation on a file or a directory.
+/// Returns the failure of an operation on a file or a directory. `what` is the verb, such as "read".
 pub fn file_failure(what: &str, path: &Path, error: &dyn fmt::Display) -> Failure {
     Failure::new(Exit::Io, format!("cannot {what} {}: {error}", path.display()))
 }

@@ -1,4 +1,7 @@
-//! `litefs-py files upgrade`: waits until the large files of an old tree are in blocks, and rebuilds the tree.
+//! `litefs-py files upgrade`: converts the storage of ordinary files to format 3, and waits until that is done.
+//!
+//! Files are stored in an internal database, the *tree*. In format 3, the content of large files is in *blocks* beside
+//! it.
 
 use std::time::Duration;
 
@@ -10,6 +13,7 @@ use litefs_py_base::members::{FilesUpgrade, Told};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The arguments of `litefs-py files`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(subcommand)]
@@ -25,9 +29,9 @@ enum Command {
 
 pub fn run(Args { command: Command::Upgrade(common) }: &Args) -> Result<(), Failure> {
     loop {
-        let told = ask(common, &UpgradeFiles { timeout: Timeout::DEFAULT })
+        let answer = ask(common, &UpgradeFiles { timeout: Timeout::DEFAULT })
             .inspect_err(|_| show_progress(""))?;
-        let (is_done, text) = match &told {
+        let (is_done, text) = match &answer {
             Told::Files { upgrade: FilesUpgrade::Done } => (true, "The files have format 3.".to_owned()),
             Told::Files { upgrade: FilesUpgrade::DoneWithoutRebuild } => (
                 true,
@@ -43,7 +47,7 @@ pub fn run(Args { command: Command::Upgrade(common) }: &Args) -> Result<(), Fail
         };
         if is_done {
             show_progress("");
-            return print(&if common.json { json(&told)? } else { text + "\n" });
+            return print(&if common.json { json(&answer)? } else { text + "\n" });
         }
         show_progress(&text);
         std::thread::sleep(POLL_INTERVAL);

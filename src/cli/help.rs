@@ -1,10 +1,12 @@
-//! The parts of `--help` that clap does not make: the groups of commands, and the examples.
+//! Adds to `--help` what clap does not generate: the commands in groups by purpose, and examples for the common ones.
+//!
+//! `main` passes the derived command line through [`complete`] before it parses the arguments or writes manual pages.
 
 use std::fmt::Write as _;
 
 use clap::Command;
 
-/// Every command that is not hidden is in one group.
+/// The title of each group, and its commands. Every command that is not hidden is in exactly one group.
 pub const GROUPS: [(&str, &[&str]); 6] = [
     ("Everyday commands", &["status", "app", "backup", "restore", "top", "login", "doctor", "dev"]),
     ("Set up a cluster", &["init", "token", "join", "seed", "serve", "node", "witness", "config"]),
@@ -14,7 +16,8 @@ pub const GROUPS: [(&str, &[&str]); 6] = [
     ("Other commands", &["run", "native", "openapi", "completions"]),
 ];
 
-/// By command. `tests/cluster/test_command_line.py` runs them. A line has at most 78 characters, so that a terminal breaks none.
+/// Each command with its examples. `tests/cluster/test_command_line.py` runs them. A line has at most 78 characters, so
+/// that a terminal breaks none.
 pub const EXAMPLES: [(&str, &str); 26] = [
     (
         "status",
@@ -176,7 +179,7 @@ pub fn complete(program: Command) -> Command {
     })
 }
 
-/// `path` names a command, such as `app add`.
+/// Puts `text` at the end of the help of the subcommand that `path` names, such as `app add`.
 fn with_text_after(command: Command, path: &str, text: &str) -> Command {
     if path.is_empty() {
         return command.after_help(text.to_owned());

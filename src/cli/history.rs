@@ -8,6 +8,7 @@ use super::{Failure, block_on};
 use litefs_py_api::requests::{ListIncidents, ListLeaderChanges};
 use litefs_py_base::console::Incident;
 
+/// The arguments of `litefs-py history`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
@@ -49,8 +50,10 @@ fn row(incident: &Incident) -> [String; 4] {
         Some(_) if incident.is_momentary() => "-".to_owned(),
         Some(until_ms) => time(until_ms.abs_diff(incident.since_ms).div_ceil(1000)),
     };
-    let undo = incident.next_step.as_ref().filter(|_| incident.is_momentary());
-    let what =
-        undo.map_or_else(|| incident.text.clone(), |step| format!("{}; {step}", incident.text));
+    // The next step of a momentary event, such as a restore, says how to undo it.
+    let what = match &incident.next_step {
+        Some(step) if incident.is_momentary() => format!("{}; {step}", incident.text),
+        _ => incident.text.clone(),
+    };
     [utc(incident.since_ms), lasted, incident.seen_by.clone(), what]
 }

@@ -1,8 +1,11 @@
-//! `litefs-py import`: imports an SQLite file as a database, on all nodes.
+//! `litefs-py import`: uploads an SQLite file to the running node, which makes it a database on all nodes.
 //!
-//! The file is read twice: for its hash, and to send it. Transactions in a WAL beside it are included. A file that
-//! is written to meanwhile is refused. In a LiteFS's data directory, each database must match LiteFS's own checksum.
-//! If an upload breaks off, the same command continues it.
+//! The file is read twice: first for its hash, and then to send it in pieces. The node recognizes an upload that broke
+//! off, so the same command continues it. Transactions in a WAL beside the file are included, and a file that is
+//! written to meanwhile is refused.
+//!
+//! The source can also be the data directory of a stopped LiteFS. Each of its databases must then match LiteFS's
+//! checksum.
 
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
@@ -11,7 +14,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use hyper::StatusCode;
 
-use super::output::{json, print, size, tell};
+use super::output::{eprint_line, json, print, size};
 use super::progress::Progress;
 use super::target::Target;
 use super::{Exit, Failure, block_on, mount_path};
@@ -27,6 +30,7 @@ use litefs_py_store::{SqliteFile, SqliteFileError};
 /// How many bytes are sent in one request.
 const PIECE_BYTES: usize = 4 << 20;
 
+/// The arguments of `litefs-py import`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// An SQLite file, or the data directory of a stopped LiteFS to import all its databases.
@@ -50,7 +54,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         (Some(name), false) if args.database.is_none() => {
             let name = mount_path::database(name, &args.target)?;
             let imported = block_on(import_file(args, &name))?;
-            print(&if args.json { json(&imported)? } else { shown(&imported) })
+            print(&if args.json { json(&imported)? } else { render(&imported) })
         }
         (None, true) => {
             let wanted =
@@ -69,14 +73,16 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 }
 
 async fn import_file(args: &Args, name: &DatabaseName) -> Result<Imported, Failure> {
-    let outside = SqliteFile::open(&args.file).map_err(|error| unusable(&error))?;
+    let source = SqliteFile::open(&args.file).map_err(|error| sqlite_file_failure(&error))?;
     let client = args.target.client().await?;
-    send(&client, &args.file, &outside, name).await
+    send(&client, &args.file, &source, name).await
 }
 
-/// Checks all databases of a directory, then imports them one by one.
+/// Checks all databases of a LiteFS data directory, or only the `wanted` one, and then imports them one by one. A failed
+/// upload does not keep the others from being tried.
 async fn import_directory(args: &Args, wanted: Option<DatabaseName>) -> Result<(), Failure> {
-    let mut databases = LitefsDatabase::list(&args.file).map_err(|error| unusable(&error))?;
+    let mut databases =
+        LitefsDatabase::list(&args.file).map_err(|error| sqlite_file_failure(&error))?;
     if let Some(wanted) = &wanted {
         databases.retain(|database| database.name == *wanted);
     }
@@ -85,19 +91,19 @@ async fn import_directory(args: &Args, wanted: Option<DatabaseName>) -> Result<(
         return Err(Failure::new(Exit::NoInput, why));
     }
     for database in &databases {
-        if database.open().map_err(|error| unusable(&error))?.is_cut() {
-            tell_of_cut(&database.name);
+        if database.open().map_err(|error| sqlite_file_failure(&error))?.is_cut() {
+            warn_of_dropped_transaction(&database.name);
         }
     }
     let client = args.target.client().await?;
     let mut done: Vec<Imported> = Vec::new();
     let mut failed: Vec<Failure> = Vec::new();
     for database in &databases {
-        let outside = database.open().map_err(|error| unusable(&error))?;
-        match send(&client, &args.file, &outside, &database.name).await {
+        let source = database.open().map_err(|error| sqlite_file_failure(&error))?;
+        match send(&client, &args.file, &source, &database.name).await {
             Ok(imported) => {
                 if !args.json {
-                    print(&shown(&imported))?;
+                    print(&render(&imported))?;
                 }
                 done.push(imported);
             }
@@ -116,31 +122,32 @@ async fn import_directory(args: &Args, wanted: Option<DatabaseName>) -> Result<(
     }
 }
 
-/// Sends a database, and waits until the cluster has it.
+/// Uploads a database under `name`, and waits until the cluster has it. `path` is the file or directory that the user
+/// gave.
 async fn send(
     client: &Client,
     path: &Path,
-    outside: &SqliteFile,
+    source: &SqliteFile,
     name: &DatabaseName,
 ) -> Result<Imported, Failure> {
-    let unread = |error: std::io::Error| {
+    let read_failure = |error: std::io::Error| {
         Failure::new(Exit::Io, format!("cannot read {}: {error}", path.display()))
     };
     let progress = Progress::start(format!("reading {name}"));
-    let sha256 = sha256_of(outside.reader()).map_err(unread)?;
-    let mut body = BeginBody { bytes: outside.bytes(), sha256, permissions: None };
-    let file = path.metadata().map_err(unread)?;
-    // A private file stays private. Any other is there for all who may use the mount.
+    let sha256 = sha256_of(source.reader()).map_err(read_failure)?;
+    let mut body = BeginBody { bytes: source.bytes(), sha256, permissions: None };
+    let file = path.metadata().map_err(read_failure)?;
+    // A file that others cannot read keeps its mode and owner. Any other gets the mount's defaults.
     if file.is_file() && file.mode() & libc::S_IROTH == 0 {
         let kept = FilePermissions { mode: file.mode() & 0o666, uid: file.uid(), gid: file.gid() };
         body.permissions = Some(kept);
     }
     let Uploaded { upload, mut received } =
         client.send(&BeginImport { name: name.clone(), body: Json(body) }).await?;
-    while received < outside.bytes() {
-        progress.set_bytes(&format!("sending {name}"), received, outside.bytes());
+    while received < source.bytes() {
+        progress.set_bytes(&format!("sending {name}"), received, source.bytes());
         let mut piece = vec![0; PIECE_BYTES];
-        let read = outside.read_at(received, &mut piece).map_err(unread)?;
+        let read = source.read_at(received, &mut piece).map_err(read_failure)?;
         piece.truncate(read);
         let request = ImportPiece {
             name: name.clone(),
@@ -150,10 +157,10 @@ async fn send(
         };
         let sent = client.send(&request).await;
         let Uploaded { received: now, .. } =
-            sent.map_err(|error| broke(&error.into(), received))?;
+            sent.map_err(|error| with_resume_advice(&error.into(), received))?;
         received = now;
     }
-    if !outside.is_unchanged().map_err(|error| unusable(&error))? {
+    if !source.is_unchanged().map_err(|error| sqlite_file_failure(&error))? {
         // The node can discard what it received.
         let _ = client.send(&ForgetImport { name: name.clone(), upload }).await;
         let why = format!(
@@ -167,7 +174,8 @@ async fn send(
     finish(client, &FinishImport { name: name.clone(), upload, timeout: Timeout::MAX }).await
 }
 
-/// Asks until the import is finished: the node checks the database, and then all nodes have to get it.
+/// Repeats the request until the import is finished. The node answers 202 while it checks the database and copies it to
+/// the other nodes.
 async fn finish(client: &Client, request: &FinishImport) -> Result<Imported, Failure> {
     loop {
         let answer = client.receive(request).await?;
@@ -177,7 +185,8 @@ async fn finish(client: &Client, request: &FinishImport) -> Result<Imported, Fai
     }
 }
 
-fn broke(failure: &Failure, received: u64) -> Failure {
+/// Adds to the failure of an upload how far it has come, and that it can be resumed.
+fn with_resume_advice(failure: &Failure, received: u64) -> Failure {
     let message = format!(
         "{} ({} have been uploaded; run the same command again to resume)",
         failure.message,
@@ -186,17 +195,17 @@ fn broke(failure: &Failure, received: u64) -> Failure {
     Failure::new(failure.exit, message)
 }
 
-/// Warns of a transaction that is left out, as LiteFS itself does: an application may have been told that it was
-/// committed.
-pub fn tell_of_cut(name: &DatabaseName) {
-    tell(&format!(
+/// Warns that the last transaction in a LiteFS database's WAL is left out, because it is in no LTX file (LiteFS's own
+/// log of transactions). LiteFS would drop it too, but an application may have been told that it was committed.
+pub fn warn_of_dropped_transaction(name: &DatabaseName) {
+    eprint_line(&format!(
         "litefs-py: warning: {name}: LiteFS was stopped beneath an application; the last transaction in its \
          WAL is in no LTX file, and is left out, as LiteFS does at its next start"
     ));
 }
 
 /// Files that are often mistaken for a database: how they begin, and what to do with them.
-const OTHERS: [(&[u8], &str); 7] = [
+const OTHER_FORMATS: [(&[u8], &str); 7] = [
     (b"\x1f\x8b", "it is compressed by gzip; unpack it first: gunzip -k FILE"),
     (b"\x28\xb5\x2f\xfd", "it is compressed by zstd; unpack it first: unzstd FILE"),
     (b"\xfd7zXZ", "it is compressed by xz; unpack it first: unxz -k FILE"),
@@ -210,10 +219,10 @@ const OTHERS: [(&[u8], &str); 7] = [
 const DUMP_LEN: u64 = 16 << 10;
 
 /// Describes the file if it has a known format that is not a database.
-fn other_kind(path: &Path) -> Option<&'static str> {
+fn describe_other_format(path: &Path) -> Option<&'static str> {
     let mut first = Vec::new();
     std::fs::File::open(path).ok()?.take(DUMP_LEN).read_to_end(&mut first).ok()?;
-    if let Some((_, what)) = OTHERS.iter().find(|(magic, _)| first.starts_with(magic)) {
+    if let Some((_, what)) = OTHER_FORMATS.iter().find(|(magic, _)| first.starts_with(magic)) {
         return Some(what);
     }
     // The last character may be cut in half, and PowerShell writes dumps in UTF-16.
@@ -227,9 +236,10 @@ fn other_kind(path: &Path) -> Option<&'static str> {
     )
 }
 
-pub fn unusable(error: &SqliteFileError) -> Failure {
+/// Converts the error of opening an SQLite file to a failure. If the file has another known format, the message names it.
+pub fn sqlite_file_failure(error: &SqliteFileError) -> Failure {
     if let SqliteFileError::NotADatabase { path, .. } = error
-        && let Some(what) = other_kind(path)
+        && let Some(what) = describe_other_format(path)
     {
         let why = format!("{} is no SQLite database: {what}", path.display());
         return Failure::new(Exit::Data, why);
@@ -246,7 +256,7 @@ pub fn unusable(error: &SqliteFileError) -> Failure {
     Failure::new(exit, error.to_string())
 }
 
-fn shown(imported: &Imported) -> String {
+fn render(imported: &Imported) -> String {
     let bytes = u64::from(imported.pages) * u64::from(imported.page_size);
     format!("{} at {}: {}, imported\n", imported.database, imported.position, size(bytes))
 }
@@ -273,7 +283,7 @@ mod tests {
             (b"hello", "no SQLite database"),
         ] {
             std::fs::write(&path, bytes).unwrap();
-            let failure = unusable(&SqliteFile::open(&path).err().unwrap());
+            let failure = sqlite_file_failure(&SqliteFile::open(&path).err().unwrap());
             assert_eq!(failure.exit, Exit::Data, "{failure}");
             assert!(failure.message.contains(word), "{word}: {failure}");
         }

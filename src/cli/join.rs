@@ -1,13 +1,19 @@
-//! `litefs-py init` sets up the first node of a new cluster, `litefs-py join` another node, with a token.
+//! `litefs-py init` sets up the first node of a new cluster, and `litefs-py join` each further node.
 //!
-//! Both write the configuration and the certificates. They do not start the node.
+//! The nodes talk over the *mesh*, which is mutual TLS with certificates from the cluster's own CA. [`found_cluster`]
+//! creates that CA, and can start from a backup. [`join_cluster`] sends a certificate request to a member, together
+//! with a join token from `litefs-py token create`, and gets a certificate, a node id and the list of members. Both
+//! then write the certificates and the configuration file through [`NodeSetup`]. They do not start the node.
+//!
+//! The unattended set-ups (`apply-seed` and `serve`) call the same two functions. The *engine* in the options is the part
+//! that replicates, the built-in one or LiteFS, and has to be the same on all nodes.
 
 use std::io::{BufRead, IsTerminal, Read};
 use std::path::{Path, PathBuf};
 
 use super::backup::new_cluster::RestoreArgs;
 use super::config_file::{check_with_overrides, load_own_config};
-use super::output::{print, tell};
+use super::output::{eprint_line, print};
 use super::{CONFIG_PATH, Exit, Failure, block_on};
 use litefs_py_base::clock::{unix_ms, unix_seconds};
 use litefs_py_base::member_address::Reach;
@@ -23,6 +29,7 @@ use litefs_py_node::{DataDirectory, DataDirectoryError, founding_file};
 /// The size limit of a file with a token. A token has about 150 bytes.
 const TOKEN_FILE_BYTES_MAX: u64 = 64 * 1024;
 
+/// The options that `init` and `join` share, which describe the node to set up.
 #[derive(Debug, clap::Args)]
 pub struct NodeSetup {
     /// This node's name: lower-case letters, digits and hyphens.
@@ -53,6 +60,7 @@ pub struct NodeSetup {
     settings: Option<Box<Config>>,
 }
 
+/// The arguments of `litefs-py init`.
 #[derive(Debug, clap::Args)]
 pub struct InitArgs {
     /// The cluster's name: lower-case letters, digits and hyphens.
@@ -67,6 +75,7 @@ pub struct InitArgs {
     backup: RestoreArgs,
 }
 
+/// The arguments of `litefs-py join`.
 #[derive(Debug, clap::Args)]
 pub struct JoinArgs {
     /// The token that `litefs-py token create` printed. `-` reads it from standard input.
@@ -78,12 +87,30 @@ pub struct JoinArgs {
     setup: NodeSetup,
 }
 
+/// A certificate or a key that the set-up writes.
+struct PemFile {
+    path: PathBuf,
+    text: String,
+    /// Whether only the owner may read it.
+    is_private: bool,
+}
+
+impl PemFile {
+    fn key(path: PathBuf, text: String) -> Self {
+        Self { path, text, is_private: true }
+    }
+
+    fn certificate(path: PathBuf, text: String) -> Self {
+        Self { path, text, is_private: false }
+    }
+}
+
 /// Sets up a cluster of one node, which others can join.
 pub fn init(args: &InitArgs) -> Result<(), Failure> {
     if args.flat {
         warn_of_flat();
     }
-    let ca_key = found(&args.setup, &args.cluster, &args.backup)?;
+    let ca_key = found_cluster(&args.setup, &args.cluster, &args.backup)?;
     print(&format!(
         "{} is written. Start the node (systemctl start litefs-py, or litefs-py node), then let others \
          in with litefs-py token create.\nThe CA's key is in {}: once the node has run, move it to a \
@@ -93,13 +120,21 @@ pub fn init(args: &InitArgs) -> Result<(), Failure> {
     ))
 }
 
+/// Warns that the option `--flat` is accepted but ignored.
 pub fn warn_of_flat() {
-    tell("warning: --flat has no effect; the mount also holds directories and ordinary files");
+    eprint_line(
+        "warning: --flat has no effect; the mount also holds directories and ordinary files",
+    );
 }
 
-/// Returns the path of the CA's key.
-pub fn found(setup: &NodeSetup, cluster: &str, backup: &RestoreArgs) -> Result<PathBuf, Failure> {
-    let mut config = setup.begin(cluster, 1, vec![setup.member(1)], setup.engine)?;
+/// Sets this machine up as the only node of a new cluster, with the data of a backup if `backup` names one. Returns the
+/// path of the CA's key.
+pub fn found_cluster(
+    setup: &NodeSetup,
+    cluster: &str,
+    backup: &RestoreArgs,
+) -> Result<PathBuf, Failure> {
+    let mut config = setup.build_config(cluster, 1, vec![setup.member(1)], setup.engine)?;
     config.bootstrap = true;
     let data_dir = &config.data_dir;
     let failed = |error: DataDirectoryError| {
@@ -119,21 +154,22 @@ pub fn found(setup: &NodeSetup, cluster: &str, backup: &RestoreArgs) -> Result<P
     }
     let tls = config.mesh.tls.clone();
     let ca_key = tls.ca.with_file_name("ca.key");
-    let ca = Ca::create(cluster).map_err(|error| certificate(&error))?;
-    let (key_pem, request) = request_certificate().map_err(|error| certificate(&error))?;
-    let (chain_pem, _) =
-        ca.sign(&setup.name, &request, tls.validity).map_err(|error| certificate(&error))?;
+    let ca = Ca::create(cluster).map_err(|error| certificate_failure(&error))?;
+    let (key_pem, request) = request_certificate().map_err(|error| certificate_failure(&error))?;
+    let (chain_pem, _) = ca
+        .sign(&setup.name, &request, tls.validity)
+        .map_err(|error| certificate_failure(&error))?;
     let restored = backup.download(&check_with_overrides(&setup.config, &config)?)?;
-    // This comes last, because from here on only the disk can fail.
+    // The old data is moved aside as late as possible: from here on, only the disk can fail.
     let kept = DataDirectory::vacate(data_dir).map_err(failed)?;
     if let Some(kept) = kept {
-        tell(&format!("the old data is kept in {}", kept.display()));
+        eprint_line(&format!("the old data is kept in {}", kept.display()));
     }
     if let Some(restored) = restored {
-        restored.found(&config)?;
+        restored.install(&config)?;
     }
     if Reach::of(&setup.address) == Reach::ThisMachine {
-        tell(&format!(
+        eprint_line(&format!(
             "{} is reached from this machine alone: nodes on other machines cannot join (litefs-py member \
              address changes it)",
             setup.address
@@ -142,18 +178,19 @@ pub fn found(setup: &NodeSetup, cluster: &str, backup: &RestoreArgs) -> Result<P
     setup.write(
         &mut config,
         &[
-            (ca_key.clone(), ca.key_pem(), true),
-            (tls.ca.clone(), ca.certificate_pem().to_owned(), false),
-            (tls.key.clone(), key_pem, true),
-            (tls.cert.clone(), chain_pem, false),
+            PemFile::key(ca_key.clone(), ca.key_pem()),
+            PemFile::certificate(tls.ca.clone(), ca.certificate_pem().to_owned()),
+            PemFile::key(tls.key.clone(), key_pem),
+            PemFile::certificate(tls.cert.clone(), chain_pem),
         ],
         Some(ca_key.clone()),
     )?;
     Ok(ca_key)
 }
 
+/// Runs `litefs-py join`.
 pub fn join(JoinArgs { token, servers, setup }: &JoinArgs) -> Result<(), Failure> {
-    let admission = enter(setup, &read_token(token)?, servers)?;
+    let admission = join_cluster(setup, &read_token(token)?, servers)?;
     print(&format!(
         "{} joins {} as number {}; {} is written. Start it: systemctl start litefs-py, or litefs-py \
          node.\n",
@@ -164,14 +201,14 @@ pub fn join(JoinArgs { token, servers, setup }: &JoinArgs) -> Result<(), Failure
     ))
 }
 
-/// Asks the servers to admit this machine, and sets it up.
-pub fn enter(
+/// Asks the members at the addresses `servers` to admit this machine, and sets it up with their answer.
+pub fn join_cluster(
     setup: &NodeSetup,
     token: &JoinToken,
     servers: &[String],
 ) -> Result<Admission, Failure> {
-    // Mistakes on this machine are found before the token is used.
-    let check = |engine| setup.begin("checked", 1, vec![setup.member(1)], engine).map(drop);
+    // A trial configuration is checked first, so that mistakes on this machine are found before the token is used up.
+    let check = |engine| setup.build_config("checked", 1, vec![setup.member(1)], engine).map(drop);
     check(setup.engine)?;
     let here = |address: &str| Reach::of(address) == Reach::ThisMachine;
     if here(&setup.address) && !servers.iter().any(|server| here(server)) {
@@ -181,7 +218,8 @@ pub fn enter(
         );
         return Err(Failure::new(Exit::Usage, why));
     }
-    let (key_pem, request_pem) = request_certificate().map_err(|error| certificate(&error))?;
+    let (key_pem, request_pem) =
+        request_certificate().map_err(|error| certificate_failure(&error))?;
     let mut request = JoinRequest {
         token_id: token.id.clone(),
         secret: token.secret(),
@@ -191,6 +229,7 @@ pub fn enter(
         unix_ms: unix_ms(),
         engine: None,
     };
+    // The first answer names the cluster's engine. If this machine can run that, it asks again with it, and is admitted.
     let admission = loop {
         match block_on(ask_all(servers, token, &request))? {
             Decision::Admitted(admission) => break admission,
@@ -219,15 +258,19 @@ pub fn enter(
         );
         return Err(Failure::new(Exit::Config, why));
     };
-    let mut config =
-        setup.begin(&admission.cluster, admission.node.0, members.collect(), Some(engine))?;
+    let mut config = setup.build_config(
+        &admission.cluster,
+        admission.node.0,
+        members.collect(),
+        Some(engine),
+    )?;
     let tls = config.mesh.tls.clone();
     setup.write(
         &mut config,
         &[
-            (tls.ca.clone(), admission.ca_pem.clone(), false),
-            (tls.key.clone(), key_pem, true),
-            (tls.cert.clone(), admission.chain_pem.clone(), false),
+            PemFile::certificate(tls.ca.clone(), admission.ca_pem.clone()),
+            PemFile::key(tls.key.clone(), key_pem),
+            PemFile::certificate(tls.cert.clone(), admission.chain_pem.clone()),
         ],
         None,
     )?;
@@ -235,7 +278,7 @@ pub fn enter(
         .map_err(|error| Failure::new(Exit::Io, error.to_string()))?;
     let off = admission.unix_ms.abs_diff(unix_ms());
     if off > CLOCK_OFF {
-        tell(&format!(
+        eprint_line(&format!(
             "warning: this machine's clock and the cluster's differ by {} s; set the clocks (NTP)",
             off / 1000
         ));
@@ -243,6 +286,7 @@ pub fn enter(
     Ok(*admission)
 }
 
+/// Parses a join token, or reads it from standard input if `text` is `-`.
 pub fn read_token(text: &str) -> Result<JoinToken, Failure> {
     let read = if text == "-" {
         typed_token(std::io::stdin().lock(), std::io::stdin().is_terminal())
@@ -267,10 +311,12 @@ fn typed_token(mut input: impl BufRead, is_terminal: bool) -> std::io::Result<St
     Ok(text::lines(&text).map(text::value).collect())
 }
 
-/// How often all nodes are asked. Each request has the same key, so that a node whose answer was lost repeats it.
+/// How many times the list of servers is tried. Each request has the same public key, so that a node whose answer was
+/// lost recognizes the request, and answers it again.
 const ATTEMPTS_MAX: u32 = 3;
 const RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis(500);
 
+/// A member's answer to a request to join, other than a refusal.
 enum Decision {
     Admitted(Box<Admission>),
     /// The node has to ask again, with this engine.
@@ -318,7 +364,8 @@ async fn ask_all(
 }
 
 impl NodeSetup {
-    /// A new cluster gets the engine of `settings`. A node that joins gets that of its cluster.
+    /// Returns a set-up whose configuration begins with `settings`, for callers without a command line. A new cluster
+    /// gets the engine of `settings`, and a node that joins gets that of its cluster.
     pub fn with_settings(name: String, address: String, config: PathBuf, settings: Config) -> Self {
         let settings = Some(Box::new(settings));
         Self {
@@ -337,8 +384,9 @@ impl NodeSetup {
         Member { id, name: self.name.clone(), address: self.address.clone() }
     }
 
-    /// The configuration to write. With `--replace`, it is based on the present one. `engine` replaces that of the settings.
-    fn begin(
+    /// Builds and checks the configuration to write. With `--replace`, it keeps the settings of the present one. `engine`
+    /// overrides the engine of the settings, if it is given.
+    fn build_config(
         &self,
         cluster: &str,
         id: u64,
@@ -353,6 +401,7 @@ impl NodeSetup {
             return Err(Failure::new(Exit::Usage, why));
         }
         let mut config = Config::new(cluster, id, members);
+        // This takes the node's identity from the first configuration, and all other settings from the second.
         let based_on = |Config { cluster, node, members, .. }, other| Config {
             cluster,
             node,
@@ -362,7 +411,7 @@ impl NodeSetup {
         };
         if self.config.exists() {
             if !self.replace {
-                return Err(Failure::new(Exit::CannotCreate, self.would_leave()));
+                return Err(Failure::new(Exit::CannotCreate, self.already_set_up_message()));
             }
             config = based_on(config, load_own_config(&self.config)?);
         } else {
@@ -402,8 +451,8 @@ impl NodeSetup {
         Ok(config)
     }
 
-    /// Says why `--replace` is needed.
-    fn would_leave(&self) -> String {
+    /// Returns the message for a machine that is set up already, which says why `--replace` is needed.
+    fn already_set_up_message(&self) -> String {
         let path = self.config.display();
         match load_own_config(&self.config) {
             Ok(there) => format!(
@@ -415,11 +464,12 @@ impl NodeSetup {
         }
     }
 
-    /// Writes the certificates first: a node cannot start with a configuration that lacks them.
+    /// Writes `files` and then the configuration, in that order because a node cannot start without its certificates.
+    /// The old ones are kept. `ca_key` is the path of the CA's key, if this node has it.
     fn write(
         &self,
         config: &mut Config,
-        files: &[(PathBuf, String, bool)],
+        files: &[PemFile],
         ca_key: Option<PathBuf>,
     ) -> Result<(), Failure> {
         config.mesh.tls.ca_key = ca_key;
@@ -431,12 +481,12 @@ impl NodeSetup {
             Failure::new(exit, format!("cannot write {}: {error}", path.display()))
         };
         set_aside(config, files)?;
-        for (path, text, private) in files {
+        for PemFile { path, text, is_private } in files {
             if let Some(directory) = path.parent() {
                 std::fs::create_dir_all(directory).map_err(|error| failed(directory, &error))?;
             }
             let written =
-                if *private { write_private(path, text) } else { write_public(path, text) };
+                if *is_private { write_private(path, text) } else { write_public(path, text) };
             written.map_err(|error| failed(path, &error))?;
         }
         if self.config.exists() {
@@ -455,11 +505,11 @@ impl NodeSetup {
 
 /// Copies the old certificates and keys into a directory of their own. The old cluster may still need its CA's key to
 /// let new members in.
-fn set_aside(config: &Config, files: &[(PathBuf, String, bool)]) -> Result<(), Failure> {
+fn set_aside(config: &Config, files: &[PemFile]) -> Result<(), Failure> {
     let tls = &config.mesh.tls;
     let founded = founding_file(&tls.cert);
     let ca_key = tls.ca.with_file_name("ca.key");
-    let mut old: Vec<&Path> = files.iter().map(|(path, ..)| path.as_path()).collect();
+    let mut old: Vec<&Path> = files.iter().map(|file| file.path.as_path()).collect();
     old.extend([ca_key.as_path(), founded.as_path()]);
     old.retain(|path| path.is_file());
     old.sort_unstable();
@@ -479,18 +529,18 @@ fn set_aside(config: &Config, files: &[(PathBuf, String, bool)]) -> Result<(), F
         let copy = std::fs::File::open(&kept).map_err(|error| failed(path, &error))?;
         copy.sync_all().map_err(|error| failed(path, &error))?;
     }
-    // This file belongs to the old cluster.
+    // This file records that the old cluster was founded, and must not apply to the new one.
     match std::fs::remove_file(&founded) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             return Err(failed(&founded, &error));
         }
         _ => {}
     }
-    tell(&format!("the old certificates and keys are kept in {}", aside.display()));
+    eprint_line(&format!("the old certificates and keys are kept in {}", aside.display()));
     Ok(())
 }
 
-fn certificate(error: &CaError) -> Failure {
+fn certificate_failure(error: &CaError) -> Failure {
     Failure::new(Exit::Usage, error.to_string())
 }
 

@@ -1,4 +1,5 @@
-//! `litefs-py litefs-guard`: the process between a daemon and its LiteFS.
+//! `litefs-py litefs-guard`: the process between the daemon and the LiteFS that it runs. It ends LiteFS when the daemon
+//! has been silent for too long.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -6,6 +7,7 @@ use std::time::Duration;
 
 use super::{Exit, Failure};
 
+/// The arguments of `litefs-py litefs-guard`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// How long the daemon may be silent, in milliseconds.

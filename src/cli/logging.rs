@@ -1,4 +1,4 @@
-//! Where a node's log messages go, and which are written: to the journal, or as lines to standard error.
+//! Sets up the log of the long-running commands: its level, and whether it goes to the journal or to standard error.
 
 use std::os::unix::fs::MetadataExt;
 use std::sync::OnceLock;
@@ -12,7 +12,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 use super::{Exit, Failure};
 use litefs_py_config::{LogFormat, LogLevel, LogSettings};
 
-/// The filter of the running log.
+/// The handle through which [`set_level`] replaces the filter of the running log.
 static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
 
 /// Starts the log.
@@ -58,10 +58,12 @@ pub fn set_level(level: LogLevel) {
     let _ = FILTER.get().map(|filter| filter.reload(targets(level)));
 }
 
-/// The messages that are written at a level. Up to `info`, most messages of openraft are left out, for the
-/// node itself logs what matters to an operator. openraft logs each of its steps, and warns ten times a second of a
-/// node that is away. It also warns of each proposal whose answer nobody waits for, although here the verdict comes
-/// from the applied log, so that no writer is told of a failure and then committed (Rule 6).
+/// Returns the filter for a level.
+///
+/// Up to `info`, most messages of openraft are left out, because the node itself logs what matters to an operator.
+/// openraft logs each of its steps, and warns ten times a second of a node that is away. It also warns of each proposal
+/// whose answer nobody waits for. That is normal here: a writer learns the outcome only from the applied log, so that
+/// it is never told of a failure and then committed.
 fn targets(level: LogLevel) -> Targets {
     let level = match level {
         LogLevel::Error => LevelFilter::ERROR,
@@ -72,8 +74,9 @@ fn targets(level: LogLevel) -> Targets {
     };
     let quiet = level <= LevelFilter::INFO;
     let others = if quiet { LevelFilter::ERROR.min(level) } else { level };
-    // It logs an error for each message that another node sends while this one stops, and for an entry that its worker
-    // still applies then. The worker also hands each failure to the core, and the node reports why that has ended.
+    // openraft logs an error for each message that another node sends while this one stops, and for an entry that its
+    // worker still applies then. The worker also hands each failure to the core, and the node reports why that has
+    // ended.
     let stopping = if quiet { LevelFilter::OFF } else { level };
     Targets::new()
         .with_default(level)
@@ -82,8 +85,9 @@ fn targets(level: LogLevel) -> Targets {
         .with_target("openraft::core::sm::worker", stopping)
 }
 
-/// systemd.exec(5): `$JOURNAL_STREAM` holds the device and inode of the journal's end of standard
-/// error; it is inherited by processes whose standard error is another, so they are compared.
+/// Returns whether standard error is connected to the journal. `$JOURNAL_STREAM` holds the device and the inode of that
+/// connection (systemd.exec(5)). They are compared, because processes with another standard error inherit the variable
+/// too.
 pub fn stderr_is_the_journal() -> bool {
     let Ok(stream) = std::env::var("JOURNAL_STREAM") else { return false };
     let Ok(file) = std::fs::metadata("/proc/self/fd/2") else { return false };

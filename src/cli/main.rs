@@ -1,12 +1,19 @@
-//! The command line. Each subcommand has its own file.
+//! The program `litefs-py`, which replicates SQLite databases and files over Raft behind a FUSE mount, and fails
+//! applications over between machines. This crate is its command line.
 //!
-//! Subcommands ask a running node over its HTTP API: through the Unix socket that the node's configuration names,
-//! or at a URL. An error is one line that says what failed, on what, and what to do. Exit codes are those of
-//! sysexits(3).
+//! [`Command`] lists the subcommands, whose doc comments are the help text, and [`Cli::run`] dispatches each to its
+//! module. `node` is the daemon itself. Most others are clients of a running node's HTTP API, which [`target`] finds:
+//! through the Unix socket that the node's configuration names, or at a URL. The hidden subcommands are run by systemd
+//! units, by packages, or by this program as its own helper processes.
+//!
+//! Every subcommand returns a [`Failure`], whose message says what failed, on what, and what to do, and whose exit code
+//! is one of sysexits(3). [`output`], [`progress`] and [`views`] format what is printed.
+//!
+//! In the help texts, a *guard* is the process that supervises an application on one machine, and a *grant* is that
+//! machine's right to run it. The *tree* is the internal database that stores directories and ordinary files.
 #![forbid(unsafe_code)]
 
 mod app;
-mod arguments;
 mod backup;
 mod barrier;
 mod can_stop;
@@ -22,7 +29,6 @@ mod engine;
 mod export;
 mod failure;
 mod files;
-mod full_screen;
 mod help;
 mod history;
 mod import;
@@ -184,7 +190,7 @@ enum Command {
 }
 
 impl Cli {
-    /// The command line with its whole help.
+    /// Returns the definition of the command line, with the groups and examples of its help.
     fn described() -> clap::Command {
         help::complete(Self::command())
     }
@@ -247,6 +253,7 @@ impl Cli {
     }
 }
 
+// The static builds use mimalloc in place of musl's allocator.
 #[cfg(target_env = "musl")]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -254,6 +261,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> ExitCode {
     let cli = match Cli::described().try_get_matches().and_then(|all| Cli::from_arg_matches(&all)) {
         Ok(cli) => cli,
+        // With `--json`, a usage error is also printed as JSON. The first paragraph of clap's text is the problem.
         Err(error) if error.use_stderr() && failure::is_json_wanted() => {
             let text = error.render().to_string();
             let problem =

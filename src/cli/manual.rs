@@ -9,12 +9,14 @@ use clap_complete::Shell;
 use super::output::print;
 use super::{Exit, Failure};
 
+/// The arguments of `litefs-py completions`.
 #[derive(Debug, clap::Args)]
 pub struct CompletionsArgs {
     /// The shell to generate completions for.
     shell: Shell,
 }
 
+/// The arguments of `litefs-py man`.
 #[derive(Debug, clap::Args)]
 pub struct ManArgs {
     /// The directory to write the pages into. It is created if it is missing.

@@ -1,6 +1,10 @@
-//! `litefs-py member`: lists and changes the members of the cluster.
+//! `litefs-py member`: lists and changes the members of the Raft cluster.
+//!
+//! A member is a *voter*, or a *learner* that replicates without voting. A *witness* stores no data, and only decides
+//! which of two nodes may continue alone. Each subcommand is one request to a running node, which passes changes on to
+//! the leader. A change that has to wait is only accepted, and `member list` shows it until it is made.
 
-use super::output::{json, or_dash, print, table, tell};
+use super::output::{eprint_line, json, or_dash, print, table};
 use super::progress::while_showing;
 use super::target::Target;
 use super::{Failure, can_stop};
@@ -11,6 +15,7 @@ use litefs_py_api::requests::{
 };
 use litefs_py_base::members::Told;
 
+/// The arguments of `litefs-py member`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(subcommand)]
@@ -64,6 +69,7 @@ enum Command {
     RemoveWitness(CommonArgs),
 }
 
+/// The arguments of a subcommand that acts on one member.
 #[derive(Debug, clap::Args)]
 struct Named {
     /// The name of the member.
@@ -72,6 +78,7 @@ struct Named {
     common: CommonArgs,
 }
 
+/// The node to ask, and the output format. `token`, `ca` and `files` take them too.
 #[derive(Debug, clap::Args)]
 pub struct CommonArgs {
     #[command(flatten)]
@@ -116,15 +123,16 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     print(&text)
 }
 
+/// Returns the table of the members, and prints the changes that are waiting.
 fn list(common: &CommonArgs) -> Result<String, Failure> {
-    let members = common.target.ask(&ListMembers {})?;
+    let members = common.target.send_blocking(&ListMembers {})?;
     if common.json {
         return json(&members);
     }
-    // Scripts search standard output for names and roles.
+    // The waiting changes go to standard error, because scripts search standard output for names and roles.
     for member in &members {
         if let Some(change) = &member.waiting {
-            tell(&change.describe(&member.name));
+            eprint_line(&change.describe(&member.name));
         }
     }
     let rows: Vec<[String; 6]> = members
@@ -143,16 +151,17 @@ fn list(common: &CommonArgs) -> Result<String, Failure> {
     Ok(table([">ID", "NAME", "ROLE", "ADDRESS", "REACHABLE", ">LAG"], &rows))
 }
 
+/// Requests a change, and returns the text to print. `done` ends the sentence for a completed one, such as "was added".
 fn change(
     common: &CommonArgs,
     request: &impl Request<Answer = Told>,
     done: &str,
 ) -> Result<String, Failure> {
-    let told = ask(common, request)?;
+    let answer = ask(common, request)?;
     if common.json {
-        return json(&told);
+        return json(&answer);
     }
-    Ok(match told {
+    Ok(match answer {
         Told::Done { name, id } => format!("{name} (number {id}) {done}\n"),
         Told::Witness { address, note } => {
             let note = note.map_or_default(|note| format!("; {note}"));
@@ -163,7 +172,7 @@ fn change(
     })
 }
 
-/// Sends a request that the leader answers.
+/// Sends a request that the leader answers, and shows a progress line meanwhile.
 pub fn ask(common: &CommonArgs, request: &impl Request<Answer = Told>) -> Result<Told, Failure> {
-    while_showing("waiting for the cluster", || common.target.ask(request))
+    while_showing("waiting for the cluster", || common.target.send_blocking(request))
 }

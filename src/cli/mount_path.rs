@@ -8,7 +8,7 @@ use super::{Exit, Failure};
 use litefs_py_base::DatabaseName;
 use litefs_py_guard::normalize;
 
-/// The path relative to the mount. It is empty for the top directory.
+/// Returns a path that the user gave relative to the mount. It is empty for the top directory.
 pub fn within(given: &Path, target: &Target) -> Result<PathBuf, Failure> {
     let wrong = |why: &str| {
         let advice = "write it as it is within the mount, such as shop/app.db";
@@ -32,7 +32,7 @@ pub fn within(given: &Path, target: &Target) -> Result<PathBuf, Failure> {
     Ok(path.components().filter(|part| matches!(part, Component::Normal(_))).collect())
 }
 
-/// The name of the database at this path.
+/// Returns the name of the database at a path that the user gave.
 pub fn database(given: &Path, target: &Target) -> Result<DatabaseName, Failure> {
     let wrong = |why: String| Failure::new(Exit::Usage, why);
     let name = within(given, target)?.into_os_string().into_string();
@@ -40,15 +40,18 @@ pub fn database(given: &Path, target: &Target) -> Result<DatabaseName, Failure> 
     DatabaseName::of_path(name).map_err(|error| wrong(error.to_string()))
 }
 
-/// With `--dir demo`, the user sees a database at `demo/n1/mount/app.db`.
+/// Resolves a relative path that leads into the mount of a `dev` node, such as `demo/n1/mount/app.db` with `--dir demo`.
+/// Returns `None` for any other path, and if the working directory is itself in such a mount.
 fn on_dev_mount(given: &Path, target: &Target) -> Option<PathBuf> {
     let dir = target.dir.as_ref()?;
     let mounts = super::dev::Layout::open(dir).ok()?.mounts();
     let is_in_mount = below_any(&normalize(Path::new(".")), &mounts).is_some();
-    below_any(&normalize(given), &mounts).filter(|_| !is_in_mount)
+    let path = below_any(&normalize(given), &mounts);
+    if is_in_mount { None } else { path }
 }
 
-/// It follows the symbolic links that lead to a mount, and never looks into the mount, which may hang.
+/// Returns `path` relative to the one of `mounts` that contains it. It follows the symbolic links that lead to a mount,
+/// and never looks into the mount, which may hang.
 fn below_any(path: &Path, mounts: &[PathBuf]) -> Option<PathBuf> {
     let plain = mounts.iter().find_map(|mount| path.strip_prefix(mount).ok());
     if plain.is_some() {
@@ -80,7 +83,7 @@ mod tests {
         config.api.socket = top.join("api.sock");
         std::fs::write(top.join("config.yml"), show(&config).unwrap()).unwrap();
         std::os::unix::fs::symlink(&top, top.join("link")).unwrap();
-        let target = Target::of(&top.join("config.yml"));
+        let target = Target::for_config(&top.join("config.yml"));
         let whole = top.join("mount/shop/app.db");
         let linked = top.join("link/mount/shop/app.db");
         for path in [Path::new("shop/app.db"), Path::new("./shop//app.db"), &whole, &linked] {

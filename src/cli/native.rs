@@ -1,5 +1,7 @@
-//! `litefs-py native`: the library with which programs read at native speed. Its source is in `src/native/`, and keeps
-//! Rules 40 to 42: no child frees its parent's lock, no read outlives the daemon for long, and no COMMIT stays in a buffer.
+//! `litefs-py native`: prints the path of the library with which programs read databases at native speed.
+//!
+//! The library is built from `src/native/`, and embedded in this program. The command uses the package's copy if that is
+//! identical, and otherwise writes one. It refuses a default path that another user could change.
 
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
@@ -8,7 +10,7 @@ use std::{env, fs};
 
 use sha2::{Digest, Sha256};
 
-use super::output::{print, tell};
+use super::output::{eprint_line, print};
 use super::{Exit, Failure, file_failure};
 use litefs_py_base::hex;
 
@@ -17,6 +19,7 @@ const LIBRARY: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/native.so"));
 /// The library's path in packages, relative to the parent of the program's directory.
 const PACKAGED: &str = "lib/litefs-py/native.so";
 
+/// The arguments of `litefs-py native`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Write the library to this file, or to standard output with `-`. By default, the package's copy is used, or else
@@ -41,7 +44,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
                 "remove that permission, or name a file in a directory of your own with --to";
             return Err(Failure::new(Exit::NoPermission, format!("{why}; {advice}")));
         }
-        tell(&format!("warning: {why}"));
+        eprint_line(&format!("warning: {why}"));
     }
     if !is_library(&whole) || open_to_others(&whole).is_some() {
         write(&whole).map_err(failed)?;
@@ -73,11 +76,13 @@ fn open_to_others(path: &Path) -> Option<PathBuf> {
     parts.find(|part| part.symlink_metadata().is_ok_and(is_open)).map(Path::to_owned)
 }
 
+/// Returns the path of the package's copy, if that is this very library and no other user can replace it.
 fn packaged() -> Option<PathBuf> {
     Some(env::current_exe().ok()?.ancestors().nth(2)?.join(PACKAGED))
         .filter(|path| is_library(path) && open_to_others(path).is_none())
 }
 
+/// Returns the path for a copy in the user's cache directory, which has the library's hash in its name.
 fn cached() -> Option<PathBuf> {
     let named = env::var_os("XDG_CACHE_HOME").map(PathBuf::from).filter(|path| path.is_absolute());
     let directory = named.or_else(|| Some(env::home_dir()?.join(".cache")))?;

@@ -1,4 +1,5 @@
-//! `litefs-py node`: runs a node until it is told to stop.
+//! `litefs-py node`: runs the daemon until it is told to stop. This file prepares the process: the configuration, the
+//! log, the limit of open files and the tokio runtime. The node itself is in the crate `node`.
 
 use std::fmt::Display;
 use std::num::NonZero;
@@ -8,12 +9,13 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::thread::{sched_getaffinity, sched_setaffinity};
 
 use super::config_file::load_config;
-use super::output::tell;
+use super::output::eprint_line;
 use super::target::ConfigFile;
 use super::{Exit, Failure, logging};
 use litefs_py_config::Config;
 use litefs_py_node::{Blame, NodeError};
 
+/// The arguments of `litefs-py node`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
@@ -24,19 +26,20 @@ pub struct Args {
     pub restart: bool,
 }
 
-/// Why a node ended.
-pub trait Ended: Display {
+/// An error that has ended a node. It is a trait so that tests can run something else than a real node.
+pub trait FatalError: Display {
+    /// Returns the exit code for this error.
     fn exit(&self) -> Exit {
         Exit::Software
     }
 
     /// The exit code of another program, if this process should exit with it.
-    fn passed_on(&self) -> Option<i32> {
+    fn foreign_exit_code(&self) -> Option<i32> {
         None
     }
 }
 
-impl Ended for NodeError {
+impl FatalError for NodeError {
     fn exit(&self) -> Exit {
         match self.blame() {
             Blame::Configuration => Exit::Config,
@@ -47,7 +50,7 @@ impl Ended for NodeError {
         }
     }
 
-    fn passed_on(&self) -> Option<i32> {
+    fn foreign_exit_code(&self) -> Option<i32> {
         match self {
             NodeError::Application { code } => Some(*code),
             _ => None,
@@ -59,13 +62,13 @@ impl Ended for NodeError {
 const THREADS_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
-impl Ended for String {}
+impl FatalError for String {}
 
 /// Loads the configuration, starts the log, and runs `node` to its end.
 ///
 /// # Errors
 /// A wrong configuration (exit code 78), or what ended the node.
-pub fn run<E: Ended, F: Future<Output = Result<(), E>>>(
+pub fn run<E: FatalError, F: Future<Output = Result<(), E>>>(
     args: &Args,
     node: impl FnOnce(Config) -> F,
 ) -> Result<(), Failure> {
@@ -75,7 +78,7 @@ pub fn run<E: Ended, F: Future<Output = Result<(), E>>>(
     let cores = sched_getaffinity(None);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(workers())
-        // A thread of the mount that stays on one core may start a blocking thread, which would inherit that.
+        // A FUSE thread that is pinned to one core may start a blocking thread, which must not inherit that affinity.
         .on_thread_start(move || _ = cores.map(|cores| sched_setaffinity(None, &cores)))
         .enable_all()
         .build()
@@ -84,9 +87,9 @@ pub fn run<E: Ended, F: Future<Output = Result<(), E>>>(
     // A blocked thread may wait for something that never comes once the node has stopped.
     runtime.shutdown_timeout(THREADS_TIMEOUT);
     if let Err(error) = &ended
-        && let Some(code) = error.passed_on()
+        && let Some(code) = error.foreign_exit_code()
     {
-        tell(&format!("litefs-py: {error}"));
+        eprint_line(&format!("litefs-py: {error}"));
         std::process::exit(code);
     }
     ended.map_err(|error| Failure::new(error.exit(), format!("the node ended: {error}")))
@@ -103,7 +106,7 @@ fn raise_file_limit() {
     }
 }
 
-/// How many threads run tasks. A commit is a chain of short steps that cannot run in parallel. On few cores,
+/// Returns how many threads run tasks. A commit is a chain of short steps that cannot run in parallel. On few cores,
 /// waking a second thread for them costs a fifth of the throughput. Work that blocks has other threads.
 fn workers() -> usize {
     let cores = std::thread::available_parallelism().map_or(1, NonZero::get);

@@ -6,14 +6,15 @@ use super::{Exit, Failure};
 use litefs_py_api::requests::TestNotify;
 use litefs_py_base::console::TestDelivery;
 
+/// The arguments of `litefs-py notify`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(subcommand)]
-    what: What,
+    command: Command,
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum What {
+enum Command {
     /// Have every node send a test message to each receiver, and call the heartbeat's URL. The exit code is 69 if one of
     /// them fails.
     Test {
@@ -25,8 +26,10 @@ enum What {
     },
 }
 
-pub fn run(Args { what: What::Test { target, json: as_json } }: &Args) -> Result<(), Failure> {
-    let deliveries = target.ask(&TestNotify {})?;
+pub fn run(
+    Args { command: Command::Test { target, json: as_json } }: &Args,
+) -> Result<(), Failure> {
+    let deliveries = target.send_blocking(&TestNotify {})?;
     let row = |TestDelivery { node, receiver, failure, is_command }: &TestDelivery| {
         let success = if *is_command { "handed over; see whether it arrives" } else { "sent" };
         [node.clone(), or_dash(receiver.as_ref()), failure.as_deref().unwrap_or(success).to_owned()]

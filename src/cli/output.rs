@@ -1,4 +1,7 @@
-//! Prints results: tables, JSON, sizes and times.
+//! The output functions of all subcommands: standard output, standard error, the progress line, JSON and tables.
+//!
+//! They differ from `println!` in two ways. A closed pipe is no panic, and control characters are replaced, because names
+//! that others have chosen must not be able to steer the user's terminal. Only [`draw`] passes escape sequences through.
 
 use std::io::{ErrorKind, IsTerminal, Write};
 use std::os::fd::AsFd;
@@ -23,12 +26,12 @@ fn without_controls(text: &str) -> String {
     text.replace(|one: char| one.is_control() && one != '\n' && one != '\t', "?")
 }
 
-/// Like [`print`]. Returns false if the pipe is closed.
+/// Like [`print()`], but returns false if the pipe is closed, so that a loop can end.
 pub fn write_out(text: &str) -> Result<bool, Failure> {
     draw(&without_controls(text))
 }
 
-/// Like [`write_out`], for a text with this program's own escape sequences.
+/// Like [`write_out`], but keeps control characters. It is for text with this program's own escape sequences.
 pub fn draw(text: &str) -> Result<bool, Failure> {
     let mut out = std::io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
@@ -41,7 +44,7 @@ pub fn draw(text: &str) -> Result<bool, Failure> {
 }
 
 /// Writes a line to standard error.
-pub fn tell(line: &str) {
+pub fn eprint_line(line: &str) {
     // If standard error is closed, there is nobody to tell.
     let _ = writeln!(std::io::stderr(), "{}", without_controls(line));
 }
@@ -51,7 +54,7 @@ pub fn tell(line: &str) {
 pub fn show_progress(text: &str) {
     let mut out = std::io::stderr();
     if let Some(size) = terminal(&out) {
-        // ECMA-48: to the end of the line (EL). Errors do not matter here.
+        // The sequence erases the rest of the line (ECMA-48, EL). Errors do not matter here.
         let _ = write!(out, "\r{}\x1b[K", cut(text, size.columns.saturating_sub(1)));
         let _ = out.flush();
     }
@@ -92,12 +95,12 @@ pub fn cut(line: &str, columns: usize) -> String {
     line
 }
 
-/// JSON, indented.
+/// Formats a value as indented JSON.
 pub fn json(value: &impl Serialize) -> Result<String, Failure> {
     finish_json(serde_json::to_string_pretty(value))
 }
 
-/// JSON in one line.
+/// Formats a value as one line of JSON.
 pub fn json_line(value: &impl Serialize) -> Result<String, Failure> {
     finish_json(serde_json::to_string(value))
 }
@@ -116,7 +119,7 @@ fn finish_json(made: serde_json::Result<String>) -> Result<String, Failure> {
     Ok(text + "\n")
 }
 
-/// A table with two spaces between its columns. A column whose title begins with `>` is aligned to the right.
+/// Formats a table with two spaces between its columns. A column whose title begins with `>` is aligned to the right.
 pub fn table<const N: usize>(head: [&str; N], rows: &[[String; N]]) -> String {
     let right = head.map(|title| title.starts_with('>'));
     let head = head.map(|title| title.trim_start_matches('>').to_owned());
@@ -145,7 +148,7 @@ pub fn table<const N: usize>(head: [&str; N], rows: &[[String; N]]) -> String {
     text
 }
 
-/// A value, or a dash.
+/// Formats a value, or returns a dash for `None`.
 pub fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }

@@ -1,4 +1,8 @@
-//! Shows that long work goes on: on the last line of a terminal, or else as one line a minute.
+//! Shows the user that long work is still going on.
+//!
+//! [`Progress`] repeats the current step with its elapsed time on standard error: on the last line of a terminal, or
+//! else as one line a minute. [`RestoreProgress`] adapts it to the callbacks of the crate `restore`. [`StatusLine`] is
+//! for unattended commands that wait in a loop, and reports only when the reason changes.
 
 use std::io::IsTerminal;
 use std::sync::Arc;
@@ -9,16 +13,17 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use sd_notify::NotifyState;
 
-use super::output::{printable, show_progress, size, tell, time};
+use super::output::{eprint_line, printable, show_progress, size, time};
 use litefs_py_restore::Observer;
 
+/// How often the step is shown on a terminal, and how often anywhere else.
 const TERMINAL_PERIOD: Duration = Duration::from_millis(500);
 const LINE_PERIOD: Duration = Duration::from_mins(1);
 
 /// Shows a step with the time that it has taken, until this is dropped. Short work shows nothing.
 pub struct Progress {
     step: Arc<Mutex<String>>,
-    /// The thread ends when the sender is dropped.
+    /// The thread that shows the step, and the sender whose drop ends it. It is `None` if no thread could be started.
     ticker: Option<(mpsc::Sender<()>, JoinHandle<()>)>,
 }
 
@@ -27,10 +32,11 @@ impl Progress {
         if std::io::stderr().is_terminal() {
             Self::shown_by(show_progress, TERMINAL_PERIOD, step.into())
         } else {
-            Self::shown_by(tell, LINE_PERIOD, step.into())
+            Self::shown_by(eprint_line, LINE_PERIOD, step.into())
         }
     }
 
+    /// Starts the thread, which calls `show` once in each `period`.
     fn shown_by(show: impl Fn(&str) + Send + 'static, period: Duration, step: String) -> Self {
         let step = Arc::new(Mutex::new(step));
         let shown = Arc::clone(&step);
@@ -51,10 +57,12 @@ impl Progress {
         Self { step, ticker: thread.ok().map(|thread| (sender, thread)) }
     }
 
+    /// Replaces the text of the step. The elapsed time keeps running.
     pub fn set(&self, step: impl Into<String>) {
         *self.step.lock() = step.into();
     }
 
+    /// Replaces the text with a step and its count of bytes.
     pub fn set_bytes(&self, step: &str, done_bytes: u64, all_bytes: u64) {
         self.set(format!("{step}: {} of {}", size(done_bytes), size(all_bytes)));
     }
@@ -64,7 +72,7 @@ impl Drop for Progress {
     fn drop(&mut self) {
         if let Some((sender, thread)) = self.ticker.take() {
             drop(sender);
-            // What is printed next must come after the removal of the line.
+            // Wait until the thread has erased its line, so that it does not erase what is printed next.
             let _ = thread.join();
         }
     }
@@ -80,7 +88,7 @@ pub fn while_showing<T>(step: impl Into<String>, work: impl FnOnce() -> T) -> T 
 pub static RESTORE_PROGRESS: RestoreProgress =
     RestoreProgress { step: Mutex::new(None), last_warning: Mutex::new(None) };
 
-/// The [`Progress`] of a restore's present step.
+/// Shows a restore's warnings, and a [`Progress`] for its current step.
 pub struct RestoreProgress {
     step: Mutex<Option<Progress>>,
     /// When the user was last told that the restore waits for its target.
@@ -90,7 +98,7 @@ pub struct RestoreProgress {
 impl Observer for RestoreProgress {
     fn warn(&self, line: &str) {
         show_progress("");
-        tell(&printable(line));
+        eprint_line(&printable(line));
     }
 
     fn waits(&self, why: &str) {
@@ -113,7 +121,8 @@ impl Observer for RestoreProgress {
     }
 }
 
-/// Says what a machine that nobody watches is waiting for, each time that changes.
+/// Reports what an unattended command is waiting for, on standard error and as the status of its systemd unit. It holds
+/// the last report, so that the same one is not repeated.
 #[derive(Default)]
 pub struct StatusLine(String);
 
@@ -121,7 +130,7 @@ impl StatusLine {
     pub fn report(&mut self, status: &str) {
         let status = status.replace('\n', "; ");
         if status != self.0 {
-            tell(&status);
+            eprint_line(&status);
             // Without systemd, the line above is enough.
             let _ = sd_notify::notify(&[NotifyState::Status(&status)]);
             self.0 = status;

@@ -1,17 +1,22 @@
 //! `litefs-py recover`: lets a cluster continue from one surviving node after its quorum is permanently lost.
 //!
-//! This breaks the rules of Raft, so an operator has to ask for it explicitly. Without that, the command only
-//! shows what the survivor holds. A record of the recovery stays in the data directory.
+//! It works on the data directory of a stopped node, and makes that node the only member. This breaks the guarantees of
+//! Raft, and loses what only the other nodes had, so an operator has to ask for it with `--i-accept-data-loss`. Without
+//! that, the command only shows what the survivor holds. A record of the recovery stays in the data directory.
+//!
+//! To avoid two live clusters, it refuses if the other members could still work: if a majority of them answers, or if one
+//! answers and there is a *witness*, a tie-breaker whose vote lets one of two nodes continue alone.
 
 use std::time::SystemTime;
 
 use super::config_file::load_config;
-use super::output::{json, or_dash, print, size, table, tell};
+use super::output::{eprint_line, json, or_dash, print, size, table};
 use super::target::ConfigFile;
 use super::{Exit, Failure, block_on};
 use litefs_py_config::Config;
 use litefs_py_node::{BlockCount, DataDirectory, Recovered, Recovery, recover, who_answers};
 
+/// The arguments of `litefs-py recover`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
@@ -31,8 +36,9 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         .map_err(|error| failed(&error))?;
     let now = SystemTime::now();
     if args.i_accept_data_loss {
-        // The node cannot ask without its certificates, and they may be lost, too.
+        // Asking needs this node's certificates. They may be lost too, and then it counts as if nobody had answered.
         let asked = block_on(async { Ok(who_answers(&config, &directory).await.ok()) })?;
+        // `answer` has the names of the other voters that have answered.
         let (answer, is_majority) = asked.unwrap_or_default();
         if is_majority {
             let why = format!(
@@ -43,9 +49,9 @@ pub fn run(args: &Args) -> Result<(), Failure> {
             );
             return Err(Failure::new(Exit::Unavailable, why));
         }
-        let look =
+        let preview =
             || recover(&config, &directory, Recovery::Preview, now).map_err(|error| failed(&error));
-        if !answer.is_empty() && look()?.witness.is_some() {
+        if !answer.is_empty() && preview()?.witness.is_some() {
             let why = format!(
                 "{} answers, and may go on with the witness's vote. Start this node; or, if that one has lost its data, \
                  stop it first",
@@ -56,10 +62,10 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     }
     let recovery = if args.i_accept_data_loss { Recovery::CarryOut } else { Recovery::Preview };
     let recovered = recover(&config, &directory, recovery, now).map_err(|error| failed(&error))?;
-    print(&if args.json { json(&recovered)? } else { shown(&config, &recovered) })?;
+    print(&if args.json { json(&recovered)? } else { render(&config, &recovered) })?;
     if args.i_accept_data_loss {
         if let Err(error) = block_on(async { Ok(recovered.release_witness().await) })? {
-            tell(&format!(
+            eprint_line(&format!(
                 "{error}; empty the witness's data directory before a lost node can start again"
             ));
         }
@@ -71,6 +77,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     ))
 }
 
+/// Describes how much of the content of large files this node lacks. That content is stored outside the Raft log.
 fn large_files(count: &BlockCount) -> String {
     match *count {
         BlockCount::Unknown { ref why } => format!(
@@ -90,7 +97,8 @@ fn large_files(count: &BlockCount) -> String {
     }
 }
 
-fn shown(config: &Config, recovered: &Recovered) -> String {
+/// Describes what the survivor holds, and which members are or would be removed.
+fn render(config: &Config, recovered: &Recovered) -> String {
     let rows: Vec<[String; 4]> = recovered
         .databases
         .iter()

@@ -1,4 +1,4 @@
-//! Runs the asynchronous part of a subcommand.
+//! Helpers for the asynchronous parts of the subcommands: running a task, signals, and blocking work.
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 

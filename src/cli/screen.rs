@@ -1,11 +1,15 @@
-//! Draws the cluster on a terminal, with as much as fits: for `status --watch` and for `top`.
+//! Lays out the state of the cluster for one terminal screen, for `status --watch` and `top`.
+//!
+//! Those commands fetch a [`ClusterView`] every second. [`page`] turns it into lines that fit the terminal, and
+//! [`drawing`] adds the escape sequences that paint them over the previous ones. The text of each section comes from
+//! the module `views`.
 
 use unicode_width::UnicodeWidthStr;
 
 use super::Failure;
 use super::output::{Size, cut, or_dash, printable, utc};
 use super::target::Target;
-use super::views::{applications, members, running, safety, summary};
+use super::views::{applications, members, safety, summary, work_in_progress};
 use litefs_py_api::requests::{GetStatus, ListDatabases, ListLeaderChanges};
 use litefs_py_base::engine::{DatabaseStatus, Status};
 use litefs_py_base::history::LeaderChange;
@@ -16,15 +20,16 @@ const HOME: &str = "\x1b[H";
 const END_OF_LINE: &str = "\x1b[K";
 const REST: &str = "\x1b[J";
 
-/// The state of the cluster that is shown.
+/// The state of the cluster at one time, as the node reports it.
 pub struct ClusterView {
     pub status: Status,
     pub databases: Vec<DatabaseStatus>,
+    /// The changes of the leader, with the latest one last.
     pub history: Vec<LeaderChange>,
 }
 
 impl ClusterView {
-    pub async fn of(target: &Target) -> Result<Self, Failure> {
+    pub async fn fetch(target: &Target) -> Result<Self, Failure> {
         let client = target.client().await?;
         Ok(Self {
             status: client.send(&GetStatus {}).await?,
@@ -34,38 +39,46 @@ impl ClusterView {
     }
 }
 
-/// The cursor stays on the last line, because another line would scroll the first one away.
+/// Returns the text that paints these lines from the top of the screen. It does not end in a line break, because on a
+/// full screen that would scroll the first line away.
 pub fn drawing(lines: &[String]) -> String {
     let lines: Vec<String> = lines.iter().map(|line| printable(line) + END_OF_LINE).collect();
     HOME.to_owned() + &lines.join("\n") + REST
 }
 
 /// Lays out as much as fits into the terminal's width and height. `databases` is the table of the databases.
+///
+/// From the top, the sections are the node's summary, the safety, the members, the applications, the work in progress,
+/// the databases, and the last change of the leader. An empty line separates them, and tables are cut to the remaining
+/// height.
 pub fn page(view: &ClusterView, databases: &str, size: Size) -> Vec<String> {
     let Size { columns, lines } = size;
-    let change = view.history.last().map_or_default(change);
-    let moving: Vec<String> = running(&view.status).iter().map(|line| cut(line, columns)).collect();
+    let change = view.history.last().map_or_default(describe_leader_change);
+    let work: Vec<String> =
+        work_in_progress(&view.status).iter().map(|line| cut(line, columns)).collect();
     let mut page = wrapped(&summary(&view.status), columns, lines);
     page.push(cut(&safety(&view.status), columns));
-    let below = |lines: &[String]| if lines.is_empty() { 0 } else { lines.len() + 1 };
+    // The height of a section, with the empty line above it.
+    let height = |lines: &[String]| if lines.is_empty() { 0 } else { lines.len() + 1 };
     // Reserves room for at least one database: an empty line, the title, one row, and the count of further rows.
     let one_database = if view.databases.is_empty() { 0 } else { 4 };
     // The members matter more than the last change of the leader, which gets the lines that they leave.
-    let needed = page.len() + 2 + view.status.members.len() + one_database + below(&moving);
+    let needed = page.len() + 2 + view.status.members.len() + one_database + height(&work);
     let change = wrapped(&change, columns, lines.saturating_sub(needed + 1));
-    let room = |page: &[String]| lines.saturating_sub(page.len() + below(&change) + 1);
-    let for_members = room(&page).saturating_sub(one_database + below(&moving));
-    page.extend(spaced(fitting(&members(&view.status), columns, for_members, "members")));
+    // The lines that are left for the next section, after its empty line and the change of the leader.
+    let room = |page: &[String]| lines.saturating_sub(page.len() + height(&change) + 1);
+    let for_members = room(&page).saturating_sub(one_database + height(&work));
+    page.extend(spaced(cut_table(&members(&view.status), columns, for_members, "members")));
     let applications = applications(&view.status);
     let for_applications = room(&page).saturating_sub(one_database);
     if for_applications > 1 {
-        page.extend(spaced(fitting(&applications, columns, for_applications, "lines")));
+        page.extend(spaced(cut_table(&applications, columns, for_applications, "lines")));
     }
-    let for_moving = room(&page).saturating_sub(one_database);
-    page.extend(spaced(moving.into_iter().take(for_moving).collect()));
+    let for_work = room(&page).saturating_sub(one_database);
+    page.extend(spaced(work.into_iter().take(for_work).collect()));
     if !view.databases.is_empty() {
         let for_databases = room(&page);
-        page.extend(spaced(fitting(databases, columns, for_databases, "databases")));
+        page.extend(spaced(cut_table(databases, columns, for_databases, "databases")));
     }
     page.extend(spaced(change));
     page.truncate(lines);
@@ -78,8 +91,9 @@ fn spaced(lines: Vec<String>) -> impl Iterator<Item = String> {
     before.into_iter().chain(lines)
 }
 
-/// Cuts a table to the available lines. The last line says how many rows were left out.
-fn fitting(table: &str, columns: usize, room: usize, what: &str) -> Vec<String> {
+/// Cuts a table to `columns` and to `room` lines. The last line then says how many rows were left out, and calls them
+/// `what`.
+fn cut_table(table: &str, columns: usize, room: usize, what: &str) -> Vec<String> {
     let mut lines: Vec<String> = table.lines().map(|line| cut(line, columns)).collect();
     if lines.len() > room {
         let shown = room.saturating_sub(1).max(1);
@@ -110,7 +124,7 @@ pub fn wrapped(text: &str, columns: usize, most: usize) -> Vec<String> {
     lines.iter().map(|line| cut(line, columns)).collect()
 }
 
-fn change(last: &LeaderChange) -> String {
+fn describe_leader_change(last: &LeaderChange) -> String {
     let pause = or_dash(last.without_leader_ms.map(|ms| format!("{ms} ms")));
     format!(
         "last change of the leader: {}, {} leads (term {}): {last}; without a leader: {pause}",

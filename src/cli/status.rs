@@ -10,6 +10,7 @@ use litefs_py_base::engine::{DatabaseStatus, Safety, SafetyLevel};
 
 const DATABASES_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The arguments of `litefs-py status`.
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -62,14 +63,15 @@ pub async fn report(args: &Args) -> Result<String, Failure> {
     Ok(views::cluster(&status) + &views::long_holds(&databases))
 }
 
+/// Implements `--check`: fails with the list of problems unless the cluster is safe.
 fn check(safety: &Safety) -> Result<String, Failure> {
-    let verdict = format!("safety: {}", safety.level.words());
+    let summary = format!("safety: {}", safety.level.words());
     let exit = match safety.level {
-        SafetyLevel::Safe => return Ok(verdict + "\n"),
+        SafetyLevel::Safe => return Ok(summary + "\n"),
         SafetyLevel::Unknown | SafetyLevel::AtRisk => Exit::TryAgain,
         SafetyLevel::Failing => Exit::Unavailable,
     };
     let lines: Vec<_> =
-        [verdict].into_iter().chain(safety.problems.iter().map(ToString::to_string)).collect();
+        [summary].into_iter().chain(safety.problems.iter().map(ToString::to_string)).collect();
     Err(Failure::new(exit, lines.join("\n")))
 }

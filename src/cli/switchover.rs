@@ -6,6 +6,7 @@ use super::{Failure, block_on};
 use litefs_py_api::requests::{Json, SwitchOver, SwitchoverBody, Timeout};
 use litefs_py_base::engine::Switchover;
 
+/// The arguments of `litefs-py switchover`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]

@@ -1,4 +1,8 @@
-//! The options that say which node a subcommand asks.
+//! The options that say which node a subcommand asks, and the client that they lead to.
+//!
+//! [`Target`] is part of the arguments of every subcommand that uses the node's HTTP API. It finds the node in one of
+//! three ways: at the URL of `--api`, in the local test cluster of `litefs-py dev` that `--dir` names, or else at the
+//! Unix socket in the configuration file. [`ConfigFile`] is the same choice for the commands that only read that file.
 
 use std::path::{Path, PathBuf};
 
@@ -13,7 +17,7 @@ use litefs_py_api::{Address, Client, Request};
 use litefs_py_base::text;
 use litefs_py_config::Config;
 
-/// Which node to ask.
+/// The options that choose the node to ask.
 #[derive(Debug, Clone, clap::Args)]
 pub struct Target {
     /// The node's configuration file, which names its Unix socket.
@@ -33,7 +37,7 @@ pub struct Target {
     pub node: Option<String>,
 }
 
-/// Which node's configuration file to read, for the commands that need no running node.
+/// The options that choose a node's configuration file, for the commands that need no running node.
 #[derive(Debug, Clone, clap::Args)]
 pub struct ConfigFile {
     /// The node's configuration file.
@@ -57,11 +61,13 @@ impl ConfigFile {
 }
 
 impl Target {
-    /// The node that has this configuration file.
-    pub fn of(config: &Path) -> Self {
+    /// Returns the target for the node that has this configuration file.
+    pub fn for_config(config: &Path) -> Self {
         Self { config: config.to_owned(), api: None, token_file: None, dir: None, node: None }
     }
 
+    /// Returns a client for the node. Only with `--dir` does it check that the node answers, to give advice on starting
+    /// it.
     pub async fn client(&self) -> Result<Client, Failure> {
         let token = match &self.token_file {
             Some(file) => Some(read_token(file)?),
@@ -100,8 +106,8 @@ impl Target {
         Ok(self.client().await?.send(request).await?)
     }
 
-    /// Like [`Self::send`], and blocks.
-    pub fn ask<R: Request<Answer: DeserializeOwned>>(
+    /// Like [`Self::send`], for callers that are not asynchronous.
+    pub fn send_blocking<R: Request<Answer: DeserializeOwned>>(
         &self,
         request: &R,
     ) -> Result<R::Answer, Failure> {
@@ -110,13 +116,14 @@ impl Target {
 
     /// Asks the node for the configuration that is in effect.
     pub fn running_config(&self) -> Result<Config, Failure> {
-        let view = self.ask(&GetConfig {})?;
+        let view = self.send_blocking(&GetConfig {})?;
         serde_json::from_value(view.running).map_err(|error| {
             Failure::new(Exit::Software, format!("cannot read the node's configuration: {error}"))
         })
     }
 
-    /// The running node's configuration, including changes by `config set`. If no node runs, it is read from the file.
+    /// Returns the running node's configuration, including changes by `config set`. If no node answers, it is read from
+    /// the file.
     pub fn settings(&self) -> Result<Config, Failure> {
         let failure = match self.running_config() {
             Ok(config) => return Ok(config),
@@ -128,7 +135,8 @@ impl Target {
         }
     }
 
-    /// The configuration file of the node that is asked, if it runs on this machine.
+    /// Returns the path of the node's configuration file, or `None` with `--api`, where the node may be on another
+    /// machine.
     pub async fn file(&self) -> Result<Option<PathBuf>, Failure> {
         match &self.dir {
             Some(dir) => Ok(Some(dev_node(dir, self.node.as_deref()).await?.config())),
@@ -161,7 +169,8 @@ pub fn address_at(url: &str) -> Result<Address, Failure> {
     Ok(Address::Tcp(format!("{host}:{}", uri.port_u16().unwrap_or(8008))))
 }
 
-/// The node of this name. Without a name, it is the first one that runs, or else the first one.
+/// Returns the node of this name in the `dev` cluster in `dir`. Without a name, it is the first that runs, or else the
+/// first.
 async fn dev_node(dir: &Path, name: Option<&str>) -> Result<Node, Failure> {
     let layout = Layout::open(dir)?;
     let mut wanted = layout.nodes().iter().filter(|node| name.is_none_or(|name| name == node.name));

@@ -53,7 +53,7 @@ fn write_private(path: &Path, text: &str) -> PathBuf {
 }
 
 /// What the command line prints.
-async fn says(line: &[&str]) -> Result<String, Failure> {
+async fn output_of(line: &[&str]) -> Result<String, Failure> {
     let cli = Cli::try_parse_from([&["litefs-py"], line].concat()).expect("command line");
     match &cli.command {
         Command::Status(args) => status::report(args).await,
@@ -130,7 +130,7 @@ fn each_command_that_takes_config_takes_dir() {
 #[tokio::test]
 async fn status_by_the_socket_of_the_configuration() {
     let node = Node::new().await;
-    let text = says(&["status", "--config", &node.config()]).await.unwrap();
+    let text = output_of(&["status", "--config", &node.config()]).await.unwrap();
     assert_eq!(
         text,
         "cluster app, node n1: leader, term 7, quorum ok (12 ms ago), applied 120 of 120, \
@@ -150,18 +150,18 @@ async fn status_by_the_socket_of_the_configuration() {
         s.not_ready = vec!["no majority".into()];
         s.members[1].matched = None;
     });
-    let text = says(&["status", "--config", &node.config()]).await.unwrap();
+    let text = output_of(&["status", "--config", &node.config()]).await.unwrap();
     for part in ["no quorum for 1m 30s", "lag unknown", "not serving", "not ready: no majority"] {
         assert!(text.contains(part), "{part}: {text}");
     }
-    let json = says(&["status", "--json", "--config", &node.config()]).await.unwrap();
+    let json = output_of(&["status", "--json", "--config", &node.config()]).await.unwrap();
     assert_eq!(serde_json::from_str::<serde_json::Value>(&json).unwrap()["term"], 7);
 }
 
 #[tokio::test]
 async fn databases_by_a_url() {
     let node = Node::new().await;
-    let text = says(&["databases", "--api", &node.url()]).await.unwrap();
+    let text = output_of(&["databases", "--api", &node.url()]).await.unwrap();
     assert_eq!(
         text,
         "NAME    POSITION                               SIZE  JOURNAL      WAL  WRITER                     WAITING\n\
@@ -172,13 +172,13 @@ async fn databases_by_a_url() {
 #[tokio::test]
 async fn history_with_the_reasons() {
     let node = Node::new().await;
-    let text = says(&["history", "--api", &node.url()]).await.unwrap();
+    let text = output_of(&["history", "--api", &node.url()]).await.unwrap();
     assert_eq!(
         text,
         "SINCE                     LASTED  SEEN BY  WHAT\n\
          2023-11-14 22:13:20.123Z  -       n1       n1 leads: the process of n2 died; no leader for 31 ms\n"
     );
-    let json = says(&["history", "--json", "--api", &node.url()]).await.unwrap();
+    let json = output_of(&["history", "--json", "--api", &node.url()]).await.unwrap();
     assert_eq!(serde_json::from_str::<serde_json::Value>(&json).unwrap()[0]["cause"], "died");
 }
 
@@ -224,23 +224,24 @@ async fn settings_of_a_running_node() {
 async fn switchover_and_barrier() {
     let node = Node::new().await;
     let config = node.config();
-    let text = says(&["switchover", "--to", "n2", "--config", &config]).await.unwrap();
+    let text = output_of(&["switchover", "--to", "n2", "--config", &config]).await.unwrap();
     assert_eq!(text, "n2 leads now\n");
     assert_eq!(node.engine.asked.lock().unwrap()[0].0.as_deref(), Some("n2"));
     assert_eq!(*node.engine.asked_by.lock().unwrap(), Some("the Unix socket"));
     *node.engine.switchover.lock().unwrap() = Ok(Switchover::Accepted { to: "n3".into() });
-    let text = says(&["switchover", "--config", &config]).await.unwrap();
+    let text = output_of(&["switchover", "--config", &config]).await.unwrap();
     assert!(text.starts_with("n3 was asked to lead"), "{text}");
     *node.engine.switchover.lock().unwrap() =
         Err(SwitchoverError::Refused("n2 is behind".to_owned()));
-    let failure = says(&["switchover", "--config", &config]).await.unwrap_err();
+    let failure = output_of(&["switchover", "--config", &config]).await.unwrap_err();
     assert_eq!(failure.exit, Exit::Unavailable);
     assert!(failure.message.ends_with("says: n2 is behind"), "{failure}");
 
-    let text = says(&["barrier", "--config", &config]).await.unwrap();
+    let text = output_of(&["barrier", "--config", &config]).await.unwrap();
     assert_eq!(text, "all up to entry 42 is visible here\n");
     *node.engine.barrier.lock().unwrap() = Err(Unavailable("no leader".into()));
-    let failure = says(&["barrier", "--timeout", "1s", "--config", &config]).await.unwrap_err();
+    let failure =
+        output_of(&["barrier", "--timeout", "1s", "--config", &config]).await.unwrap_err();
     assert_eq!(failure.exit, Exit::TryAgain);
     assert_eq!(failure.to_string().lines().count(), 1);
 }
@@ -249,12 +250,12 @@ async fn switchover_and_barrier() {
 async fn changes_over_a_url_need_the_token() {
     let node = Node::new().await;
     let token = node.directory.path().join("token").display().to_string();
-    let failure = says(&["switchover", "--api", &node.url()]).await.unwrap_err();
+    let failure = output_of(&["switchover", "--api", &node.url()]).await.unwrap_err();
     assert_eq!(failure.exit, Exit::NoPermission);
-    says(&["switchover", "--api", &node.url(), "--token-file", &token]).await.unwrap();
+    output_of(&["switchover", "--api", &node.url(), "--token-file", &token]).await.unwrap();
     write_private(Path::new(&token), "a\nb");
     let failure =
-        says(&["switchover", "--api", &node.url(), "--token-file", &token]).await.unwrap_err();
+        output_of(&["switchover", "--api", &node.url(), "--token-file", &token]).await.unwrap_err();
     assert_eq!(failure.exit, Exit::Usage, "{failure}");
 }
 
@@ -265,21 +266,21 @@ async fn an_unreachable_node_is_reported() {
     let url = node.url();
     node.serving.stop(Duration::from_secs(5)).await;
     for line in [["status", "--config", &config], ["status", "--api", &url]] {
-        let failure = says(&line).await.unwrap_err();
+        let failure = output_of(&line).await.unwrap_err();
         assert_eq!(failure.exit, Exit::Unavailable);
         assert!(failure.message.contains("cannot reach the node at"), "{failure}");
     }
-    let failure = says(&["status", "--config", "/nowhere/config.yml"]).await.unwrap_err();
+    let failure = output_of(&["status", "--config", "/nowhere/config.yml"]).await.unwrap_err();
     assert!(failure.message.contains("init") && failure.message.contains("--dir"), "{failure}");
     assert_eq!(failure.exit, Exit::Config);
     fs::write(&config, "cluster: app\nclutser: b\n").unwrap();
-    let failure = says(&["status", "--config", &config]).await.unwrap_err();
+    let failure = output_of(&["status", "--config", &config]).await.unwrap_err();
     assert_eq!(failure.exit, Exit::Config);
     assert!(failure.message.contains("did you mean \"cluster\"?"), "{failure}");
-    let failure = says(&["status", "--dir", "/nowhere"]).await.unwrap_err();
+    let failure = output_of(&["status", "--dir", "/nowhere"]).await.unwrap_err();
     assert_eq!(failure.exit, Exit::Io);
     let empty = node.directory.path().display().to_string();
-    let failure = says(&["status", "--dir", &empty]).await.unwrap_err();
+    let failure = output_of(&["status", "--dir", &empty]).await.unwrap_err();
     assert!(failure.message.contains("there is no cluster"), "{failure}");
 }
 
@@ -296,7 +297,7 @@ async fn the_answer_of_another_server_is_rejected() {
             stream.write_all(answer.as_bytes()).await.unwrap();
         };
         let line = ["status", "--api", &url];
-        let (said, ()) = tokio::join!(says(&line), server);
+        let (said, ()) = tokio::join!(output_of(&line), server);
         let failure = said.unwrap_err();
         assert!(matches!(failure.exit, Exit::Software | Exit::Unavailable), "{failure}");
     }
@@ -349,7 +350,7 @@ fn a_node_gets_a_checked_configuration() {
     let failure = node::run(&args, |_| async { Ok::<(), String>(()) }).unwrap_err();
     assert_eq!(failure.exit, Exit::Config);
     fs::write(&path, show(&example()).unwrap()).unwrap();
-    // The exit does not wait for blocked threads (Rule 7), so that the supervisor can restart the node.
+    // The exit does not wait for blocked threads, so that the supervisor can restart the node.
     let failure = node::run(&args, |config| async move {
         tokio::task::spawn_blocking(std::thread::park);
         tokio::task::yield_now().await;
@@ -392,7 +393,7 @@ fn the_exit_code_of_check_follows_its_findings() {
     };
     let damaged = checked(Copy::Damaged { why: "page 7".into() });
     assert_eq!(check::outcome(&damaged).unwrap_err().exit, Exit::Software);
-    assert!(check::shown(&damaged).contains("DAMAGED: page 7"));
+    assert!(check::render(&damaged).contains("DAMAGED: page 7"));
     let unread = checked(Copy::Unread { why: "not there".into() });
     assert_eq!(check::outcome(&unread).unwrap_err().exit, Exit::TryAgain);
     assert!(check::outcome(&checked(Copy::Missing)).is_ok());

@@ -1,4 +1,8 @@
-//! `litefs-py token` manages the tokens that let nodes join, `litefs-py ca` the certificate authority.
+//! `litefs-py token` manages the tokens that let nodes join, and `litefs-py ca` the cluster's certificate authority.
+//!
+//! The nodes authenticate each other with certificates from that CA. A new node gets its certificate by presenting a
+//! token to `litefs-py join`. Each subcommand here is one request that the leader answers. All such answers share one
+//! enum, so each subcommand checks that it has got the variant that it expects.
 
 use super::member::{CommonArgs, ask};
 use super::output::{json, or_dash, print, table, time};
@@ -9,6 +13,7 @@ use litefs_py_api::requests::{
 use litefs_py_base::clock::unix_seconds;
 use litefs_py_base::members::{CaStep, TokenUse, Told};
 
+/// The arguments of `litefs-py token`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(subcommand)]
@@ -39,6 +44,7 @@ enum Command {
     },
 }
 
+/// The arguments of `litefs-py ca`.
 #[derive(Debug, clap::Args)]
 pub struct CaArgs {
     #[command(subcommand)]
@@ -53,48 +59,51 @@ enum CaCommand {
     Status(CommonArgs),
 }
 
+/// Runs `litefs-py token`.
 pub fn run(args: &Args) -> Result<(), Failure> {
     match &args.command {
         Command::Create { ttl, learner, common } => {
             let body = Json(TokenBody { learner: *learner, ttl: Some(ttl.clone()) });
-            let told = ask(common, &CreateToken { body, timeout: Timeout::DEFAULT })?;
+            let answer = ask(common, &CreateToken { body, timeout: Timeout::DEFAULT })?;
             if common.json {
-                return print(&json(&told)?);
+                return print(&json(&answer)?);
             }
-            let Told::Token { token, .. } = told else { return Err(unexpected()) };
+            let Told::Token { token, .. } = answer else { return Err(unexpected()) };
             print(&format!("{token}\n"))
         }
         Command::List(common) => list(common),
         Command::Revoke { id, common } => {
-            let told = ask(common, &RevokeToken { id: id.clone(), timeout: Timeout::DEFAULT })?;
+            let answer = ask(common, &RevokeToken { id: id.clone(), timeout: Timeout::DEFAULT })?;
             if common.json {
-                return print(&json(&told)?);
+                return print(&json(&answer)?);
             }
             print(&format!("token {id} is revoked\n"))
         }
     }
 }
 
+/// Runs `litefs-py ca`. A rotation is only started here, and goes on in the cluster.
 pub fn run_ca(args: &CaArgs) -> Result<(), Failure> {
     let common = match &args.command {
         CaCommand::Rotate(common) => common,
         CaCommand::Status(common) => return ca_status(common),
     };
-    let told = ask(common, &RotateCa { timeout: Timeout::DEFAULT })?;
+    let answer = ask(common, &RotateCa { timeout: Timeout::DEFAULT })?;
     if common.json {
-        return print(&json(&told)?);
+        return print(&json(&answer)?);
     }
-    let Told::Accepted { what } = told else { return Err(unexpected()) };
+    let Told::Accepted { what } = answer else { return Err(unexpected()) };
     print(&format!("{what}\n"))
 }
 
+/// Prints the CA's fingerprint, the step that a rotation has reached, and the members that it waits for.
 fn ca_status(common: &CommonArgs) -> Result<(), Failure> {
-    let told = ask(common, &GetCaStatus { timeout: Timeout::DEFAULT })?;
+    let answer = ask(common, &GetCaStatus { timeout: Timeout::DEFAULT })?;
     if common.json {
-        return print(&json(&told)?);
+        return print(&json(&answer)?);
     }
-    let Told::Ca { sha256, step, waits_for } = told else { return Err(unexpected()) };
-    let far = match step {
+    let Told::Ca { sha256, step, waits_for } = answer else { return Err(unexpected()) };
+    let progress = match step {
         CaStep::Done => "No rotation is under way: all members trust this CA alone.",
         CaStep::Spreading => {
             "A new CA is being distributed. It starts to sign when every member trusts it."
@@ -103,7 +112,7 @@ fn ca_status(common: &CommonArgs) -> Result<(), Failure> {
             "The new CA signs. The old one is removed when every member has a certificate from the new one."
         }
     };
-    let mut text = format!("The CA's certificate has the SHA-256 {sha256}.\n{far}\n");
+    let mut text = format!("The CA's certificate has the SHA-256 {sha256}.\n{progress}\n");
     if !waits_for.is_empty() {
         let rows: Vec<[String; 2]> =
             waits_for.into_iter().map(|member| [member.name, member.why]).collect();
@@ -112,6 +121,7 @@ fn ca_status(common: &CommonArgs) -> Result<(), Failure> {
     print(&text)
 }
 
+/// Returns the failure for an answer of the wrong variant.
 fn unexpected() -> Failure {
     Failure::new(
         Exit::Software,
@@ -119,12 +129,13 @@ fn unexpected() -> Failure {
     )
 }
 
+/// Prints the table of the tokens.
 fn list(common: &CommonArgs) -> Result<(), Failure> {
-    let told = ask(common, &ListTokens { timeout: Timeout::DEFAULT })?;
+    let answer = ask(common, &ListTokens { timeout: Timeout::DEFAULT })?;
     if common.json {
-        return print(&json(&told)?);
+        return print(&json(&answer)?);
     }
-    let Told::Tokens { tokens } = told else { return Err(unexpected()) };
+    let Told::Tokens { tokens } = answer else { return Err(unexpected()) };
     let now = unix_seconds();
     let rows: Vec<[String; 5]> = tokens
         .into_iter()

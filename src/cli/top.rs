@@ -1,18 +1,22 @@
-//! `litefs-py top`: shows what `status --watch` shows, with the busy databases first.
+//! `litefs-py top`: shows the state of the cluster as `status --watch` does, with the busiest databases first.
 //!
-//! On a terminal it takes the whole screen, until `q` or Ctrl-C. Elsewhere it prints one page and ends.
+//! It takes a [`Sample`] from the node every second. A database's rate of commits is the growth of its transaction
+//! number between two samples. On a terminal the command takes the whole screen ([`FullScreen`]), until `q` or Ctrl-C.
+//! Anywhere else it takes two samples, prints one page, and ends.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
+use std::io::{Read, stdin};
 use std::time::{Duration, Instant};
 
+use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::mpsc::{Receiver, channel};
 
-use super::full_screen::FullScreen;
 use super::output::{Size, cut, draw, or_dash, print, size, table, terminal};
 use super::screen::{ClusterView, drawing, page, wrapped};
 use super::target::Target;
-use super::views::{fits, long_holder};
+use super::views::{fits_width, long_holder};
 use super::{Exit, Failure, block_on};
 use litefs_py_api::requests::ListNodes;
 use litefs_py_base::console::ReportedNode;
@@ -23,6 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A name is cut to make room for the figures, but not below this many columns.
 const NAME_COLUMNS_MIN: usize = 12;
 
+/// The arguments of `litefs-py top`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
@@ -37,6 +42,7 @@ struct Sample {
     activity: Vec<Activity>,
 }
 
+/// A database with its rate of commits.
 struct Activity {
     database: DatabaseStatus,
     commits_per_second: u64,
@@ -54,6 +60,8 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     })
 }
 
+/// Redraws the screen after each sample and each resize, until the user quits. A failed sample is shown, and is tried
+/// again.
 async fn follow(target: &Target) -> Result<(), Failure> {
     let mut resized = listen(SignalKind::window_change())?;
     let mut interrupted = listen(SignalKind::interrupt())?;
@@ -97,9 +105,9 @@ async fn sample(target: &Target, before: Option<&Sample>) -> Result<Sample, Fail
     if before.is_some() {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let mut view = ClusterView::of(target).await?;
+    let mut view = ClusterView::fetch(target).await?;
     let at = Instant::now();
-    // Earlier versions have no such route.
+    // A node of an earlier version lacks this request.
     let nodes = target.send(&ListNodes {}).await.unwrap_or_default();
     add_locks(&mut view.databases, &nodes);
     let activity = match before {
@@ -109,7 +117,8 @@ async fn sample(target: &Target, before: Option<&Sample>) -> Result<Sample, Fail
     Ok(Sample { view, at, activity })
 }
 
-/// Only the leader knows who waits, and only a writer's node knows the program.
+/// Completes `databases`, which is sorted by name, with what all nodes report about write locks. Only the leader knows
+/// who waits for a lock, and only the writer's node knows the program that holds it.
 fn add_locks(databases: &mut [DatabaseStatus], nodes: &[ReportedNode]) {
     for locked in nodes.iter().flat_map(|node| &node.report).flat_map(|report| &report.locked) {
         let found = databases.binary_search_by(|database| database.name.cmp(&locked.name));
@@ -120,8 +129,10 @@ fn add_locks(databases: &mut [DatabaseStatus], nodes: &[ReportedNode]) {
     }
 }
 
-/// First come the databases that others wait for, then those with the most commits, then those with a writer.
+/// Computes the rates, and sorts: first the databases that others wait for, then those with the most commits, then
+/// those with a writer.
 fn activity(now: &[DatabaseStatus], before: &[DatabaseStatus], elapsed: Duration) -> Vec<Activity> {
+    // The incarnation tells a database from an earlier one of the same name, whose transaction numbers are unrelated.
     let before: HashMap<_, _> =
         before.iter().map(|old| ((&old.name, old.incarnation), old.position.txid.0)).collect();
     let one = |database: &DatabaseStatus| {
@@ -143,7 +154,8 @@ impl Sample {
     }
 }
 
-/// Drops columns from the right until the table fits, and then cuts the names.
+/// Formats the databases as a table of at most `columns` characters, by dropping columns from the right and cutting the
+/// names.
 fn activity_table(all: &[Activity], columns: usize) -> String {
     let row = |Activity { database, commits_per_second }: &Activity| {
         [
@@ -158,16 +170,17 @@ fn activity_table(all: &[Activity], columns: usize) -> String {
     };
     let rows: Vec<_> = all.iter().map(row).collect();
     let wide = first_columns::<7>(&rows, columns / 3);
-    if fits(&wide, columns) {
+    if fits_width(&wide, columns) {
         return wide;
     }
     let medium = first_columns::<5>(&rows, columns / 2);
-    if fits(&medium, columns) {
+    if fits_width(&medium, columns) {
         return medium;
     }
     first_columns::<4>(&rows, columns.saturating_sub("  COMMITS/S  WAITING  WRITER".len()))
 }
 
+/// Formats the first `N` columns of the rows, with the names cut to `name_columns` characters.
 fn first_columns<const N: usize>(rows: &[[String; 7]], name_columns: usize) -> String {
     const HEAD: [&str; 7] =
         ["NAME", ">COMMITS/S", ">WAITING", "WRITER", ">SIZE", ">WAL", "POSITION"];
@@ -178,6 +191,53 @@ fn first_columns<const N: usize>(rows: &[[String; 7]], name_columns: usize) -> S
         })
     };
     table::<N>(std::array::from_fn(|at| HEAD[at]), &rows.iter().map(shorten).collect::<Vec<_>>())
+}
+
+/// The sequences that switch the alternate screen (1049) and the cursor (25), from xterm's "Control Sequences".
+const ENTER: &str = "\x1b[?1049h\x1b[?25l";
+const LEAVE: &str = "\x1b[?25h\x1b[?1049l";
+
+/// Keeps the terminal in a full-screen view until it is dropped, and watches for the key `q`.
+pub struct FullScreen {
+    /// The original terminal modes, if standard input is a terminal.
+    modes: Option<Termios>,
+    quit: Receiver<()>,
+}
+
+impl FullScreen {
+    pub fn enter() -> Result<Self, Failure> {
+        let (pressed, quit) = channel(1);
+        let screen = Self { modes: tcgetattr(stdin()).ok(), quit };
+        if let Some(mut modes) = screen.modes.clone() {
+            modes.local_modes -= LocalModes::ICANON | LocalModes::ECHO;
+            // If this fails, the terminal stays line-buffered, and `q` needs Enter.
+            let _ = tcsetattr(stdin(), OptionalActions::Now, &modes);
+            // This is not one of tokio's threads, because the runtime's shutdown would wait for the next key.
+            std::thread::spawn(move || {
+                if stdin().lock().bytes().map_while(Result::ok).any(|key| key == b'q') {
+                    let _ = pressed.try_send(());
+                }
+            });
+        }
+        draw(ENTER).map(|_| screen)
+    }
+
+    /// Waits until `q` is pressed.
+    pub async fn quit_key(&mut self) {
+        if self.quit.recv().await.is_none() {
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+impl Drop for FullScreen {
+    /// Ignores errors, because the terminal may be gone.
+    fn drop(&mut self) {
+        let _ = draw(LEAVE);
+        if let Some(modes) = &self.modes {
+            let _ = tcsetattr(stdin(), OptionalActions::Now, modes);
+        }
+    }
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use super::{Exit, Failure};
 use litefs_py_config::EngineKind;
 use litefs_py_node::{clear_litefs, clear_mount, is_followed};
 
+/// The arguments of `litefs-py unmount`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]

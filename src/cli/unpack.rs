@@ -1,4 +1,5 @@
-//! `litefs-py unpack`: extracts an exported or restored tree into a plain directory.
+//! `litefs-py unpack`: extracts the directories and files from a copy of the *tree*, the internal database that stores
+//! them.
 
 use std::cell::OnceCell;
 use std::path::PathBuf;
@@ -12,6 +13,7 @@ use litefs_py_files::{BlockSource, FileError, unpack};
 use litefs_py_node::BLOCKS;
 use litefs_py_restore::block_from;
 
+/// The arguments of `litefs-py unpack`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// An exported or restored copy of the database .litefs-files.
@@ -24,8 +26,8 @@ pub struct Args {
     source: SourceArgs,
 }
 
-/// The content of large files comes from the node on this machine, or else from the backup. Neither is opened unless the
-/// tree has such files.
+/// Returns the reader for the blocks of large files, which are not in the tree. It tries the node on this machine, and
+/// then the backup. Neither is opened unless the tree has such files.
 fn block_source(source: SourceArgs) -> BlockSource {
     let store = OnceCell::new();
     let backup = OnceCell::new();

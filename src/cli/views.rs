@@ -1,4 +1,8 @@
-//! How the cluster and its databases are shown as text, once or continuously.
+//! Formats what a node reports as text, for `status`, `top`, `databases`, `app list` and `backup status`.
+//!
+//! Each function returns one section, and prints nothing. [`cluster`] joins the sections into the output of `status`. The
+//! full-screen commands arrange them in their own way. A *target* is a bucket or a directory that has the backup, and a
+//! database's *position* is its transaction number and checksum.
 
 use std::fmt::Write as _;
 
@@ -16,6 +20,7 @@ use litefs_py_base::engine::{
 /// A write lock that is held for longer is shown with the program that holds it.
 const LONG_HOLD_MS: u64 = 1000;
 
+/// Returns the word for the node's own role.
 pub fn role(status: &Status) -> &'static str {
     match (status.role, status.raft_role) {
         (Role::Primary, _) => "leader",
@@ -24,14 +29,14 @@ pub fn role(status: &Status) -> &'static str {
     }
 }
 
-/// The node, its members, the backup, databases that are being sent, and whether the cluster is safe.
+/// Formats the whole status: the node, the members, the applications, the backup, the work in progress, and the problems.
 pub fn cluster(status: &Status) -> String {
     let mut text = summary(status) + "\n" + &members(status);
     let applications = applications(status);
     if !applications.is_empty() {
         text = text + "\n" + &applications;
     }
-    let running = running(status);
+    let running = work_in_progress(status);
     if !(running.is_empty() && status.backups.is_empty() && status.webhooks.is_empty()) {
         text.push('\n');
     }
@@ -47,6 +52,7 @@ pub fn cluster(status: &Status) -> String {
     for failure in &status.catch_up_failures {
         let _ = writeln!(text, "{} cannot catch up: {}", failure.node, failure.why);
     }
+    // A write to an ordinary file is unpublished until a quorum has it.
     if status.unpublished_age_ms > 0 {
         let age = time(status.unpublished_age_ms / 1000);
         let _ = writeln!(text, "the oldest write to a file that only this node has is {age} old");
@@ -68,13 +74,13 @@ pub fn cluster(status: &Status) -> String {
     text
 }
 
-/// A line for each database that is on its way, or being worked on.
-pub fn running(status: &Status) -> Vec<String> {
+/// Returns a line for each piece of work in progress, such as the copy of a database to another node.
+pub fn work_in_progress(status: &Status) -> Vec<String> {
     let work = status.work.iter().map(ToString::to_string);
     status.snapshots.iter().map(progress).chain(work).collect()
 }
 
-/// A line for each thing about large files that an operator should know.
+/// Returns a line for each member that lacks blocks, the pieces in which large files are stored, and one if any are lost.
 fn blocks(blocks: &BlockStatus) -> String {
     let mut text = String::new();
     for (member, bytes) in &blocks.missing_bytes_by_member {
@@ -93,7 +99,7 @@ fn blocks(blocks: &BlockStatus) -> String {
     text
 }
 
-/// A line about the node, and one for each reason why it is not ready.
+/// Returns a line about the node, and one for each reason why it is not ready.
 pub fn summary(status: &Status) -> String {
     let role = role(status);
     let quorum = match (status.quorum.ok, status.quorum.age_ms) {
@@ -121,6 +127,7 @@ pub fn summary(status: &Status) -> String {
     text
 }
 
+/// Returns the table of the members, followed by a line about the witness if there is one.
 pub fn members(status: &Status) -> String {
     let rows: Vec<_> = status
         .members
@@ -143,6 +150,7 @@ pub fn members(status: &Status) -> String {
         + &status.witness.as_ref().map_or_default(witness)
 }
 
+/// Returns a line about the witness, the tie-breaker that lends its vote to one of two nodes when the other has failed.
 fn witness(witness: &WitnessStatus) -> String {
     let vote = match &witness.holder {
         Some(holder) => format!("{holder} holds its vote"),
@@ -153,17 +161,19 @@ fn witness(witness: &WitnessStatus) -> String {
     format!("witness {}: {vote}{problem}\n", witness.address)
 }
 
+/// Formats a measured time, in which 0 stands for less than a millisecond.
 pub fn milliseconds(ms: u64) -> String {
     if ms == 0 { "<1ms".to_owned() } else { format!("{ms}ms") }
 }
 
-/// The level of safety and its worst problem, in one line.
+/// Returns the cluster's level of safety and its worst problem, in one line.
 pub fn safety(status: &Status) -> String {
     let worst = status.safety.problems.first().map(|problem| format!(" ({})", problem.text));
     format!("safety: {}{}", status.safety.level.words(), worst.unwrap_or_default())
 }
 
-/// A table of the applications, and a line for each thing that needs attention. It is empty if there is nothing to show.
+/// Returns a table of the applications, with remarks on them and on drained machines. It is empty if there is nothing
+/// to show.
 pub fn applications(status: &Status) -> String {
     let row = |one: &ApplicationStatus| {
         [
@@ -181,7 +191,10 @@ pub fn applications(status: &Status) -> String {
         text = table(["APPLICATION", "STATE", "NODE", "STANDBYS", "DIRECTORY", "ADDRESS"], &rows);
     }
     for one in &status.applications {
-        text.extend(one.instances.as_ref().map(|_| whereabouts(one) + "\n"));
+        // Only an application that runs on every machine has a list of instances.
+        if one.instances.is_some() {
+            text += &(whereabouts(one) + "\n");
+        }
         text.extend(trouble(one).map(|why| format!("{}: {why}\n", one.name)));
         let ties: Vec<_> = one.ties().into_iter().map(String::as_str).collect();
         if !ties.is_empty() {
@@ -198,7 +211,7 @@ pub fn applications(status: &Status) -> String {
     text
 }
 
-/// A line about a target of the backup, and one for each thing that is wrong with it.
+/// Returns a line about a target of the backup, and one for each thing that is wrong with it.
 pub fn backup(target: &BackupStatus) -> String {
     let state = match (target.behind_ms / 1000, &target.failure) {
         (0, None) => "up to date".to_owned(),
@@ -215,7 +228,8 @@ pub fn backup(target: &BackupStatus) -> String {
     lines.concat()
 }
 
-/// `app.db to n4: sending, 2.1 of 5.0 GiB (41 %), 180 MiB/s, 17 s left; 1.2 GiB were there`
+/// Describes the copy of a database between two nodes, such as
+/// `app.db to n4: sending, 2.1 GiB of 5.0 GiB (41 %), 180 MiB/s, 17s left; 1.2 GiB were there`.
 fn progress(snapshot: &SnapshotProgress) -> String {
     let (way, stage) = match snapshot.stage {
         SnapshotStage::Sending => ("to", "sending"),
@@ -242,6 +256,7 @@ fn progress(snapshot: &SnapshotProgress) -> String {
     text
 }
 
+/// Returns the table of the databases, with all columns.
 pub fn databases(databases: &[DatabaseStatus]) -> String {
     let rows: Vec<_> = databases.iter().map(row).collect();
     table(["NAME", "POSITION", ">SIZE", "JOURNAL", ">WAL", "WRITER", ">WAITING"], &rows)
@@ -256,7 +271,7 @@ pub fn long_holds(databases: &[DatabaseStatus]) -> String {
     if lines.is_empty() { lines } else { format!("\n{lines}") }
 }
 
-/// The program that has held the write lock for long, and its node.
+/// Names the node and the program that hold the write lock. Returns `None` unless it has been held for [`LONG_HOLD_MS`].
 pub fn long_holder(database: &DatabaseStatus) -> Option<String> {
     let writer = database.writer.as_ref().filter(|writer| writer.held_ms > LONG_HOLD_MS)?;
     let program = writer.program.as_deref().unwrap_or("a program");
@@ -268,7 +283,7 @@ pub fn long_holder(database: &DatabaseStatus) -> Option<String> {
 /// position to its transaction number.
 pub fn databases_within(databases: &[DatabaseStatus], columns: usize) -> String {
     let wide = self::databases(databases);
-    if fits(&wide, columns) {
+    if fits_width(&wide, columns) {
         return wide;
     }
     let rows: Vec<_> = databases.iter().map(row).collect();
@@ -276,7 +291,7 @@ pub fn databases_within(databases: &[DatabaseStatus], columns: usize) -> String 
         [name.clone(), position.clone(), size.clone(), writer.clone()]
     });
     let some = table(["NAME", "POSITION", ">SIZE", "WRITER"], &some.collect::<Vec<_>>());
-    if fits(&some, columns) {
+    if fits_width(&some, columns) {
         return some;
     }
     let few = databases.iter().zip(rows).map(|(database, [name, _, _, _, _, writer, _])| {
@@ -285,10 +300,12 @@ pub fn databases_within(databases: &[DatabaseStatus], columns: usize) -> String 
     table(["NAME", ">POSITION", "WRITER"], &few.collect::<Vec<_>>())
 }
 
-pub fn fits(text: &str, columns: usize) -> bool {
+/// Returns whether no line of the text is wider than `columns`.
+pub fn fits_width(text: &str, columns: usize) -> bool {
     text.lines().all(|line| line.width() <= columns)
 }
 
+/// Returns the cells of a database, in the order of the columns of [`databases`].
 fn row(database: &DatabaseStatus) -> [String; 7] {
     let journal = match database.journal {
         JournalMode::Wal => "wal",

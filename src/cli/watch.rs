@@ -1,7 +1,7 @@
 //! `litefs-py status --watch`: shows the cluster every second, until Ctrl-C or until the output is closed.
 //!
-//! On a terminal it redraws the screen with as much as fits. Elsewhere it prints a line each time, for a log or
-//! `grep`.
+//! On a terminal it redraws the screen with as much as fits. Anywhere else it prints one line each time, for a log or for
+//! `grep`, and with `--json` that line is JSON. A node that does not answer is shown as an error, and is asked again.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -10,19 +10,20 @@ use super::Failure;
 use super::output::{Size, draw, or_dash, terminal, utc, write_out};
 use super::screen::{self, ClusterView, drawing, wrapped};
 use super::target::Target;
-use super::views::{databases_within, role, running, safety};
+use super::views::{databases_within, role, safety, work_in_progress};
 use litefs_py_base::clock::signed_unix_ms;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Runs the loop of `status --watch`.
 pub async fn watch(target: &Target, json: bool) -> Result<(), Failure> {
     let size = || if json { None } else { terminal(&std::io::stdout()) };
-    let drawn = size().is_some();
+    let is_terminal = size().is_some();
     let interrupted = tokio::signal::ctrl_c();
     tokio::pin!(interrupted);
     loop {
         let fetched = tokio::select! {
-            fetched = ClusterView::of(target) => fetched,
+            fetched = ClusterView::fetch(target) => fetched,
             _ = &mut interrupted => break,
         };
         // The size is read each time, because the window may be resized.
@@ -39,7 +40,7 @@ pub async fn watch(target: &Target, json: bool) -> Result<(), Failure> {
             }
             (Err(failure), None) => format!("{} {failure}\n", now()),
         };
-        let is_open = if drawn { draw(&shown) } else { write_out(&shown) };
+        let is_open = if is_terminal { draw(&shown) } else { write_out(&shown) };
         if !is_open? {
             return Ok(());
         }
@@ -49,13 +50,15 @@ pub async fn watch(target: &Target, json: bool) -> Result<(), Failure> {
         }
     }
     // The shell's prompt should start on a new line.
-    if drawn { write_out("\n").map(drop) } else { Ok(()) }
+    if is_terminal { write_out("\n").map(drop) } else { Ok(()) }
 }
 
+/// Lays out one screen, with the table of the databases narrowed to the terminal.
 fn page(view: &ClusterView, size: Size) -> Vec<String> {
     screen::page(view, &databases_within(&view.databases, size.columns), size)
 }
 
+/// Formats the cluster as one line, in which each database has its transaction number:
 /// `2026-11-28 22:43:37.123Z n1 leader, term 7, leader n1, quorum ok, 3 of 3 up, lag 0 ms; app.db 1f; safety: safe`
 fn line(view: &ClusterView) -> String {
     let status = &view.status;
@@ -82,7 +85,7 @@ fn line(view: &ClusterView) -> String {
         let node = application.node.as_ref().map_or_default(|node| format!(" on {node}"));
         let _ = write!(line, "; {} {}{node}", application.name, application.state.word());
     }
-    for work in running(status) {
+    for work in work_in_progress(status) {
         let _ = write!(line, "; {work}");
     }
     let _ = writeln!(line, "; {}", safety(status));
@@ -130,9 +133,9 @@ mod tests {
             for columns in [1, 7, 40, 80, 132, 300] {
                 for lines in [1, 5, 12, 24, 50, 200] {
                     let page = page(&view, Size { columns, lines });
-                    let told = format!("{columns}x{lines}: {page:#?}");
-                    assert!(page.len() <= lines, "{told}");
-                    assert!(page.iter().all(|line| line.chars().count() <= columns), "{told}");
+                    let context = format!("{columns}x{lines}: {page:#?}");
+                    assert!(page.len() <= lines, "{context}");
+                    assert!(page.iter().all(|line| line.chars().count() <= columns), "{context}");
                     assert!(!drawing(&page).ends_with('\n'), "the first line would scroll away");
                 }
             }

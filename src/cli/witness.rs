@@ -1,4 +1,5 @@
-//! `litefs-py witness`: runs a witness until it is told to stop.
+//! `litefs-py witness`: runs a witness until it is told to stop. A witness stores no data, and only decides which of
+//! two nodes may continue alone.
 
 use std::io;
 use std::net::{AddrParseError, Ipv6Addr, SocketAddr};
@@ -8,12 +9,13 @@ use sd_notify::NotifyState;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::output::{print, tell};
+use super::output::{eprint_line, print};
 use super::{Exit, Failure, block_on, logging};
 use litefs_py_config::LogSettings;
 use litefs_py_mesh::open_port;
 use litefs_py_witness::{Store, StoreError, TOKEN_FILE, serve};
 
+/// The arguments of `litefs-py witness`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// The directory for the witness's key and record. It is created at the first start.
@@ -24,7 +26,7 @@ pub struct Args {
     listen: SocketAddr,
 }
 
-/// A port alone stands for all addresses.
+/// Parses `--listen`, in which a port alone stands for all addresses.
 fn listen(text: &str) -> Result<SocketAddr, AddrParseError> {
     let port = text.strip_prefix(':').and_then(|port| port.parse::<u16>().ok());
     port.map_or_else(|| text.parse(), |port| Ok((Ipv6Addr::UNSPECIFIED, port).into()))
@@ -59,11 +61,15 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     })
 }
 
-/// Standard output gets only the token. The journal does not get it, because other users may read that.
+/// Tells the user and systemd that the witness is ready. Standard output gets only the token. That is left out if the
+/// output goes to the journal, which other users may read.
 fn announce(args: &Args, store: &Store, address: SocketAddr) -> Result<(), Failure> {
     let file = args.data_dir.join(TOKEN_FILE);
-    tell(&format!("the witness listens on {address}, and its token is in {}", file.display()));
-    tell(&match &store.record().owner {
+    eprint_line(&format!(
+        "the witness listens on {address}, and its token is in {}",
+        file.display()
+    ));
+    eprint_line(&match &store.record().owner {
         Some(owner) => format!("it belongs to the cluster {}", owner.cluster),
         None => format!(
             "add it on a node: litefs-py member add-witness HOST:{} --token TOKEN",

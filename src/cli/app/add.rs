@@ -1,9 +1,11 @@
-//! `litefs-py app add`: takes over an application of this machine.
+//! `litefs-py app add`: takes over an application of this machine, so that it fails over with its data.
+//!
+//! The crate `applications` plans and does the work. This file shows the plan, asks the user, and prints the result. The
+//! outcome is a *definition*: the options, files and images from which every machine can run the application.
 
 use std::io::IsTerminal;
 
-use super::arguments::{Common, Named};
-use super::given::Given;
+use super::arguments::{Common, DefinitionOptions, Named};
 use super::{local_node, plan, trial};
 use crate::Failure;
 use crate::output::print;
@@ -14,6 +16,7 @@ use litefs_py_applications::add::{self, Plan};
 use litefs_py_applications::request::Request;
 use litefs_py_applications::stored::Stored;
 
+/// The arguments of `litefs-py app add`, which `app update` takes too.
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("payload"))]
 pub struct Args {
@@ -21,7 +24,7 @@ pub struct Args {
     #[arg(value_parser = application_name)]
     pub name: String,
     #[command(flatten)]
-    pub given: Given,
+    pub given: DefinitionOptions,
     /// Copy the images to the other machines through the mount, even if they could pull them.
     #[arg(long)]
     pub copy_images: bool,
@@ -42,6 +45,7 @@ pub struct Args {
 }
 
 impl Args {
+    /// Converts the arguments to the request that the crate `applications` plans from.
     pub fn request(&self) -> Request {
         Request {
             given: self.given.0.clone(),
@@ -52,12 +56,14 @@ impl Args {
         }
     }
 
-    /// A stored definition has the application's secrets, so it is printed only for somebody to read.
+    /// Asks the user to confirm a definition that is already on the mount. A definition has the application's secrets, so
+    /// it is not printed with `--yes`, where nobody reads it.
     pub fn confirm_stored(&self, stored: &Stored) -> Result<(), Failure> {
         if self.yes { Ok(()) } else { plan::ask_to_confirm(&stored.describe()) }
     }
 }
 
+/// Plans the addition and carries it out. The planning is repeated after the user has answered its open questions.
 pub fn run(args: &Args) -> Result<(), Failure> {
     let cluster = local_node::open_as_root(&args.target, &args.name)?;
     let mut request = args.request();
@@ -66,7 +72,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
             Ok(plan) => return carry_out(args, &cluster, plan),
             Err(error) => error,
         };
-        plan::decide(error, &mut request.given, args.yes)?;
+        plan::ask_about_paths(error, &mut request.given, args.yes)?;
     }
 }
 
@@ -95,6 +101,7 @@ fn carry_out(args: &Args, cluster: &Cluster<'_>, plan: Plan<'_>) -> Result<(), F
     }
 }
 
+/// Offers to run `app test` now, or prints that command if nobody can answer.
 fn offer_test(args: &Args) -> Result<(), Failure> {
     let name = &args.name;
     let is_asked = !args.yes && std::io::stdin().is_terminal();

@@ -1,5 +1,15 @@
-//! `litefs-py app serve`, the agent of a machine: starts a guard for each approved definition, fetches its images, and removes what
-//! is no longer approved. A guard installs its definitions itself, so that it keeps its ports.
+//! `litefs-py app serve`: the agent, a daemon that keeps this machine's applications in line with what the cluster wants.
+//!
+//! A *definition* is the options, files and images of an application, and is stored on the mount. An *approval* is the
+//! cluster's record that root allows all machines to run one definition. A *guard* is the process that supervises one
+//! application on one machine. The agent runs three periodic jobs, each on its own thread:
+//!
+//! - It watches the approvals, and gives each application a [`Worker`] thread. The worker starts the guard, keeps the
+//!   container images present, and uninstalls the application once it is no longer approved.
+//! - It fetches the images of an update that is still being prepared.
+//! - It completes or undoes an `app add` that was interrupted on this machine.
+//!
+//! The agent does not install a new definition. The guard does that itself, so that its listening ports stay open.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -21,18 +31,19 @@ use litefs_py_base::releases::OperationPhase;
 use litefs_py_guard::normalize;
 use litefs_py_supervision::Job;
 
-/// The node's copy of the approvals is read this often.
+/// How often the approvals are read from the node's data directory.
 const READ_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The operations under way are looked at this often.
+/// How often the agent looks for updates that are being prepared, and for interrupted additions.
 const OPERATIONS_INTERVAL: Duration = Duration::from_millis(500);
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const RETRY_DELAY_MAX: Duration = Duration::from_mins(1);
 
-/// `docker image prune --all` removes the images of a standby.
+/// How often the images are checked and fetched again, because `docker image prune --all` removes those of a standby.
 const IMAGE_CHECK_INTERVAL: Duration = Duration::from_mins(2);
 
+/// The arguments of `litefs-py app serve`.
 #[derive(Debug, clap::Args)]
 #[group(skip)]
 pub struct Args {
@@ -42,7 +53,8 @@ pub struct Args {
 
 /// How the guards are run.
 enum Guards {
-    /// Each is a service of systemd. `program` is where this program was at its start, and an upgrade puts the new one.
+    /// Each guard is a systemd service. `program` is the path of this executable when it started, which is also where a
+    /// package upgrade puts the new one.
     Services { program: PathBuf },
     /// The nodes of a `dev` cluster have no systemd, so each guard is a child of the agent.
     Children(ChildGuards),
@@ -52,17 +64,19 @@ enum Guards {
 struct Agent {
     target: Target,
     data_dir: PathBuf,
-    /// The directory of this machine's installations.
+    /// The directory with a subdirectory for each application that is installed on this machine.
     installations: PathBuf,
     guards: Guards,
 }
 
-/// The thread that follows one application, so that a slow pull delays no other one.
+/// The handle of the thread that serves one application. Each has its own, so that a slow image pull delays no other.
 struct Worker {
+    /// The last approval that the thread was given.
     approval: Approval,
     changes: mpsc::Sender<Approval>,
 }
 
+/// Runs the agent until the process is terminated.
 pub fn run(Args { target }: &Args) -> Result<(), Failure> {
     let cluster = local_node::open_as_root(target, "")?;
     logging::init(&cluster.config.log)?;
@@ -93,6 +107,7 @@ pub fn run(Args { target }: &Args) -> Result<(), Failure> {
 }
 
 impl Agent {
+    /// Starts the threads of the three periodic jobs.
     fn start_jobs(self: &Arc<Self>) -> std::io::Result<()> {
         let job = |name, period| Job::new(name, period).with_retry_delays(period, RETRY_DELAY);
         let agent = Arc::clone(self);
@@ -108,15 +123,17 @@ impl Agent {
         Job::new("reading the approvals", READ_INTERVAL).spawn_thread("approvals", follow)
     }
 
-    /// Passes each new approval to its worker. `workers` is `None` until the node has answered once, because its copy of the
-    /// approvals may be out of date before that.
+    /// Passes each changed approval to its worker, and starts a worker for each new application. `workers` is `None`
+    /// until the node has answered once over its API, because the file of approvals may be out of date before that.
     fn follow_approvals(
         self: &Arc<Self>,
         workers: &mut Option<BTreeMap<String, Worker>>,
     ) -> Result<(), String> {
         let all: Approvals = match workers {
             Some(_) => approvals::read(&self.data_dir).map_err(|error| error.to_string())?,
-            None => self.target.ask(&ListApprovals {}).map_err(|failure| failure.message)?,
+            None => {
+                self.target.send_blocking(&ListApprovals {}).map_err(|failure| failure.message)?
+            }
         };
         let workers = workers.get_or_insert_default();
         for (name, approval) in all.into_iter().filter(|(name, _)| is_valid_name(name)) {
@@ -128,20 +145,21 @@ impl Agent {
                 }
                 continue;
             }
-            let (changes, later) = mpsc::channel();
+            let (changes, receiver) = mpsc::channel();
             workers.insert(name.clone(), Worker { approval: approval.clone(), changes });
             let agent = Arc::clone(self);
-            std::thread::spawn(move || agent.follow(&name, approval, &later));
+            std::thread::spawn(move || agent.follow(&name, approval, &receiver));
         }
         Ok(())
     }
 
-    /// Fetches the images of the definitions that root has offered, so that no update waits for them after its stop.
+    /// Fetches the images of the updates that are being prepared, and reports that to the cluster. An update then does
+    /// not have to wait for a download while the application is stopped.
     fn fetch_offered(&self) -> Result<(), Failure> {
         if !self.installations.exists() {
             return Ok(());
         }
-        let all = self.target.ask(&ListOperations {})?;
+        let all = self.target.send_blocking(&ListOperations {})?;
         for (name, status) in all.iter().filter(|(_, it)| it.phase == OperationPhase::Preparing) {
             let Some(id) = &status.definition else { continue };
             let cluster = local_node::open_as_root(&self.target, name)?;
@@ -157,12 +175,14 @@ impl Agent {
             {
                 tracing::warn!("cannot fetch the new images of {name}: {error}");
             }
-            // It is refused if the operation has ended meanwhile. Otherwise the next round repeats it.
+            // The report is refused if the update has ended meanwhile. After any other failure, the next round repeats
+            // it.
             let _ = operation::report_fetched(&cluster);
         }
         Ok(())
     }
 
+    /// Completes or undoes each `app add` that has left its undo information on this machine.
     fn settle_additions(&self) -> Result<(), Failure> {
         let settle = |name: &String| {
             Ok(original::settle_earlier(&local_node::open_as_root(&self.target, name)?)?)
@@ -170,16 +190,17 @@ impl Agent {
         StoredWayBack::applications(&self.installations).iter().try_for_each(settle)
     }
 
-    fn follow(&self, name: &str, mut approval: Approval, later: &mpsc::Receiver<Approval>) {
+    /// The loop of a [`Worker`] thread: applies the newest approval when it arrives, after a failure, and periodically.
+    fn follow(&self, name: &str, mut approval: Approval, receiver: &mpsc::Receiver<Approval>) {
         let job = Job::new(format!("installing {name}"), IMAGE_CHECK_INTERVAL);
         let mut job = job.with_retry_delays(RETRY_DELAY, RETRY_DELAY_MAX);
         let mut is_started = false;
         loop {
             let outcome =
                 self.apply(name, &approval, &mut is_started).map_err(|failure| failure.message);
-            match later.recv_timeout(job.record(&outcome)) {
+            match receiver.recv_timeout(job.record(&outcome)) {
                 Ok(next) => {
-                    approval = later.try_iter().last().unwrap_or(next);
+                    approval = receiver.try_iter().last().unwrap_or(next);
                     is_started = false;
                 }
                 Err(RecvTimeoutError::Timeout) => {}
@@ -188,7 +209,10 @@ impl Agent {
         }
     }
 
-    /// Starts the guard once, so that an administrator can stop it, and fetches missing images each time.
+    /// Brings this machine in line with an approval. One without a definition means that the application was removed.
+    ///
+    /// Otherwise this starts the guard, waits until the guard has installed the definition, and fetches missing images.
+    /// `is_started` ensures that the guard is started only once for each approval, so that an administrator can stop it.
     fn apply(&self, name: &str, approval: &Approval, is_started: &mut bool) -> Result<(), Failure> {
         let cluster = local_node::open_as_root(&self.target, name)?;
         let installation = cluster.installation();
@@ -208,7 +232,8 @@ impl Agent {
             }
             *is_started = true;
         }
-        // An instance that a failed release has not reached keeps its revision.
+        // The definitions are compared too, because an instance that a failed update never reached keeps its older
+        // revision.
         let is_current =
             |it: Approval| it.revision >= approval.revision || it.definition == approval.definition;
         let is_installed = || installation.approval().is_some_and(is_current);
@@ -217,7 +242,7 @@ impl Agent {
             if is_replaced() {
                 return Ok(());
             }
-            // The guard says in its own log what keeps it.
+            // The guard's own log says why the installation is delayed.
             std::thread::sleep(READ_INTERVAL);
         }
         Ok(installation.fetch_images(&store)?)

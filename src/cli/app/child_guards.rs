@@ -1,4 +1,8 @@
-//! Runs the guards of a `dev` node as children of its agent, and records their output. That is systemd's part on a real machine.
+//! Runs guards as child processes of the agent (`litefs-py app serve`), in a local test cluster of `litefs-py dev`.
+//!
+//! A guard is the process that supervises one application on one machine. On a real machine, systemd starts it, restarts
+//! it and records its output. A `dev` cluster has no systemd, so [`ChildGuards`] does these three things, and stops all
+//! guards when the agent gets a signal.
 
 use std::collections::BTreeMap;
 use std::fs::DirBuilder;
@@ -22,31 +26,36 @@ use litefs_py_supervision::{Order, Program, Service, StartError};
 
 const NAME: &str = "the guard";
 
-/// The delay before a guard is started again, as in its unit.
+/// The delay before a guard is started again, which is the same as in its systemd unit.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// One guard, which is started again whenever it ends.
 struct Guard {
+    /// Sends the order to stop to `service`.
     orders: mpsc::UnboundedSender<Order>,
+    /// The task that runs and restarts the process.
     service: JoinHandle<()>,
-    /// It ends when the guard and all processes of its instance have closed their output.
+    /// Completes when the guard and all processes of its application have closed their output, and so have ended.
     output: oneshot::Receiver<()>,
 }
 
 /// The guards of one agent.
 pub struct ChildGuards {
+    /// The directory with a subdirectory for each application, into which its log is written.
     installations: PathBuf,
+    /// The node's configuration file.
     config: PathBuf,
-    /// The main thread starts the guards, because each dies with the thread that has started it.
+    /// The runtime of the main thread. It starts all guards, because a child is killed when the thread that started it
+    /// ends.
     runtime: Handle,
     /// The guards by the names of their applications. It is `None` once the agent is stopping.
     guards: Mutex<Option<BTreeMap<String, Guard>>>,
-    /// SIGTERM and SIGUSR1.
+    /// The streams of SIGTERM and SIGUSR1, in that order.
     signals: tokio::sync::Mutex<(unix::Signal, unix::Signal)>,
 }
 
 impl ChildGuards {
-    /// `config` is the node's configuration file.
+    /// Starts to listen for the signals. It must be called on the main thread's runtime.
     pub fn new(installations: PathBuf, config: PathBuf) -> Result<Self, Failure> {
         let signals =
             (listen_for(SignalKind::terminate())?, listen_for(SignalKind::user_defined1())?);
@@ -60,7 +69,7 @@ impl ChildGuards {
         })
     }
 
-    /// Starts the guard of an application, unless it is running.
+    /// Starts the guard of an application, unless that is running already or the agent is stopping.
     pub fn start(&self, name: &str) -> Result<(), Failure> {
         let mut guards = self.guards.lock();
         if let Some(guards) = &mut *guards
@@ -74,6 +83,7 @@ impl ChildGuards {
         Ok(())
     }
 
+    /// Starts a guard, and a thread that copies its output from a pipe into the application's log file.
     fn spawn(&self, name: &str) -> io::Result<Guard> {
         let directory = self.installations.join(name);
         DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
@@ -117,8 +127,10 @@ impl ChildGuards {
         }
     }
 
-    /// Returns when a signal has ended all guards and their instances. SIGTERM stops them in order. SIGUSR1 kills the guards, and
-    /// their watchdogs then kill the instances.
+    /// Waits for a signal, passes it on, and returns when all guards and their applications have ended.
+    ///
+    /// SIGTERM stops them gracefully. SIGUSR1 simulates a failed machine: the guards are killed, and the watchdog process
+    /// between each guard and its application then kills the application.
     pub async fn run_until_signal(&self) {
         let (terminations, failures) = &mut *self.signals.lock().await;
         let mut next_signal = async || {

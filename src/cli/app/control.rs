@@ -1,7 +1,10 @@
 //! The subcommands of `litefs-py app` that list, start, stop and move applications, and that drain machines.
+//!
+//! Each one is a request to the node's HTTP API. The cluster decides which machine runs an application, and the guard
+//! (the supervising process) on that machine starts or stops it. The node answers when that has happened or the
+//! request's timeout has passed, so the command checks the returned state, and fails if it is not the requested one.
 
-use super::active::IfActive;
-use super::arguments::{Common, Named};
+use super::arguments::{Common, IfActive, Named};
 use crate::output::json;
 use crate::progress::Progress;
 use crate::{Exit, Failure, views};
@@ -14,6 +17,7 @@ use litefs_py_applications::start::whereabouts;
 use litefs_py_applications::warnings;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 
+/// The arguments of `app drain` and `app undrain`.
 #[derive(Debug, clap::Args)]
 pub struct Member {
     /// The name of the node. By default, it is the node that this command connects to.
@@ -23,6 +27,7 @@ pub struct Member {
     common: Common,
 }
 
+/// The subcommands that change whether and where applications run.
 #[derive(Debug, clap::Subcommand)]
 pub enum Control {
     /// Move an application to another machine, and wait until it runs there.
@@ -60,7 +65,7 @@ pub enum Control {
     Undrain(Member),
 }
 
-/// Returns the text to print.
+/// Runs the subcommand, and returns the text to print.
 pub async fn run(action: &Control) -> Result<String, Failure> {
     let timeout = Timeout::MAX;
     match action {
@@ -70,14 +75,17 @@ pub async fn run(action: &Control) -> Result<String, Failure> {
             report(named, &status, status.state == ApplicationState::Running && !is_elsewhere)
         }
         Control::Stop(named) => {
-            let status =
-                settle(named, "stop", &StopApplication { name: named.name.clone(), timeout })
-                    .await?;
+            let status = send_and_wait(
+                named,
+                "stop",
+                &StopApplication { name: named.name.clone(), timeout },
+            )
+            .await?;
             report(named, &status, status.state == ApplicationState::Stopped)
         }
         Control::Start { named, reset_version } => {
             let body = Json(StartBody { reset_version: *reset_version });
-            let status = settle(
+            let status = send_and_wait(
                 named,
                 "start",
                 &StartApplication { name: named.name.clone(), timeout, body },
@@ -90,9 +98,12 @@ pub async fn run(action: &Control) -> Result<String, Failure> {
             if if_active.status(&client, &named.name).await?.is_none() {
                 return Ok(String::new());
             }
-            let status =
-                settle(named, "restart", &RestartApplication { name: named.name.clone(), timeout })
-                    .await?;
+            let status = send_and_wait(
+                named,
+                "restart",
+                &RestartApplication { name: named.name.clone(), timeout },
+            )
+            .await?;
             report(named, &status, status.state == ApplicationState::Running)
         }
         Control::Forget(Named { name, common }) => {
@@ -111,6 +122,7 @@ pub async fn run(action: &Control) -> Result<String, Failure> {
     }
 }
 
+/// Returns the output of `app list`: the table of the applications, and the warnings about them.
 pub async fn list(common: &Common) -> Result<String, Failure> {
     let status = common.target.send(&GetStatus {}).await?;
     if common.json {
@@ -125,18 +137,19 @@ pub async fn list(common: &Common) -> Result<String, Failure> {
     })
 }
 
-/// Moves an application to this node, or else to any other. Returns its status afterwards.
+/// Moves an application to the node `to`, or with `None` to one that the cluster chooses. Returns its status afterwards.
 pub async fn move_to(named: &Named, to: Option<String>) -> Result<ApplicationStatus, Failure> {
     let request = MoveApplication {
         name: named.name.clone(),
         timeout: Timeout::MAX,
         body: Json(MoveBody { to }),
     };
-    settle(named, "move", &request).await
+    send_and_wait(named, "move", &request).await
 }
 
-/// Returns the status when the application has done what `verb` says, or after the request's timeout.
-async fn settle(
+/// Sends a request, and returns the application's status when it has taken effect or has timed out. `verb` names the
+/// action in the progress line.
+async fn send_and_wait(
     Named { name, common }: &Named,
     verb: &str,
     request: &impl Request<Answer = Option<ApplicationStatus>>,
@@ -146,7 +159,8 @@ async fn settle(
     status.ok_or_else(|| Failure::new(Exit::NoInput, format!("{name} has been removed meanwhile")))
 }
 
-/// Fails if the application has not reached the requested state.
+/// Returns the text that says where the application runs. Fails unless `is_done`, which says that the application has
+/// reached the requested state.
 fn report(named: &Named, status: &ApplicationStatus, is_done: bool) -> Result<String, Failure> {
     let line = whereabouts(status);
     if !is_done {
@@ -157,7 +171,8 @@ fn report(named: &Named, status: &ApplicationStatus, is_done: bool) -> Result<St
     if named.common.json { json(status) } else { Ok(line + "\n") }
 }
 
-/// `request` makes the request for the member's name.
+/// Drains or undrains a member, and returns the list of applications. `request` builds the request from the member's
+/// name.
 async fn drain<R: Request<Answer = Vec<ApplicationStatus>>>(
     Member { member, common }: &Member,
     request: impl FnOnce(String) -> R,

@@ -1,4 +1,12 @@
-//! `litefs-py app exec`: runs a command inside an application, on whichever machine that is active.
+//! `litefs-py app exec`: runs a command inside an application, on whichever machine runs that at present.
+//!
+//! The command waits until the application is ready, and asks the local node for a tunnel to that *instance* (the
+//! application's processes on one machine). An instance is identified by its *epoch*, a number that grows each time that
+//! the cluster gives a machine the right to run the application. A root ticket, which is a secret file in the node's data
+//! directory, proves to the node that the caller is root.
+//!
+//! A [`Session`] then exchanges frames over the tunnel: standard input goes out, and the output and the exit code come
+//! back. This process exits with the remote command's code.
 
 use std::io::{self, Read, Write};
 use std::pin::pin;
@@ -8,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, timeout};
 
-use super::active::IfActive;
+use super::arguments::IfActive;
 use super::local_node;
 use crate::run::application_name;
 use crate::target::Target;
@@ -28,6 +36,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// What a shell reports for a program that SIGPIPE has ended.
 const BROKEN_PIPE: u8 = 141;
 
+/// The arguments of `litefs-py app exec`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// The name of the application.
@@ -45,14 +54,14 @@ pub struct Args {
     command: Vec<String>,
 }
 
-/// Returns the epoch of the instance, once that is ready.
+/// Waits until the application is ready on its active machine, and returns the epoch of that instance.
 async fn await_instance(client: &Client, mut status: ApplicationStatus) -> Result<u64, Failure> {
     let deadline = Instant::now() + START_TIMEOUT;
     loop {
         let ApplicationStatus { name, state, index, .. } = &status;
         let is_ready =
             status.node.as_ref().is_some_and(|node| status.serving_nodes().contains(node));
-        if let Some(epoch) = status.epoch.filter(|_| is_ready) {
+        if is_ready && let Some(epoch) = status.epoch {
             return Ok(epoch);
         }
         if *state == ApplicationState::Stopped || Instant::now() >= deadline {
@@ -63,7 +72,7 @@ async fn await_instance(client: &Client, mut status: ApplicationStatus) -> Resul
     }
 }
 
-/// Reads the standard input on a thread. The last piece is empty.
+/// Reads standard input on a thread, and returns a channel of its pieces. The last item is an empty piece or an error.
 fn read_input() -> mpsc::Receiver<io::Result<Vec<u8>>> {
     let (pass_on, pieces) = mpsc::channel(1);
     std::thread::spawn(move || {
@@ -79,7 +88,8 @@ fn read_input() -> mpsc::Receiver<io::Result<Vec<u8>>> {
     pieces
 }
 
-/// Returns only if the input cannot be read, because the command must not take a part of it for the whole.
+/// Sends standard input to the remote command, one piece each time that `wanted` is notified. It returns only if the
+/// input cannot be read. That ends the session, so that the command does not mistake a part of its input for all of it.
 async fn send_input(mut to: impl AsyncWrite + Unpin, wanted: &Notify) -> Failure {
     let mut pieces = read_input();
     while let Some(piece) = pieces.recv().await {
@@ -88,7 +98,7 @@ async fn send_input(mut to: impl AsyncWrite + Unpin, wanted: &Notify) -> Failure
             Err(error) => return file_failure("read", "the input".as_ref(), &error),
         };
         wanted.notified().await;
-        // The reader notices a connection that has ended.
+        // If the connection has ended, `Session::receive` notices and reports that.
         let _ = Frame::Input(piece).write(&mut to).await;
     }
     std::future::pending().await
@@ -99,6 +109,7 @@ fn show(mut to: impl Write, bytes: &[u8]) -> io::Result<()> {
     to.flush()
 }
 
+/// One run of a command in the instance `epoch` of the application `name`.
 struct Session<'a> {
     client: &'a Client,
     name: &'a str,
@@ -106,6 +117,7 @@ struct Session<'a> {
 }
 
 impl Session<'_> {
+    /// Returns whether the node confirms that the instance has been stopped or replaced.
     async fn is_over(&self) -> bool {
         self.client
             .send(&GetApplication { name: self.name.to_owned(), after: None })
@@ -113,7 +125,7 @@ impl Session<'_> {
             .is_ok_and(|it| it.epoch != Some(self.epoch))
     }
 
-    /// Returns `None` if the connection or the instance has ended.
+    /// Reads the next frame. Returns `None` if the connection or the instance has ended.
     async fn next_frame(&self, from: &mut (impl AsyncRead + Unpin)) -> Option<Frame> {
         let mut frame = pin!(Frame::read(from));
         loop {
@@ -133,6 +145,8 @@ impl Session<'_> {
         Failure::new(Exit::TryAgain, why)
     }
 
+    /// Prints the remote command's output until it exits, and returns its exit code. Notifies `wanted` whenever the other
+    /// side asks for more input.
     async fn receive(
         &self,
         mut from: impl AsyncRead + Unpin,
@@ -157,6 +171,7 @@ impl Session<'_> {
         }
     }
 
+    /// Opens the tunnel, runs the command, and returns its exit code.
     async fn run(&self, ticket: &RootTicket, request: ExecRequest) -> Result<u8, Failure> {
         let Self { client, name, epoch } = self;
         let exec = ExecInInstance {

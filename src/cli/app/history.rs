@@ -1,4 +1,4 @@
-//! `litefs-py app history`: lists the releases of an application.
+//! `litefs-py app history`: lists the releases of an application. Each addition, update, rollback and restore makes one.
 
 use super::arguments::Named;
 use crate::output::{json, print, table, utc};
@@ -7,7 +7,7 @@ use litefs_py_api::requests::{GetReleaseHistory, ListApplications};
 use litefs_py_base::date::utc_seconds;
 use litefs_py_base::releases::{Release, ReleaseHistory, ReleaseKind};
 
-/// When it began, to the second.
+/// Formats the time at which a release began, to the second. It is unknown for one that was only found to be running.
 fn time_of(release: &Release) -> String {
     match release.kind {
         ReleaseKind::Found => "-".to_owned(),
@@ -40,9 +40,9 @@ fn describe(history: &ReleaseHistory) -> String {
 }
 
 pub fn run(Named { name, common }: &Named) -> Result<(), Failure> {
-    let history = common.target.ask(&GetReleaseHistory { name: name.clone() })?;
+    let history = common.target.send_blocking(&GetReleaseHistory { name: name.clone() })?;
     if history.releases.is_empty() {
-        let all = common.target.ask(&ListApplications {})?;
+        let all = common.target.send_blocking(&ListApplications {})?;
         if history.operation.is_none() && all.iter().all(|one| one.name != *name) {
             let why = format!("there is no application {name:?}; litefs-py app list shows them");
             return Err(Failure::new(Exit::NoInput, why));

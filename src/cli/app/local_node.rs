@@ -1,4 +1,9 @@
-//! Gives the crate `applications` this machine's node, and the terminal.
+//! Connects the crate `applications` to this machine's node and to the terminal.
+//!
+//! That crate adds, updates, restores and removes applications, but knows nothing of the command line. It works through a
+//! [`Cluster`], the context for one application, which [`open`] and [`open_as_root`] build for the `app` subcommands.
+//! [`LocalNode`] gives it the node's API, the mount and the backup, and [`Terminal`] shows its progress. The two `From`
+//! implementations carry errors in both directions without losing their exit codes.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -8,7 +13,7 @@ use parking_lot::Mutex;
 
 use crate::backup::source::SourceArgs;
 use crate::backup::{LiveMount, back_up_within_timeout, failure_of, node_error};
-use crate::output::{show_progress, size, tell};
+use crate::output::{eprint_line, show_progress, size};
 use crate::progress::Progress;
 use crate::target::Target;
 use crate::{Exit, Failure, block_on, dev};
@@ -18,19 +23,22 @@ use litefs_py_backup::Moment;
 use litefs_py_base::engine::BackupRequest;
 use litefs_py_restore::{Mount, Source};
 
+/// The width of the progress bar of a copy, and the shortest time between two redraws.
 const BAR_COLUMNS: u64 = 24;
 const BAR_INTERVAL: Duration = Duration::from_millis(50);
 
-/// An application on the node of `target`.
+/// Returns the context for working on the application `name` through the running node of `target`.
 pub fn open<'a>(target: &Target, name: &'a str) -> Result<Cluster<'a>, Failure> {
     let config = target.running_config()?;
     let dev = dev::machine_of(&config);
-    let node = Arc::new(LocalNode(SourceArgs::of(target.clone())));
+    let node = Arc::new(LocalNode(SourceArgs::for_node(target.clone())));
     Ok(Cluster { node, observer: &Terminal, config, name, dev })
 }
 
-/// Rule 80: a definition needs root on a member, or the user who runs a `dev` cluster, so that nobody else can run
-/// code on all machines.
+/// Like [`open`], but only for root on the node's own machine, or for the user who runs a `litefs-py dev` cluster.
+///
+/// An added application runs as root on all machines, so nobody else may define one. The node enforces that too. This
+/// check only gives an early and clear message.
 pub fn open_as_root<'a>(target: &Target, name: &'a str) -> Result<Cluster<'a>, Failure> {
     let refuse = |advice: &str| {
         let why = "only root on the machine of a node can do this, because the application runs as root on all machines";
@@ -82,6 +90,7 @@ impl From<Failure> for Error {
     }
 }
 
+/// This machine's node, with the options that find it and its backup.
 struct LocalNode(SourceArgs);
 
 impl Node for LocalNode {
@@ -109,15 +118,16 @@ impl Node for LocalNode {
         &self,
         suits: &mut dyn FnMut(&Source) -> Result<bool, Error>,
     ) -> Result<Option<Source>, Error> {
-        Ok(self.0.open_that(|source| Ok(suits(source)?))?)
+        Ok(self.0.open_matching(|source| Ok(suits(source)?))?)
     }
 }
 
+/// Shows messages and progress on standard error.
 struct Terminal;
 
 impl Observer for Terminal {
     fn tell(&self, line: &str) {
-        tell(line);
+        eprint_line(line);
     }
 
     fn progress(&self, text: &str) {
@@ -134,6 +144,7 @@ impl Observer for Terminal {
     }
 
     fn copying(&self, label: &str, done_bytes: u64, all_bytes: u64) {
+        // Several threads may report at once. One that finds the lock taken skips its redraw.
         static SHOWN: Mutex<Option<Instant>> = Mutex::new(None);
         let Some(mut shown) =
             SHOWN.try_lock().filter(|it| it.is_none_or(|at| at.elapsed() > BAR_INTERVAL))

@@ -1,9 +1,13 @@
-//! `litefs-py app logs`: merges the logs that the machines have of an application.
+//! `litefs-py app logs`: prints the log of an application, merged from all machines in the order of time.
+//!
+//! An application moves between machines, and each keeps only what it has logged itself, in its journal. So the command
+//! asks the local node for the log of every member. With `--follow` it keeps a journal cursor for each member, and
+//! polls. A member that cannot be read causes one warning, and is tried again in each round.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::output::{tell, utc, write_out};
+use crate::output::{eprint_line, utc, write_out};
 use crate::run::application_name;
 use crate::target::Target;
 use crate::{Exit, Failure, block_on};
@@ -12,8 +16,10 @@ use litefs_py_api::{Client, ClientError};
 use litefs_py_base::applications::{ApplicationLog, LogLine};
 
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
+/// The most lines that one request asks for.
 const LINES_MAX: u16 = 1000;
 
+/// The arguments of `litefs-py app logs`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// The name of the application.
@@ -29,14 +35,18 @@ pub struct Args {
     target: Target,
 }
 
+/// How far the log of one machine has been read.
 #[derive(Default)]
-struct Machine {
+struct MachineLog {
+    /// The position after which the next request continues. It is `None` before the first answer that has one.
     cursor: Option<String>,
+    /// Whether the machine keeps a log of this application at all.
     is_kept: bool,
+    /// Whether the last request has failed, so that the user has been warned already.
     is_failing: bool,
 }
 
-/// The last `count` lines of one machine. Long lines take several answers.
+/// Fetches the last `count` lines of one machine. An answer has a limited size, so long lines take several requests.
 async fn last_lines(
     client: &Client,
     request: GetApplicationLog,
@@ -45,7 +55,9 @@ async fn last_lines(
     let count = usize::from(count);
     let mut log =
         client.send(&GetApplicationLog { lines: Some(count as u64), ..request.clone() }).await?;
-    while let Some(cursor) = log.first_cursor.take().filter(|_| log.lines.len() < count) {
+    while let Some(cursor) = log.first_cursor.take()
+        && log.lines.len() < count
+    {
         let lines = Some((count - log.lines.len()) as u64);
         let earlier = client
             .send(&GetApplicationLog { before: Some(cursor), lines, ..request.clone() })
@@ -56,11 +68,11 @@ async fn last_lines(
     Ok(log)
 }
 
-/// The lines that are new on any machine, in the order of their times.
+/// Fetches the lines that are new on any machine. Returns each with the name of its machine, in the order of time.
 async fn read(
     client: &Client,
     args: &Args,
-    machines: &mut BTreeMap<String, Machine>,
+    machines: &mut BTreeMap<String, MachineLog>,
 ) -> Result<Vec<(String, LogLine)>, Failure> {
     let mut all = Vec::new();
     for (node, machine) in machines {
@@ -77,7 +89,7 @@ async fn read(
         };
         match log.map_err(Failure::from) {
             Ok(log) => {
-                *machine = Machine {
+                *machine = MachineLog {
                     cursor: log.cursor.or(machine.cursor.take()),
                     is_kept: log.is_kept,
                     is_failing: false,
@@ -88,7 +100,10 @@ async fn read(
                 return Err(failure);
             }
             Err(failure) if !std::mem::replace(&mut machine.is_failing, true) => {
-                tell(&format!("warning: the lines of {node} are missing: {}", failure.message));
+                eprint_line(&format!(
+                    "warning: the lines of {node} are missing: {}",
+                    failure.message
+                ));
             }
             Err(_) => {}
         }
@@ -97,8 +112,8 @@ async fn read(
     Ok(all)
 }
 
-/// Removes the colours of a line, and whatever else a terminal would interpret.
-fn plain(text: &str) -> String {
+/// Removes the ANSI escape sequences of a line, and replaces the other control characters, except tabs, with spaces.
+fn strip_ansi(text: &str) -> String {
     let mut parts = text.split("\x1b[");
     let first = parts.next().unwrap_or_default();
     let rest = parts
@@ -115,12 +130,12 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         let mut machines = BTreeMap::new();
         for member in &status.members {
             if !member.reachable {
-                tell(&format!(
+                eprint_line(&format!(
                     "warning: the lines of {} are missing: it cannot be reached",
                     member.name
                 ));
             }
-            let machine = Machine { is_failing: !member.reachable, ..Machine::default() };
+            let machine = MachineLog { is_failing: !member.reachable, ..MachineLog::default() };
             machines.insert(member.name.clone(), machine);
         }
         let mut lines = read(&client, args, &mut machines).await?;
@@ -137,7 +152,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         lines.drain(..lines.len().saturating_sub(args.lines.into()));
         loop {
             let show = |(node, line): &(String, LogLine)| {
-                format!("{} {node} {}\n", utc(line.time_ms), plain(&line.text))
+                format!("{} {node} {}\n", utc(line.time_ms), strip_ansi(&line.text))
             };
             if !write_out(&lines.iter().map(show).collect::<String>())? || !args.follow {
                 return Ok(());
@@ -154,6 +169,6 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 mod tests {
     #[test]
     fn a_line_cannot_steer_the_terminal() {
-        assert_eq!(super::plain("\x1b[1;31mred\x1b[0m\tand\x1b]0;x\x07\r"), "red\tand ]0;x  ");
+        assert_eq!(super::strip_ansi("\x1b[1;31mred\x1b[0m\tand\x1b]0;x\x07\r"), "red\tand ]0;x  ");
     }
 }

@@ -1,6 +1,16 @@
-//! `litefs-py app`: the subcommands for applications.
+//! `litefs-py app`: the subcommands that make an application fail over between the machines, and that manage it
+//! afterwards.
+//!
+//! `app add` stores a *definition* of the application on the mount: its options, files and images. Each machine then
+//! runs a *guard*, a process that starts the application while the cluster has chosen that machine. The logic is in the
+//! crates `applications` and `guard`, and this directory has the arguments, the questions and the output.
+//!
+//! - [`add`], [`update`], [`rollback`], [`clone`] and [`remove`] change definitions. They reach the node through
+//!   [`local_node`], and ask the user through [`plan`]. [`seeded`] adds applications without a user.
+//! - [`control`], [`history`], [`logs`], [`exec`] and [`trial`] operate and inspect applications through the node's API.
+//! - [`agent`] and [`guard`] are the daemons that each machine runs. [`child_guards`] replaces systemd for them in a
+//!   cluster of `litefs-py dev`.
 
-mod active;
 mod add;
 mod agent;
 mod arguments;
@@ -8,7 +18,6 @@ mod child_guards;
 mod clone;
 mod control;
 mod exec;
-mod given;
 mod guard;
 mod history;
 pub mod local_node;
@@ -25,6 +34,7 @@ use super::{Failure, block_on};
 use arguments::{Common, Named};
 use control::Control;
 
+/// The arguments of `litefs-py app`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(subcommand)]

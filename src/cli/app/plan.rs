@@ -1,4 +1,4 @@
-//! Prints a plan, and asks whether it may be carried out.
+//! Prints the plan of an `app` subcommand, and asks the user whether it may be carried out.
 
 use std::io::{BufRead, IsTerminal};
 
@@ -8,7 +8,7 @@ use litefs_py_applications::Error;
 use litefs_py_base::text::printable;
 use litefs_py_guard::{GuardError, Options};
 
-/// An error or the end of the input gives an empty answer.
+/// Asks a question, and returns the answer in lower case. A read error or the end of the input gives an empty answer.
 fn answer_to(question: &str) -> Result<String, Failure> {
     print(question)?;
     let mut answer = String::new();
@@ -17,14 +17,15 @@ fn answer_to(question: &str) -> Result<String, Failure> {
     Ok(answer.trim().to_lowercase())
 }
 
-/// Asks a question that has no as its default.
+/// Asks a yes-or-no question whose default is no.
 pub fn ask(question: &str) -> Result<bool, Failure> {
     Ok(["y", "yes"].contains(&answer_to(&format!("{question} [y/N] "))?.as_str()))
 }
 
-/// Asks about the paths for which a plan has failed, and adds the answers to the options. Returns the error if it is about
-/// something else, or if nobody decides.
-pub fn decide(error: Error, given: &mut Options, is_agreed: bool) -> Result<(), Failure> {
+/// Handles a plan that has failed because the application can write to paths that the options do not cover. Asks for
+/// each path whether to replicate it, and adds the answers to `given`. Returns `error` itself if it is about something
+/// else, if nobody can be asked (`is_agreed` is `--yes`), or if an answer is not understood.
+pub fn ask_about_paths(error: Error, given: &mut Options, is_agreed: bool) -> Result<(), Failure> {
     let Error::Guard(GuardError::Undecided { writer, paths }) = &error else {
         return Err(error.into());
     };
@@ -46,7 +47,7 @@ pub fn decide(error: Error, given: &mut Options, is_agreed: bool) -> Result<(), 
     Ok(())
 }
 
-/// Prints the plan, and fails unless the user agrees.
+/// Prints the plan, and fails unless the user agrees. With `is_agreed`, which is `--yes`, it does not ask.
 pub fn confirm(plan: &str, is_agreed: bool) -> Result<(), Failure> {
     if is_agreed { print(plan) } else { ask_to_confirm(plan) }
 }

@@ -9,6 +9,7 @@ use crate::run::application_name;
 use crate::target::Target;
 use litefs_py_applications::remove::Removal;
 
+/// The arguments of `litefs-py app remove`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// The name of the application.

@@ -1,12 +1,14 @@
-//! `litefs-py app rollback`: brings back an earlier release of an application, with its data or without them.
+//! `litefs-py app rollback`: goes back to an earlier release of an application, with or without the data that it had
+//! then.
 
 use super::{local_node, plan, update};
 use crate::Failure;
-use crate::backup::read_at_of;
+use crate::backup::read_at_for_node;
 use crate::run::application_name;
 use crate::target::Target;
 use litefs_py_applications::rollback::{Destination, Rollback, RollbackRequest};
 
+/// The arguments of `litefs-py app rollback`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// The name of the application.
@@ -34,7 +36,7 @@ pub struct Args {
 pub fn run(args: &Args) -> Result<(), Failure> {
     let cluster = local_node::open_as_root(&args.target, &args.name)?;
     let destination = match (&args.at, args.release) {
-        (Some(text), _) => Destination::Time { unix_ms: read_at_of(text, &args.target)? },
+        (Some(text), _) => Destination::Time { unix_ms: read_at_for_node(text, &args.target)? },
         (None, Some(number)) => Destination::Release(number),
         (None, None) => Destination::Previous,
     };

@@ -1,10 +1,9 @@
-//! Checks and adds the applications of a seed.
+//! Checks and adds the applications of a seed, the file from which blank machines form a cluster without a user.
 
 use std::path::Path;
 
-use super::add;
-use super::given::Given;
-use super::local_node;
+use super::arguments::DefinitionOptions;
+use super::{add, local_node};
 use crate::target::Target;
 use crate::{Failure, block_on};
 use litefs_py_applications::add::check_command;
@@ -14,9 +13,10 @@ use litefs_py_guard::OptionsError;
 use litefs_py_guard::compose::Invocation;
 use litefs_py_seed::{Application, Seed};
 
-/// The machines keep the projects here, for `litefs-py app update`.
+/// The directory into which the seed's Compose projects are unpacked. They stay there for `litefs-py app update`.
 const PROJECTS: &str = "/var/lib/litefs-py-seed";
 
+/// Checks the options of an application while a seed is made, as far as that is possible without its machines.
 pub fn check(name: &str, application: &Application, config: &Config) -> Result<(), OptionsError> {
     let Application { options, command, .. } = application;
     let given = [!options.compose.is_empty(), !options.unit.is_empty(), !command.is_empty()];
@@ -30,8 +30,9 @@ pub fn check(name: &str, application: &Application, config: &Config) -> Result<(
     options.check(name, config)
 }
 
-/// Lets this machine run applications. Returns those of the seed that the cluster has never had, so that one that was
-/// removed stays removed.
+/// Starts this machine's agent, so that it can run applications. Returns the seed's applications that the cluster has
+/// never had, in the order in which to add them. One that was added and later removed is not among them, and so stays
+/// removed.
 pub fn serve_and_list_missing<'a>(
     seed: &'a Seed,
     target: &Target,
@@ -47,6 +48,7 @@ pub fn serve_and_list_missing<'a>(
     Ok(missing)
 }
 
+/// Unpacks an application of the seed, pulls its images, and adds it as `app add --yes` would.
 pub fn add(
     name: &str,
     application: &Application,
@@ -60,7 +62,7 @@ pub fn add(
     }
     add::run(&add::Args {
         name: name.to_owned(),
-        given: Given(options),
+        given: DefinitionOptions(options),
         copy_images: false,
         definition: None,
         no_address: false,

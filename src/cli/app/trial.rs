@@ -1,4 +1,8 @@
-//! `litefs-py app test`: proves that each standby can run an application.
+//! `litefs-py app test`: proves that each standby (a machine that could take over) can really run an application.
+//!
+//! The command moves the application to each standby in turn, and finally back to the machine where it began. After each
+//! move it watches that the application keeps working there for some seconds. A failure on one machine does not end the
+//! test. It prints one result for each machine, and fails if any of them has failed.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -15,19 +19,22 @@ use litefs_py_api::requests::{GetApplication, GetStatus};
 use litefs_py_applications::start::Proof;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 
-/// A guard gives up a start long before this, unless it has an unusual --start-timeout.
+/// The longest wait on one machine. The application's supervisor gives up a start long before this, unless it has an
+/// unusual `--start-timeout`.
 const MOVE_TIMEOUT: Duration = Duration::from_mins(30);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The result on one machine, as `--json` prints it.
 #[derive(Serialize)]
-struct Trial {
+struct MoveResult {
     node: String,
-    /// From the request until the application was ready there, which includes its stop on the last machine.
+    /// The time from the request until the application was ready there, including its stop on the previous machine.
     duration_ms: u128,
     failure: Option<String>,
 }
 
+/// Moves the application to `node`, and fails unless it gets to run there.
 async fn try_move(client: &Client, named: &Named, node: &str) -> Result<(), Failure> {
     let began = Instant::now();
     let mut status = move_to(named, Some(node.to_owned())).await?;
@@ -46,10 +53,12 @@ async fn try_move(client: &Client, named: &Named, node: &str) -> Result<(), Fail
     Err(Failure::new(Exit::Unavailable, why))
 }
 
-/// Waits until the application, and those that have moved with it, have worked on this node for some seconds.
-async fn await_proof(client: &Client, name: &str, node: &str) -> Result<(), Failure> {
+/// Waits until the application has worked on `node` for some seconds. The same is required of the applications that are
+/// *tied* to it, which means that they must run on the same machine and so have moved with it.
+async fn await_steady(client: &Client, name: &str, node: &str) -> Result<(), Failure> {
     let _progress = Progress::start(format!("watching {name} on {node}"));
-    let mut proofs: BTreeMap<String, Proof> = BTreeMap::new();
+    // Each entry watches the statuses of one application, and reports once it has stayed healthy or has failed.
+    let mut checks: BTreeMap<String, Proof> = BTreeMap::new();
     let began = Instant::now();
     loop {
         let status = client.send(&GetStatus {}).await?;
@@ -58,25 +67,25 @@ async fn await_proof(client: &Client, name: &str, node: &str) -> Result<(), Fail
             .iter()
             .find(|one| one.name == name)
             .map_or_default(ApplicationStatus::ties);
-        let is_member = |one: &&ApplicationStatus| {
+        let is_watched = |one: &&ApplicationStatus| {
             one.name == name
                 || (one.state != ApplicationState::Stopped
                     && (ties.contains(&one.name) || one.ties().iter().any(|it| *it == name)))
         };
         let mut is_done = true;
-        for one in status.applications.iter().filter(is_member) {
-            let proof = proofs.entry(one.name.clone()).or_default();
+        for one in status.applications.iter().filter(is_watched) {
+            let check = checks.entry(one.name.clone()).or_default();
             let is_here = one.node.as_deref() == Some(node);
-            let verdict = if is_here || proof.was_ready() { proof.judge(one) } else { None };
+            // `None` means that the outcome is still open.
+            let mut outcome = if is_here || check.was_ready() { check.judge(one) } else { None };
             let is_hopeless = one.state == ApplicationState::Failed
                 || began.elapsed() > MOVE_TIMEOUT
                 || (one.name == name && !is_here);
-            match verdict.or_else(|| {
-                is_hopeless.then(|| {
-                    Err(views::trouble(one)
-                        .unwrap_or_else(|| format!("it is {}", one.state.word())))
-                })
-            }) {
+            if outcome.is_none() && is_hopeless {
+                let why = views::trouble(one);
+                outcome = Some(Err(why.unwrap_or_else(|| format!("it is {}", one.state.word()))));
+            }
+            match outcome {
                 Some(Ok(())) => {}
                 Some(Err(why)) if one.name == name => {
                     return Err(Failure::new(Exit::Unavailable, why));
@@ -100,22 +109,24 @@ pub fn run(named: &Named) -> Result<(), Failure> {
         let name = &named.name;
         let status = client.send(&GetApplication { name: name.clone(), after: None }).await?;
         let unavailable = |why: String| Failure::new(Exit::Unavailable, why);
-        let home = status.node.filter(|_| status.state == ApplicationState::Running);
-        let home = home.ok_or_else(|| {
-            unavailable(format!("{name} is {}, so it cannot be tested", status.state.word()))
-        })?;
+        let (ApplicationState::Running, Some(original_node)) = (status.state, status.node) else {
+            return Err(unavailable(format!(
+                "{name} is {}, so it cannot be tested",
+                status.state.word()
+            )));
+        };
         if status.standbys.is_empty() {
             return Err(unavailable(format!(
                 "{name} has no standby; litefs-py app list says more"
             )));
         }
         let mut trials = Vec::new();
-        for node in status.standbys.into_iter().chain([home]) {
+        for node in status.standbys.into_iter().chain([original_node]) {
             let began = Instant::now();
             let mut outcome = try_move(&client, named, &node).await;
             let duration = began.elapsed();
             if outcome.is_ok() {
-                outcome = await_proof(&client, name, &node).await;
+                outcome = await_steady(&client, name, &node).await;
             }
             let failure = outcome.err().map(|it| it.message);
             if !named.common.json {
@@ -126,7 +137,7 @@ pub fn run(named: &Named) -> Result<(), Failure> {
                     Some(why) => format!("{node}: failed: {why}\n"),
                 })?;
             }
-            trials.push(Trial { node, duration_ms: duration.as_millis(), failure });
+            trials.push(MoveResult { node, duration_ms: duration.as_millis(), failure });
         }
         if named.common.json {
             print(&json(&trials)?)?;

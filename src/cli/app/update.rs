@@ -1,4 +1,4 @@
-//! `litefs-py app update`: makes a new definition of an application, and deploys it.
+//! `litefs-py app update`: makes a new definition (options, files and images) of an application, and deploys it.
 
 use super::{add, local_node, plan};
 use crate::Failure;
@@ -7,6 +7,7 @@ use litefs_py_applications::start::{await_standbys, confirm_release};
 use litefs_py_applications::update::{Attempt, Update, UpdateRequest};
 use litefs_py_applications::{Cluster, Deployed};
 
+/// The arguments of `litefs-py app update`.
 #[derive(Debug, clap::Args)]
 #[group(skip)]
 pub struct Args {
@@ -26,6 +27,7 @@ pub struct Args {
     as_started: bool,
 }
 
+/// Plans the update and carries it out. The planning is repeated after the user has answered its open questions.
 pub fn run(args: &Args) -> Result<(), Failure> {
     let Args { common, pull, unset, force, as_started } = args;
     let cluster = local_node::open_as_root(&common.target, &common.name)?;
@@ -42,7 +44,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
             Ok(update) => return carry_out(common, &cluster, &update, attempt),
             Err(error) => error,
         };
-        plan::decide(error, &mut request.common.given, common.yes)?;
+        plan::ask_about_paths(error, &mut request.common.given, common.yes)?;
     }
 }
 
@@ -62,7 +64,7 @@ fn carry_out(
     print(&update.asides())
 }
 
-/// Prints what an update or a rollback has done, and follows its release until that is steady.
+/// Prints what an update or a rollback has done, and waits until the new release has worked for some seconds.
 pub fn report(cluster: &Cluster<'_>, deployed: &Deployed) -> Result<(), Failure> {
     let name = cluster.name;
     match deployed {

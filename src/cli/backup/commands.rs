@@ -1,4 +1,9 @@
-//! `litefs-py backup`: whether the backup works, and what can be restored.
+//! `litefs-py backup`: shows whether the backup works, brings it up to date, and tests it.
+//!
+//! The cluster's leader uploads all changes to each *target*, which is a bucket or a directory. `status`, `now`, `keep`
+//! and `forget` are requests to a running node. `list` and `drill` read the targets directly, and so also work after
+//! the cluster is lost. A *drill* is a test restore whose copies are discarded. *Blocks* are the pieces of large files,
+//! which are stored apart from the databases.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -20,6 +25,7 @@ use litefs_py_config::parse_duration;
 use litefs_py_files::TreeCopy;
 use litefs_py_restore::private_directory;
 
+/// The arguments of `litefs-py backup`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(subcommand)]
@@ -66,14 +72,15 @@ enum Command {
         #[command(flatten)]
         source: SourceArgs,
     },
-    /// Do a test restore now: restore every database, and read every block and kept state, from each target. The copies are discarded.
-    /// This needs no running node.
+    /// Do a test restore now: restore every database, and read every block and kept state, from each target. The copies
+    /// are discarded. This needs no running node.
     Drill {
         #[command(flatten)]
         source: SourceArgs,
     },
 }
 
+/// The arguments of `backup keep` and `backup forget`.
 #[derive(Debug, clap::Args)]
 struct NameArgs {
     /// The name of the restore point, such as before-upgrade.
@@ -86,16 +93,17 @@ struct NameArgs {
     node: Target,
 }
 
-/// The findings of all targets together, and of each.
+/// The JSON output of `backup drill`: the findings of all targets together, and those of each.
 #[derive(Serialize)]
-struct Drilled {
+struct DrillReport {
     #[serde(flatten)]
     together: Findings,
-    targets: Vec<DrilledTarget>,
+    targets: Vec<TargetDrillReport>,
 }
 
+/// The findings of a test restore from one target.
 #[derive(Serialize)]
-struct DrilledTarget {
+struct TargetDrillReport {
     url: String,
     #[serde(flatten)]
     findings: Findings,
@@ -104,18 +112,18 @@ struct DrilledTarget {
 pub fn run(args: &Args) -> Result<(), Failure> {
     match &args.command {
         Command::Status { node } => {
-            let status = node.ask(&GetStatus {})?;
+            let status = node.send_blocking(&GetStatus {})?;
             show(&status.backups, args.json)
         }
         Command::Now { take_over, timeout, node } => {
             let request = BackupRequest { take_over: *take_over, ..BackupRequest::default() };
             show(&back_up(node, &request, *timeout)?, args.json)?;
-            let status = node.ask(&GetStatus {})?;
+            let status = node.send_blocking(&GetStatus {})?;
             check_complete(&status)
         }
         Command::Keep(named) => {
             change_name(named, Naming::Keep, "is kept until you forget it", args.json)?;
-            let status = named.node.ask(&GetStatus {})?;
+            let status = named.node.send_blocking(&GetStatus {})?;
             check_complete(&status)
         }
         Command::Forget(named) => change_name(named, Naming::Forget, "is forgotten", args.json),
@@ -127,6 +135,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     }
 }
 
+/// Backs up now, and keeps or forgets a named restore point, as `naming` says. `done` ends the message of success.
 fn change_name(
     args: &NameArgs,
     naming: fn(PointName) -> Naming,
@@ -143,6 +152,7 @@ fn change_name(
     })
 }
 
+/// Prints the state of each target. Without `--json`, it is a failure that there is none.
 fn show(targets: &[BackupStatus], as_json: bool) -> Result<(), Failure> {
     if as_json {
         return print(&json(&targets)?);
@@ -156,7 +166,8 @@ fn show(targets: &[BackupStatus], as_json: bool) -> Result<(), Failure> {
     print(&targets.iter().map(views::backup).collect::<String>())
 }
 
-/// The backup goes on without blocks that nobody provides, but a script must not take it for complete.
+/// Fails if the cluster has blocks that no node can provide. The backup goes on without them, but a script must not take
+/// it for complete.
 fn check_complete(status: &Status) -> Result<(), Failure> {
     let Some(why) = status.blocks.unreadable().map(|problem| problem.to_string()) else {
         return Ok(());
@@ -165,6 +176,7 @@ fn check_complete(status: &Status) -> Result<(), Failure> {
     Err(Failure::new(Exit::Data, format!("the backup lacks {lacking}, because {why}")))
 }
 
+/// Does a test restore from each target, and prints the findings. Fails if any target is damaged or cannot be read.
 fn drill(args: &SourceArgs, as_json: bool) -> Result<(), Failure> {
     let urls = args.urls()?;
     let scratch = private_directory()?;
@@ -194,7 +206,7 @@ fn drill(args: &SourceArgs, as_json: bool) -> Result<(), Failure> {
             print(&format!("{url}: {line}\n"))?;
         }
         failures.extend(findings.failure.clone());
-        targets.push(DrilledTarget { url: url.clone(), findings });
+        targets.push(TargetDrillReport { url: url.clone(), findings });
     }
     if as_json {
         let all = || targets.iter().map(|target| &target.findings);
@@ -205,7 +217,7 @@ fn drill(args: &SourceArgs, as_json: bool) -> Result<(), Failure> {
             damaged: all().flat_map(|findings| findings.damaged.clone()).collect(),
             ..Findings::default()
         };
-        print(&json(&Drilled { together, targets })?)?;
+        print(&json(&DrillReport { together, targets })?)?;
     }
     if failures.is_empty() { Ok(()) } else { Err(Failure::new(Exit::Data, failures.join("\n"))) }
 }

@@ -1,33 +1,36 @@
-//! The exit codes of failed backups and restores.
+//! Turns the errors of backups and restores into failures with exit codes.
 
 use crate::output::printable;
 use crate::{Exit, Failure};
 use litefs_py_backup::BackupError;
 use litefs_py_restore::{Damage, NodeError, RestoreError};
 
-/// Carries a failure through a restore, with its exit code.
+/// Carries a [`Failure`] through the crates `restore` and `applications` as an opaque error, so that its exit code
+/// survives.
 #[derive(Debug, thiserror::Error)]
 #[error("{}", .0.message)]
-struct Carried(Failure);
+struct WrappedFailure(Failure);
 
+/// Wraps a failure as an opaque error. [`failure_of`] unwraps it.
 pub fn node_error(failure: Failure) -> NodeError {
-    Box::new(Carried(failure))
+    Box::new(WrappedFailure(failure))
 }
 
-/// The failure that [`node_error`] has wrapped.
+/// Returns the failure that [`node_error`] has wrapped. Any other error gets the exit code "unavailable".
 pub fn failure_of(error: &NodeError) -> Failure {
     let unknown = || Failure::new(Exit::Unavailable, error.to_string());
-    error.downcast_ref().map_or_else(unknown, |Carried(failure)| failure.clone())
+    error.downcast_ref().map_or_else(unknown, |WrappedFailure(failure)| failure.clone())
 }
 
-/// One line for each path. A name may contain control characters, which a terminal would interpret.
+/// Returns a line for each damaged path. Control characters in names are replaced, because a terminal would interpret
+/// them.
 pub fn damage_lines(damage: &Damage) -> Vec<String> {
     let lines =
         damage.iter().map(|(path, why)| format!("{} was not restored: {why}", path.display()));
     lines.map(|line| printable(&line)).collect()
 }
 
-/// The failure of a restore whose downloads are kept.
+/// Converts the error of a restore whose downloads are kept. After an outage of the target, it adds the advice to resume.
 pub fn with_advice(error: RestoreError) -> Failure {
     let is_outage = matches!(error, RestoreError::Backup(_)) && error.can_resume();
     let mut failure = Failure::from(error);

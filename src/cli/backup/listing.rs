@@ -1,12 +1,20 @@
-//! `litefs-py backup list`: lists the restorable periods of the databases, or what a path held at some time.
+//! `litefs-py backup list`: shows what can be restored. It reads the backup directly, and needs no running node.
+//!
+//! There are three kinds of listing:
+//!
+//! - The *lines* of the databases. A line is one unbroken history of a database in the backup, and the database can be
+//!   restored to any time within it. This is the default, for all databases or for the one that the path names.
+//! - The *kept states*, which are the daily, weekly, monthly and named restore points that outlive the lines.
+//! - The files, directories and databases at a path, as of some time. This is chosen by `--at`, or by a path that is
+//!   not a database.
 
 use std::path::Path;
 
 use serde::Serialize;
 
 use super::source::SourceArgs;
-use super::time::{Output, open_at_text};
-use crate::output::{json, or_dash, print, size, table, tell, utc};
+use super::time::{OutputFormat, open_at_text};
+use crate::output::{eprint_line, json, or_dash, print, size, table, utc};
 use crate::{Failure, mount_path};
 use litefs_py_backup::{BackupError, KeptState};
 use litefs_py_base::DatabaseName;
@@ -14,9 +22,9 @@ use litefs_py_base::applications::DEFINITIONS_DIRECTORY;
 use litefs_py_base::console::{BackupContents, BackupEntry, EntryKind, KeptPoint};
 use litefs_py_restore::{Contents, Item, RestoreError, Source, Workspace, database_name};
 
-/// A line of a database, which is one continuous history in the backup.
+/// One line of a database, as `--json` prints it.
 #[derive(Serialize)]
-struct Listed<'a> {
+struct ListedLine<'a> {
     database: &'a DatabaseName,
     /// The start of the line, in milliseconds since 1970.
     from_ms: i64,
@@ -28,6 +36,7 @@ struct Listed<'a> {
     url: String,
 }
 
+/// Lists the lines or the contents of a path, whichever the arguments ask for.
 pub fn list(
     args: &SourceArgs,
     path: Option<&Path>,
@@ -35,7 +44,7 @@ pub fn list(
     as_json: bool,
 ) -> Result<(), Failure> {
     let root = mount_path::within(path.unwrap_or(Path::new(".")), &args.node)?;
-    let (source, at_ms) = open_at_text(at, args, Output::of(as_json))?;
+    let (source, at_ms) = open_at_text(at, args, OutputFormat::from_json_flag(as_json))?;
     let database =
         database_name(&root).filter(|name| source.catalog.databases().contains_key(name));
     if at.is_none() && (path.is_none() || database.is_some()) {
@@ -47,25 +56,28 @@ pub fn list(
     }
     let workspace = Workspace::private(&rand::random::<u64>())?;
     let read = |at_ms| Contents::read(&source, &workspace, &root, at_ms);
-    // Looking changes nothing, and shows the time by which that state can be restored.
+    // If the backup has only an older state than was asked for, a restore refuses. A listing changes nothing, so it
+    // shows that state with a warning, together with the time by which it can be restored.
     let (mut contents, older) = match read(at_ms) {
         Err(RestoreError::Backup(BackupError::Older { time_ms, why })) => {
-            tell(&format!("warning: this is an older state than was asked for: {why}"));
+            eprint_line(&format!("warning: this is an older state than was asked for: {why}"));
             (read(Some(time_ms))?, Some(why.to_string()))
         }
         contents => (contents?, None),
     };
+    // The definitions of the applications are internal files, so a listing of the whole mount leaves them out.
     if root.as_os_str().is_empty() {
         contents.items.retain(|path, _| !path.starts_with(DEFINITIONS_DIRECTORY));
     }
     match at_ms {
         _ if !contents.items.is_empty() => list_contents(&source, &contents, older, as_json),
-        // Programs use this form to ask whether a database has a backup.
+        // Programs use this form to ask whether a database has a backup, so they get an empty list instead of a failure.
         None if as_json => list_lines(&source, |_| false, as_json),
         _ => Err(source.lacks(&root, at_ms).into()),
     }
 }
 
+/// Prints the lines of the databases that `is_listed` selects. The text form adds the kept states.
 fn list_lines(
     source: &Source,
     is_listed: impl Fn(&DatabaseName) -> bool,
@@ -74,7 +86,7 @@ fn list_lines(
     let mut listed = Vec::new();
     for (database, history) in source.catalog.databases().iter().filter(|(name, _)| is_listed(name))
     {
-        listed.extend(history.spans().map(|(line, until_ms)| Listed {
+        listed.extend(history.spans().map(|(line, until_ms)| ListedLine {
             database,
             from_ms: line.began_ms,
             until_ms,
@@ -95,6 +107,7 @@ fn list_lines(
     if kept.is_empty() { Ok(()) } else { print(&format!("\n{}", kept_table(&kept))) }
 }
 
+/// Prints only the kept states, for `--kept`.
 pub fn list_kept(args: &SourceArgs, as_json: bool) -> Result<(), Failure> {
     let kept = kept_points(&args.open()?);
     print(&if as_json { json(&kept)? } else { kept_table(&kept) })
@@ -122,6 +135,7 @@ fn kept_table(kept: &[KeptPoint]) -> String {
     table(["KEPT STATE", "UNCHANGED UNTIL", "NAME"], &kept.iter().map(row).collect::<Vec<_>>())
 }
 
+/// Prints what a path held, like `ls -l`. `older` is the reason if this is an older state than was asked for.
 fn list_contents(
     source: &Source,
     contents: &Contents,
@@ -143,9 +157,12 @@ fn list_contents(
             uid: entry.map(|entry| entry.permissions.uid),
             gid: entry.map(|entry| entry.permissions.gid),
             mode: entry.map(|entry| entry.permissions.mode & 0o7777),
-            modified_ms: entry
-                .filter(|_| kind != EntryKind::Database)
-                .map(|entry| entry.mtime_ns.div_euclid(1_000_000)),
+            modified_ms: match entry {
+                Some(entry) if kind != EntryKind::Database => {
+                    Some(entry.mtime_ns.div_euclid(1_000_000))
+                }
+                _ => None,
+            },
         }
     });
     if as_json {
@@ -160,7 +177,7 @@ fn list_contents(
         })?);
     }
     let rows = entries.map(|entry| {
-        // A name may contain control characters, which a terminal would interpret.
+        // `table` replaces the control characters that a name may contain.
         let path = entry.path.clone();
         [
             format!("{:?}", entry.kind).to_lowercase(),

@@ -1,4 +1,4 @@
-//! The mount of this machine's node, as a restore finds it, and the backup of what the restore is about to replace.
+//! Describes this machine's mount to a restore that writes into it, and backs up what that restore is about to replace.
 
 use std::path::Path;
 
@@ -10,12 +10,14 @@ use litefs_py_api::requests::{Barrier, ListDatabases, Timeout};
 use litefs_py_restore::{Mount, NodeError, Undo, UndoPoint};
 use litefs_py_store::opens_as_database;
 
+/// The mount of the running node, with the databases that it had when it was opened.
 pub struct LiveMount<'a> {
     args: &'a SourceArgs,
     pub mount: Mount,
 }
 
 impl<'a> LiveMount<'a> {
+    /// Waits until the node shows all that is committed, and lists its databases. Fails if nothing is mounted.
     pub fn open(args: &'a SourceArgs) -> Result<Self, Failure> {
         let config = args.node.settings()?;
         let path = config.mount.path.canonicalize().unwrap_or_else(|_| config.mount.path.clone());
@@ -23,8 +25,8 @@ impl<'a> LiveMount<'a> {
             let why = "is not mounted; run this on a machine whose node runs";
             return Err(Failure::new(Exit::Unavailable, format!("{} {why}", path.display())));
         }
-        args.node.ask(&Barrier { timeout: Timeout::DEFAULT })?;
-        let databases = args.node.ask(&ListDatabases { tree: false, name: None })?;
+        args.node.send_blocking(&Barrier { timeout: Timeout::DEFAULT })?;
+        let databases = args.node.send_blocking(&ListDatabases { tree: false, name: None })?;
         let databases = databases.into_iter().map(|one| (one.name.as_str().into(), one.position));
         Ok(Self { args, mount: Mount { config, path, databases: databases.collect() } })
     }
@@ -33,8 +35,9 @@ impl<'a> LiveMount<'a> {
         Self::open(self.args)
     }
 
-    /// Turns a file that SQLite has not opened since it was copied or renamed into a database. A restore then replaces it
-    /// in one transaction, and can name its position.
+    /// Makes `path` a database if it is an SQLite file that the mount still treats as an ordinary file. That is the
+    /// case if SQLite has not opened it since it was copied or renamed. A restore then replaces it in one transaction,
+    /// and can name the position that undoes the restore.
     pub fn with_database(self, path: &Path) -> Result<Self, Failure> {
         let place = self.mount.place(path);
         let is_file = place.canonicalize().is_ok_and(|real| real == place)

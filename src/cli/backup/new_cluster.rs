@@ -1,13 +1,19 @@
-//! `litefs-py init --restore`: the first node of a new cluster begins with the databases of a backup.
+//! `litefs-py init --restore`: starts a new cluster with the databases and files of a backup.
+//!
+//! It takes two steps, which the set-up of the first node calls. [`RestoreArgs::download`] fetches everything into a
+//! subdirectory of the data directory, and can be interrupted and repeated. [`Downloaded::install`] then makes that the
+//! node's data. `litefs-py serve` uses the same steps when it founds a cluster whose configured backup already has data.
+//!
+//! Ordinary files are stored in an internal database, the *tree*, and the content of large ones in *blocks* beside it.
 
 use std::path::PathBuf;
 
 use super::failure::damage_lines;
 use super::failure::with_advice;
 use super::source::Secrets;
-use super::time::{self, Output, read_at};
+use super::time::{self, OutputFormat, read_at};
 use crate::failure::file_failure;
-use crate::output::{print, size, tell, utc};
+use crate::output::{eprint_line, print, size, utc};
 use crate::{Exit, Failure};
 use litefs_py_backup::{BackupError, Catalog, Claims, Target};
 use litefs_py_base::durable;
@@ -16,6 +22,7 @@ use litefs_py_config::{BackupTarget, Config, EngineKind};
 use litefs_py_node::{BLOCKS, DataDirectory, FirstDatabase, found_with};
 use litefs_py_restore::{NewCluster, as_of};
 
+/// The options of `litefs-py init` that choose a backup to start from.
 #[derive(Debug, Default, clap::Args)]
 pub struct RestoreArgs {
     /// Start the cluster with all databases and files of this backup, such as `file:///mnt/backup`. The backup is not
@@ -29,7 +36,7 @@ pub struct RestoreArgs {
     skip_damaged: bool,
     #[command(flatten)]
     secrets: Secrets,
-    /// The configured target that takes the place of `--restore`.
+    /// The target that [`Self::from_own_backup`] has chosen in place of `--restore`.
     #[arg(skip)]
     own_target: Option<BackupTarget>,
 }
@@ -38,12 +45,14 @@ pub struct RestoreArgs {
 pub struct Downloaded {
     directory: PathBuf,
     databases: Vec<FirstDatabase>,
+    /// Which cluster owned the backup. The new cluster stores this, so that it may continue in the same target.
     claims: Claims,
 }
 
 impl RestoreArgs {
-    /// Chooses the configured target with the newest state. Nothing is restored only if every target is known to be empty.
-    pub fn of_own_backup(config: &Config, cluster: &str) -> Result<Self, Failure> {
+    /// Chooses the target of `backup.targets` that has the newest state. It chooses none only if every target is known
+    /// to be empty, and fails if one cannot be read or belongs to another cluster.
+    pub fn from_own_backup(config: &Config, cluster: &str) -> Result<Self, Failure> {
         let mut backups = Vec::new();
         for settings in &config.backup.targets {
             let catalog = match Target::open(settings).and_then(|target| Catalog::read(&target)) {
@@ -72,7 +81,8 @@ impl RestoreArgs {
         Ok(Self { own_target: newest.map(|(_, settings)| settings.clone()), ..Self::default() })
     }
 
-    /// Downloads the backup and changes nothing else, so that the same command can resume after an interruption.
+    /// Downloads the backup and changes nothing else, so that the same command can resume after an interruption. Returns
+    /// `None` if no backup was asked for.
     pub fn download(&self, config: &Config) -> Result<Option<Downloaded>, Failure> {
         let named = self.restore.as_deref().map(BackupTarget::at);
         let Some(target) = named.or_else(|| self.own_target.clone()) else { return Ok(None) };
@@ -80,8 +90,11 @@ impl RestoreArgs {
             return Err(Failure::new(Exit::Config, "--restore needs engine: embedded"));
         }
         let source = self.secrets.open(target)?.for_restore(self.skip_damaged);
-        let at_ms =
-            self.at.as_deref().map(|text| read_at(text, &source, Output::Text)).transpose()?;
+        let at_ms = self
+            .at
+            .as_deref()
+            .map(|text| read_at(text, &source, OutputFormat::Text))
+            .transpose()?;
         let mut new = NewCluster::plan(&source, at_ms, config.data_dir.join("restoring"))?;
         print(&format!("The cluster begins {}\n", as_of(&new.joint)))?;
         DataDirectory::make(&config.data_dir)
@@ -107,7 +120,7 @@ impl RestoreArgs {
             });
         }
         for line in damage_lines(&new.damage) {
-            tell(&format!("warning: {line}"));
+            eprint_line(&format!("warning: {line}"));
         }
         Ok(Some(Downloaded { directory: new.directory, databases, claims: new.claims }))
     }
@@ -115,11 +128,11 @@ impl RestoreArgs {
 
 impl Downloaded {
     /// Makes the downloads the databases of the new cluster, which may continue to back up to the same target.
-    pub fn found(self, config: &Config) -> Result<(), Failure> {
+    pub fn install(self, config: &Config) -> Result<(), Failure> {
         let downloaded = self.directory.join(BLOCKS);
         let blocks = config.data_dir.join(BLOCKS);
         if downloaded.exists() {
-            // An earlier try may have moved its blocks, and may have been interrupted then.
+            // An earlier attempt may have moved its blocks here, and may have been interrupted afterwards.
             let _ = std::fs::remove_dir_all(&blocks);
             let moved =
                 std::fs::rename(&downloaded, &blocks).and_then(|()| durable::sync_parent(&blocks));

@@ -18,6 +18,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// How long the backup of what a command is about to replace may take.
 pub const BACKUP_TIMEOUT: Duration = Duration::from_mins(1);
 
+/// Calls [`back_up`] with [`BACKUP_TIMEOUT`].
 pub fn back_up_within_timeout(
     node: &Target,
     request: &BackupRequest,
@@ -25,6 +26,8 @@ pub fn back_up_within_timeout(
     back_up(node, request, BACKUP_TIMEOUT)
 }
 
+/// Repeats the request until the backup has all that is committed or `timeout` has passed, and shows meanwhile what the
+/// node waits for. Returns the states of the targets.
 pub fn back_up(
     node: &Target,
     request: &BackupRequest,

@@ -1,4 +1,13 @@
-//! `litefs-py restore`: restores a file, a database or a directory, to a new place or into the cluster.
+//! `litefs-py restore`: restores a file, a database or a directory from the backup, to a local path or into the cluster.
+//!
+//! [`run`] chooses the backup target and the state to restore. The state is a time, a named restore point, an entry of
+//! the Raft log, or the *position* of a database (its transaction number and checksum). The crate `restore` then
+//! downloads the contents into a *workspace*, a scratch directory that is kept after an outage so that the same command
+//! can resume.
+//!
+//! A restore to a local path needs no running node. One into the cluster writes through the mount, so it is replicated
+//! like any other change. It first backs up what it replaces, so that it can be undone, and it stops the applications
+//! whose directories it touches. [`Report`] finally prints what was restored, and how to undo it.
 
 use std::path::{Path, PathBuf};
 
@@ -8,10 +17,10 @@ use super::failure::damage_lines;
 use super::failure::{node_error, with_advice};
 use super::live_mount::LiveMount;
 use super::source::SourceArgs;
-use super::time::{self, Output, names_time, open_at_text};
+use super::time::{self, OutputFormat, is_valid_at, open_at_text};
 use crate::app::local_node;
 use crate::export::NewFile;
-use crate::output::{json, print, printable, size, tell};
+use crate::output::{eprint_line, json, print, printable, size};
 use crate::{Exit, Failure, mount_path};
 use litefs_py_api::requests::{GetStatus, Json, NoteRestore};
 use litefs_py_applications::restoring::{Affected, affected_by};
@@ -25,6 +34,7 @@ use litefs_py_restore::{
     copy_out, find, warn_of_time,
 };
 
+/// The arguments of `litefs-py restore`.
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("into").required(true))]
@@ -48,7 +58,7 @@ pub struct Args {
     #[arg(long, value_name = "TIME", help = time::HELP, allow_hyphen_values = true)]
     at: Option<String>,
     /// Restore a database to exactly this position: a transaction number in hexadecimal, with or without /CHECKSUM.
-    #[arg(long, value_name = "POSITION", value_parser = position, conflicts_with = "at")]
+    #[arg(long, value_name = "POSITION", value_parser = parse_position, conflicts_with = "at")]
     position: Option<Wanted>,
     /// The name of a restore point, a time or a position, whichever the text is. The node does this for its web page.
     #[arg(long, hide = true, allow_hyphen_values = true, conflicts_with_all = ["at", "position"])]
@@ -66,29 +76,32 @@ pub struct Args {
     json: bool,
 }
 
+/// The result for one path, as `--json` prints it.
 #[derive(Serialize)]
 struct Restored {
     /// The path on the mount.
     database: String,
-    /// The restored position. For a file or a directory, it is that of the tree.
+    /// The restored position. For a file or a directory, it is that of the internal database that stores the files.
     position: String,
     /// When the cluster had this state: milliseconds since 1970.
     time_ms: i64,
-    /// The entry of the log; null for one database, and if the backup has no moment for that time.
+    /// The index of the Raft log entry whose state was restored. It is null for a single database, and if the backup
+    /// has no restore point of all databases for that time.
     index: Option<u64>,
-    /// How `--at` was read.
+    /// The time that `--at` was understood as.
     at_ms: Option<i64>,
     bytes: u64,
     /// How many bytes an earlier attempt had restored.
     resumed_bytes: u64,
+    /// The path to which the content was written.
     file: String,
     /// The position of a database that was replaced. A restore to it undoes this one.
     undo_position: Option<String>,
     /// A restore to this time undoes the restore of a file or a directory.
     undo_at: Option<String>,
-    /// The entry of the log that this time stands for.
+    /// The index of the Raft log entry that `undo_at` stands for.
     undo_entry: Option<u64>,
-    /// What the restore has not done.
+    /// Remarks for the user, such as that an application ran other code at the restored time.
     notes: Vec<String>,
     /// What `--skip-damaged` has left out.
     skipped: Vec<SkippedPath>,
@@ -98,7 +111,8 @@ struct Restored {
 #[error("write it as litefs-py databases shows it")]
 struct InvalidPosition;
 
-fn position(text: &str) -> Result<Wanted, InvalidPosition> {
+/// Parses `TXID` or `TXID/CHECKSUM`, both in hexadecimal.
+fn parse_position(text: &str) -> Result<Wanted, InvalidPosition> {
     let number = |digits| u64::from_str_radix(digits, 16).map_err(|_| InvalidPosition);
     Ok(match text.trim().split_once('/') {
         Some((txid, checksum)) => {
@@ -108,6 +122,8 @@ fn position(text: &str) -> Result<Wanted, InvalidPosition> {
     })
 }
 
+/// Why a restore has failed. The variant decides whether the downloads are kept, and whether applications get their
+/// data back.
 #[derive(Debug, thiserror::Error)]
 enum Error {
     #[error(transparent)]
@@ -119,16 +135,19 @@ enum Error {
     Differs(Failure),
 }
 
+/// Runs the command, and keeps the downloads if it fails in a way that can be resumed.
 pub fn run(args: &Args) -> Result<(), Failure> {
     let root =
         mount_path::within(args.path.as_deref().unwrap_or(Path::new(".")), &args.source.node)?;
-    let state_position = args
-        .state
-        .as_deref()
-        .filter(|it| !names_time(it, &args.source))
-        .and_then(|it| position(it).ok());
-    let at = args.at.as_deref().or(args.state.as_deref().filter(|_| state_position.is_none()));
-    let (source, at_ms) = open_at_text(at, &args.source, Output::of(args.json))?;
+    // `--state` is read as for `--at` if that is possible, and otherwise as a position.
+    let state = args.state.as_deref();
+    let state_position = match state {
+        Some(text) if !is_valid_at(text, &args.source) => parse_position(text).ok(),
+        _ => None,
+    };
+    let state_time = if state_position.is_none() { state } else { None };
+    let at = args.at.as_deref().or(state_time);
+    let (source, at_ms) = open_at_text(at, &args.source, OutputFormat::from_json_flag(args.json))?;
     let source = source.for_restore(args.skip_damaged);
     let destination = match &args.destination {
         Some(to) => {
@@ -138,6 +157,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         }
         None => Destination::Mount(Box::new(LiveMount::open(&args.source)?.mount)),
     };
+    // The workspace is named after the destination, so that a repeated command finds the earlier downloads.
     let workspace = Workspace::private(&match &destination {
         Destination::Path(_, to) => std::env::current_dir().unwrap_or_default().join(to),
         Destination::Mount(mount) => mount.place(args.new_name.as_ref().unwrap_or(&root)),
@@ -160,12 +180,15 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     }
 }
 
+/// Where the restored content goes.
 enum Destination {
     /// A new file or directory, and the workspace beside it.
     Path(Workspace, PathBuf),
+    /// The cluster, through this machine's mount.
     Mount(Box<Mount>),
 }
 
+/// Keeps the workspaces of a restore that can be resumed, and returns a failure that says where they are.
 fn keep_downloads(error: RestoreError, workspace: Workspace, destination: Destination) -> Failure {
     let staging = match destination {
         Destination::Path(staging, _) => staging.keep(),
@@ -183,6 +206,8 @@ fn keep_downloads(error: RestoreError, workspace: Workspace, destination: Destin
     Failure::new(exit, format!("{message} (the downloads stay in {})", kept.join(" and ")))
 }
 
+/// Restores `root`, a path within the mount, as of a time or a position, and prints the result. With neither, it restores
+/// the newest state.
 fn restore(
     args: &Args,
     source: &Source,
@@ -192,6 +217,8 @@ fn restore(
     at_ms: Option<i64>,
     position: Option<Wanted>,
 ) -> Result<(), Error> {
+    // A database that exists on the mount keeps its owner. Anything else that is written there needs the one in the
+    // backup.
     let needs_owner =
         matches!(destination, Destination::Mount(mount) if !mount.databases.contains_key(root));
     let owner = if needs_owner { Owner::Needed } else { Owner::NotNeeded };
@@ -202,7 +229,7 @@ fn restore(
             if !contents.is_directory() {
                 NewFile::check_name(to, args.force)?;
             }
-            contents.keep_private_outside(args.source.way_to_mount());
+            contents.keep_private_outside(args.source.mount_ancestor_permissions());
             (to.clone(), (copy_out(source, &contents, staging, to, args.force)?, Vec::new()))
         }
         Destination::Mount(mount) => {
@@ -223,13 +250,16 @@ fn restore(
     }
     print(&match (args.json, args.all) {
         (true, true) => json(&report.databases())?,
-        (true, false) => json(&report.of(&contents.root))?,
+        (true, false) => json(&report.result_for(&contents.root))?,
         (false, _) => report.describe(args),
     })?;
     if report.outcome.skipped.is_empty() { Ok(()) } else { Err(skipped.into()) }
 }
 
-/// Also returns the notes on the applications.
+/// Writes a prepared restore into the mount, while the applications whose directories it changes are stopped.
+///
+/// Afterwards the applications start on the restored data. If the restore stops halfway or leaves wrong content, they get
+/// their earlier data back. Returns the outcome, and the notes for the user about the applications.
 fn with_applications_stopped(
     mut prepared: InPlace<'_>,
     contents: &Contents,
@@ -238,15 +268,16 @@ fn with_applications_stopped(
 ) -> Result<(Outcome, Vec<String>), Error> {
     let root = &contents.root;
     let node = &args.source.node;
-    let status = node.ask(&GetStatus {})?;
+    let status = node.send_blocking(&GetStatus {})?;
     let clusters = affected_by(&status, root).map(|it| local_node::open(node, &it.name));
     let clusters = clusters.collect::<Result<Vec<_>, _>>()?;
     let affected = Affected::begin(&clusters, &status).map_err(Failure::from)?;
     let notes = affected.notes(contents.joint.time_ms);
-    let way_back = affected.back_up().map_err(Failure::from);
-    // Other restores find that out themselves, with nothing stopped.
+    let undo_backup = affected.back_up().map_err(Failure::from);
+    // Refuse before anything is stopped if data would be replaced without a backup. A restore that affects no application
+    // makes this check itself.
     let replaces_data = args.new_name.is_none() && mount.found(root).is_some();
-    if let Err(failure) = &way_back
+    if let Err(failure) = &undo_backup
         && replaces_data
         && !args.force
     {
@@ -256,7 +287,7 @@ fn with_applications_stopped(
         }
         .into());
     }
-    let paused = affected.pause(contents.joint.time_ms, way_back.is_ok()).map_err(Failure::from);
+    let paused = affected.pause(contents.joint.time_ms, undo_backup.is_ok()).map_err(Failure::from);
     paused.inspect_err(|failure| affected.cancel(&failure.message))?;
     let restore = || {
         let mut live = LiveMount::open(&args.source)?;
@@ -321,10 +352,12 @@ fn choose_place(contents: &mut Contents, mount: &Mount, args: &Args) -> Result<(
     Ok(())
 }
 
+/// A finished restore, which can be printed as text or JSON, and recorded in the cluster's history.
 struct Report<'a> {
     contents: &'a Contents,
-    /// The path that was asked for, and where its content is now.
+    /// The path within the mount that was asked for.
     root: &'a Path,
+    /// The path to which its content was written.
     place: &'a Path,
     outcome: Outcome,
     notes: Vec<String>,
@@ -332,7 +365,8 @@ struct Report<'a> {
 }
 
 impl Report<'_> {
-    fn of(&self, path: &Path) -> Restored {
+    /// Returns the result for `path`, which is the root of the restored contents or a database below it.
+    fn result_for(&self, path: &Path) -> Restored {
         let Contents { items, joint, root, .. } = self.contents;
         let plan = match items.get(path) {
             Some(Item::Database(_, plan, _)) => Some(plan),
@@ -347,7 +381,10 @@ impl Report<'_> {
         Restored {
             database: Some(text(self.root)).filter(|text| !text.is_empty()).unwrap_or(".".into()),
             position: plan.map_or(Position::EMPTY, |plan| plan.position).to_string(),
-            time_ms: plan.filter(|_| path != root).map_or(joint.time_ms, |plan| plan.time_ms),
+            time_ms: match plan {
+                Some(plan) if path != root => plan.time_ms,
+                _ => joint.time_ms,
+            },
             index: joint.index,
             at_ms: self.at_ms,
             bytes: below.map(|(_, item)| item.bytes()).sum(),
@@ -366,17 +403,20 @@ impl Report<'_> {
         }
     }
 
+    /// Returns the result for each restored database.
     fn databases(&self) -> Vec<Restored> {
         let items = self.contents.items.iter();
         items
             .filter(|(_, item)| matches!(item, Item::Database(..)))
-            .map(|(path, _)| self.of(path))
+            .map(|(path, _)| self.result_for(path))
             .collect()
     }
 
-    /// The restore has happened, also if the node cannot be told.
+    /// Records the restore in the cluster's history. A failure is only a warning, because the restore has happened
+    /// anyway.
     fn note_in_history(&self, args: &Args) {
-        let Restored { database, undo_position, undo_entry, .. } = self.of(&self.contents.root);
+        let Restored { database, undo_position, undo_entry, .. } =
+            self.result_for(&self.contents.root);
         let path =
             args.new_name.as_ref().map_or(database.clone(), |name| name.display().to_string());
         let into = args.new_name.as_ref().map_or_default(|_| format!(" into {path}"));
@@ -388,14 +428,18 @@ impl Report<'_> {
             undo: before.map(|before| format!("to take that back, restore the {before}")),
             path,
         };
-        if let Err(failure) = args.source.node.ask(&NoteRestore { body: Json(note) }) {
-            tell(&format!("warning: the restore is not in the history: {}", failure.message));
+        if let Err(failure) = args.source.node.send_blocking(&NoteRestore { body: Json(note) }) {
+            eprint_line(&format!(
+                "warning: the restore is not in the history: {}",
+                failure.message
+            ));
         }
     }
 
+    /// Returns the text for the user: what was restored, and the command that undoes it.
     fn describe(&self, args: &Args) -> String {
         let Restored { database, position, bytes, file, undo_position, undo_entry, .. } =
-            self.of(&self.contents.root);
+            self.result_for(&self.contents.root);
         let items = &self.contents.items;
         let as_of = self.contents.as_of();
         let bytes = size(bytes);

@@ -1,18 +1,29 @@
-//! Finds the backup that a command reads.
+//! Chooses and opens the backup target that a command reads.
+//!
+//! A cluster can have several *targets*, each a bucket or a directory with a full backup. [`SourceArgs`] holds the
+//! options that `backup list`, `backup drill`, `restore` and `unpack` share. It takes the target of `--from`, or else
+//! tries those of the node's configuration, the healthy ones first. The result is a [`Source`], which is an open target
+//! together with its catalog, the index of what can be restored.
+//!
+//! No node has to run for that. If one does, it is asked which targets are failing, and [`NodeProxy`] can read through
+//! it.
 
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
+use hyper::StatusCode;
+
 use super::now::{BACKUP_TIMEOUT, back_up_within_timeout};
-use super::proxy::NodeProxy;
-use crate::output::tell;
+use crate::output::eprint_line;
 use crate::progress::RESTORE_PROGRESS;
 use crate::target::Target;
 use crate::{Exit, Failure, block_on};
-use litefs_py_api::requests::GetStatus;
-use litefs_py_backup::Moment;
+use litefs_py_api::requests::{GetStatus, ListBackupDirectory, ReadBackupFile};
+use litefs_py_api::{Address, Client, ClientError};
+use litefs_py_backup::{Moment, Proxy};
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::engine::{BackupRequest, BackupStatus};
 use litefs_py_config::BackupTarget;
@@ -20,7 +31,7 @@ use litefs_py_files::Permissions;
 use litefs_py_guard::is_mounted;
 use litefs_py_restore::{Source, is_needed_for};
 
-/// The secrets for reading a target.
+/// The options that give the credentials and the key for reading a target.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct Secrets {
     /// A file with S3 credentials. By default, they come from the environment.
@@ -32,10 +43,12 @@ pub struct Secrets {
 }
 
 impl Secrets {
+    /// Opens a target with these secrets.
     pub fn open(&self, settings: BackupTarget) -> Result<Source, Failure> {
         Ok(Source::open(&self.added_to(settings), &RESTORE_PROGRESS)?)
     }
 
+    /// Replaces the secrets in the settings of a target with those that the options give.
     fn added_to(&self, mut settings: BackupTarget) -> BackupTarget {
         settings.credentials = self.credentials.clone().or(settings.credentials);
         settings.key_file = self.key_file.clone().or(settings.key_file);
@@ -46,11 +59,13 @@ impl Secrets {
 /// A target that a command may read, with what the node says of it.
 struct Candidate {
     url: String,
+    /// Whether the leader currently fails to write to it.
     is_failing: bool,
+    /// Since when it has lacked changes of the cluster. `None` means that it is up to date, or that this is unknown.
     behind_since_ms: Option<i64>,
 }
 
-/// Where a backup is.
+/// The options that say where a backup is, and which node to ask about it.
 #[derive(Debug, Clone, clap::Args)]
 pub struct SourceArgs {
     /// The backup target, such as `file:///mnt/backup`. By default, it is the first working target in the node's
@@ -64,12 +79,12 @@ pub struct SourceArgs {
 }
 
 impl SourceArgs {
-    /// The backup in the configuration of this node.
-    pub fn of(node: Target) -> Self {
+    /// Returns the options that select the backup in the configuration of `node`.
+    pub fn for_node(node: Target) -> Self {
         Self { url: None, secrets: Secrets::default(), node }
     }
 
-    /// The targets to read, those that work first.
+    /// Returns the targets to try, with the failing ones last.
     fn candidates(&self) -> Result<Vec<Candidate>, Failure> {
         let urls = self.urls()?;
         let targets = self.status_of(&urls);
@@ -94,14 +109,15 @@ impl SourceArgs {
         Ok(Source { behind_since_ms: candidate.behind_since_ms, ..self.open_at(&candidate.url)? })
     }
 
-    /// The first target that can be read.
+    /// Opens the first target that can be read.
     pub fn open(&self) -> Result<Source, Failure> {
-        let source = self.open_that(|_| Ok(true))?;
+        let source = self.open_matching(|_| Ok(true))?;
         source.ok_or_else(|| Failure::new(Exit::Usage, "there is no target of the backup"))
     }
 
-    /// The first target that `suits`. If none does and one could not be read, that is the failure.
-    pub fn open_that(
+    /// Opens the first target for which `suits` returns true. If there is none, it returns the failure of the last
+    /// target that could not be read, or else `None`.
+    pub fn open_matching(
         &self,
         mut suits: impl FnMut(&Source) -> Result<bool, Failure>,
     ) -> Result<Option<Source>, Failure> {
@@ -113,7 +129,10 @@ impl SourceArgs {
                 Ok(None) => {}
                 Err(failure) => {
                     if place < candidates.len() {
-                        tell(&format!("warning: {}; trying the next target", failure.message));
+                        eprint_line(&format!(
+                            "warning: {}; trying the next target",
+                            failure.message
+                        ));
                     }
                     last_failure = Some(failure);
                 }
@@ -122,8 +141,10 @@ impl SourceArgs {
         last_failure.map_or(Ok(None), Err)
     }
 
-    /// The target to read for a time. Each target has its own times for the same state. So a time that one of them has
-    /// given to a state is read from that one, and any other from the `first`.
+    /// Chooses the target to read for the time `at_ms`.
+    ///
+    /// Each target has its own timestamps for the same state. So if `at_ms` is exactly the time of a restore point in one
+    /// target, it was probably copied from there, and that target is returned. Otherwise the result is `first`.
     pub fn open_for_time(&self, first: Source, at_ms: i64) -> Source {
         let has_time = |source: &Source| {
             source.catalog.summary.kept.iter().any(|state| state.until_ms == at_ms)
@@ -144,7 +165,8 @@ impl SourceArgs {
         Ok(targets.into_iter().next().map_or_default(|target| target.url))
     }
 
-    /// Waits until one target has all that is committed below a path, and returns the moment that restores it.
+    /// Waits until one target has all that is committed below the path `root`. Returns the [`Moment`] that restores it,
+    /// which is a restore point with the positions of all databases at one entry of the Raft log.
     pub fn back_up_moment(&self, root: &Path) -> Result<Moment, Failure> {
         let deadline = Instant::now() + BACKUP_TIMEOUT;
         while Instant::now() < deadline {
@@ -160,17 +182,18 @@ impl SourceArgs {
         ))
     }
 
-    /// What the node says of its targets. It is asked only if one of these is among them, and need not be running.
+    /// Asks the node for the states of its targets, if any of `urls` is among them. The result is empty if no node
+    /// answers.
     fn status_of(&self, urls: &[String]) -> Vec<BackupStatus> {
         let own = self.node.settings().map_or_default(|config| config.backup.targets);
         if !own.iter().any(|target| urls.contains(&target.url)) {
             return Vec::new();
         }
-        let status = self.node.ask(&GetStatus {});
+        let status = self.node.send_blocking(&GetStatus {});
         status.map_or_default(|status| status.backups)
     }
 
-    /// The target that was named, or all of the node's. There is at least one.
+    /// Returns the URL of `--from`, or else those of all the node's targets. There is at least one.
     pub fn urls(&self) -> Result<Vec<String>, Failure> {
         if let Some(url) = &self.url {
             return Ok(vec![url.clone()]);
@@ -183,8 +206,8 @@ impl SourceArgs {
         Ok(targets.into_iter().map(|target| target.url).collect())
     }
 
-    /// Opens a target with the node's credentials and key. The options override them, unless `--from` names another
-    /// target.
+    /// Opens the target at `url`, with the credentials and the key of the node's configuration. `--credentials` and
+    /// `--key-file` override those, unless `--from` names another target.
     pub fn open_at(&self, url: &str) -> Result<Source, Failure> {
         let settings = self.node.settings().map_or_default(|config| config.backup);
         let configured = settings.targets.into_iter().find(|target| target.url == url);
@@ -200,9 +223,10 @@ impl SourceArgs {
         Ok(Source { exclude: settings.exclude, ..Source::of(target, &RESTORE_PROGRESS)? })
     }
 
-    /// The permissions of the mount's top directory and of those above it. They are known if this is the node's own backup,
-    /// and the node runs on this machine.
-    pub fn way_to_mount(&self) -> Option<Vec<Permissions>> {
+    /// Returns the permissions of the mount's top directory and of each directory above it, so that a restored copy can
+    /// be made as private as the original. Returns `None` unless this is the node's own backup, and the node runs on
+    /// this machine.
+    pub fn mount_ancestor_permissions(&self) -> Option<Vec<Permissions>> {
         let config = self.node.running_config().ok()?;
         let is_own = |url: &String| config.backup.targets.iter().any(|target| target.url == *url);
         let is_local = block_on(self.node.file()).ok()?.is_some();
@@ -214,5 +238,51 @@ impl SourceArgs {
             Some(Permissions { mode: found.mode(), uid: found.uid(), gid: found.gid() })
         };
         config.mount.path.canonicalize().ok()?.ancestors().map(permissions).collect()
+    }
+}
+
+/// Reads a backup in a local directory through the node's Unix socket, for a user who cannot read its files.
+pub struct NodeProxy {
+    client: Client,
+    url: String,
+}
+
+impl NodeProxy {
+    /// Returns a proxy for `url`, which is one of the node's targets. Returns `None` for a bucket, for root and the
+    /// node's own user, and if the node does not answer.
+    pub fn if_needed(node: &Target, url: &str) -> Option<Self> {
+        let user = rustix::process::geteuid();
+        if user.is_root() || !url.starts_with("file://") {
+            return None;
+        }
+        let client = block_on(node.client()).ok()?;
+        let Address::Socket(socket) = &client.address else { return None };
+        let is_other_user = socket.metadata().ok()?.uid() != user.as_raw();
+        let is_needed = is_other_user && block_on(async { Ok(client.reachable().await?) }).is_ok();
+        is_needed.then(|| Self { client, url: url.to_owned() })
+    }
+}
+
+fn as_io(failure: Failure) -> io::Error {
+    io::Error::other(failure.message)
+}
+
+impl Proxy for NodeProxy {
+    fn list(&self, directory: &str) -> io::Result<Vec<String>> {
+        let request = ListBackupDirectory { target: self.url.clone(), name: directory.to_owned() };
+        block_on(async { Ok(self.client.send(&request).await?) }).map_err(as_io)
+    }
+
+    fn read(&self, name: &str, offset: u64, bytes: u64) -> io::Result<Option<Vec<u8>>> {
+        let request =
+            ReadBackupFile { target: self.url.clone(), name: name.to_owned(), offset, bytes };
+        let read = async {
+            match self.client.receive(&request).await {
+                // A node that lacks the route answers 404, so that cannot stand for a missing file.
+                Err(ClientError::Refused { code: StatusCode::GONE, .. }) => Ok(None),
+                piece => Ok(Some(piece?.body.into())),
+            }
+        };
+        block_on(read).map_err(as_io)
     }
 }

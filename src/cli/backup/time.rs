@@ -1,13 +1,20 @@
-//! Reads the value of `--at`, in the forms in which people write a time.
+//! Reads the value of `--at`, which says to which state a restore, a rollback or a listing goes back.
+//!
+//! The value is the name of a restore point, `entry:NUMBER` for an entry of the Raft log, or a time in one of the forms
+//! that people write ([`HELP`]). Each is resolved to milliseconds since 1970, the unit of all `ms` values here. Names
+//! and entries are looked up in the backup, and so also decide which of its targets (buckets or directories) is read.
+//!
+//! A wrong guess would restore the wrong data. So the commands print how they have understood a time, and a date
+//! without a zone, which could be UTC or local time, is put to the user or refused. [`parse`] has the grammar, and
+//! [`Zone`] the rules of the local time zone.
 
 use std::io::IsTerminal;
 
-use jiff::SignedDuration;
-use jiff::tz::Offset;
+use jiff::tz::{Offset, TimeZone};
+use jiff::{SignedDuration, Timestamp};
 
 use super::source::SourceArgs;
-use super::zone::Zone;
-use crate::output::{print, tell, utc};
+use crate::output::{eprint_line, print, utc};
 use crate::target::Target;
 use crate::{Exit, Failure};
 use litefs_py_backup::Moment;
@@ -39,58 +46,62 @@ const MONTHS: [&str; 12] = [
 const WEEKDAYS: [&str; 7] =
     ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
 
+/// The help text of `--at`.
 pub const HELP: &str = "Use the state at this time: '10 minutes ago', 1h, 22:30, '2026-11-29 22:30 +01:00', @SECONDS, or \
     the output of date, the name of a restore point, or entry:NUMBER as a restore prints it. A time alone is local time. A date needs a zone, unless local \
     time is UTC";
 
-/// What a text can mean, in milliseconds since 1970.
+/// The time that a text stands for.
 #[derive(Debug, PartialEq, Eq)]
-struct Reading {
+struct ParsedTime {
     ms: i64,
-    /// For a date without a zone, `ms` takes it for UTC. This has the same digits as local time, if that is another moment.
+    /// For a date without a zone, `ms` reads it as UTC, and this field as local time. It is `None` if there is only one
+    /// reading.
     local_ms: Option<i64>,
 }
 
-/// What a command prints.
+/// The format in which a command prints. With JSON, nothing else may go to standard output, and nobody is asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Output {
+pub enum OutputFormat {
     Text,
     Json,
 }
 
-impl Output {
-    pub fn of(is_json: bool) -> Self {
+impl OutputFormat {
+    pub fn from_json_flag(is_json: bool) -> Self {
         if is_json { Self::Json } else { Self::Text }
     }
 }
 
 /// Reads a time or the name of a restore point. Returns milliseconds since 1970, and prints how the text was read unless
 /// the output is JSON.
-pub fn read_at(text: &str, source: &Source, output: Output) -> Result<i64, Failure> {
+pub fn read_at(text: &str, source: &Source, output: OutputFormat) -> Result<i64, Failure> {
     let Some(state) = source.catalog.named(text.trim()) else { return read_time(text, output) };
-    if output == Output::Text {
+    if output == OutputFormat::Text {
         print(&format!(
             "--at {text:?} is the restore point of {}\n",
-            both(state.time_ms, &Zone::local())
+            format_both_zones(state.time_ms, &Zone::local())
         ))?;
     }
     Ok(state.until_ms)
 }
 
-/// Reads the value of `--at`, if there is one. Returns the target that has what the text names, and its time there.
+/// Opens the backup for the value of `--at`. Returns the target that has the named state, and the state's time there.
+/// Without a value, it returns the first readable target and `None`, which means the newest state.
 pub fn open_at_text(
     text: Option<&str>,
     args: &SourceArgs,
-    output: Output,
+    output: OutputFormat,
 ) -> Result<(Source, Option<i64>), Failure> {
     let Some(text) = text else { return Ok((args.open()?, None)) };
     find(text, args, output).map(|(source, at_ms)| (source, Some(at_ms)))
 }
 
-fn find(text: &str, args: &SourceArgs, output: Output) -> Result<(Source, i64), Failure> {
+/// Resolves an entry, a name or a time to the target that has that state, and to its time there.
+fn find(text: &str, args: &SourceArgs, output: OutputFormat) -> Result<(Source, i64), Failure> {
     if let Some(entry) = entry_in(text) {
         let mut time_ms = None;
-        let source = args.open_that(|source| {
+        let source = args.open_matching(|source| {
             let moments = Moment::near_entry(&source.target, &source.catalog, entry)?;
             time_ms = moments.iter().find(|it| it.index == entry).map(|it| it.time_ms);
             Ok(time_ms.is_some())
@@ -111,65 +122,73 @@ fn find(text: &str, args: &SourceArgs, output: Output) -> Result<(Source, i64), 
     Ok((args.open_for_time(source, at_ms), at_ms))
 }
 
+/// Returns the number in `entry:NUMBER`.
 fn entry_in(text: &str) -> Option<u64> {
     text.trim().strip_prefix("entry:")?.parse().ok()
 }
 
-/// The first target that has a restore point of this name.
+/// Opens the first target that has a restore point of this name.
 fn open_at_name(text: &str, args: &SourceArgs) -> Option<Source> {
     let name = PointName::try_from(text.trim().to_owned()).ok()?;
-    args.open_that(|source| Ok(source.catalog.named(name.as_str()).is_some())).ok()?
+    args.open_matching(|source| Ok(source.catalog.named(name.as_str()).is_some())).ok()?
 }
 
-/// Whether `--at` could read this text.
-pub fn names_time(text: &str, args: &SourceArgs) -> bool {
+/// Returns whether `--at` could read this text.
+pub fn is_valid_at(text: &str, args: &SourceArgs) -> bool {
     entry_in(text).is_some()
         || parse(text, &Zone::local(), signed_unix_ms()).is_some()
         || open_at_name(text, args).is_some()
 }
 
-/// Like [`open_at_text`], for a command that may have no backup. That is opened only for a name or an entry.
-pub fn read_at_of(text: &str, node: &Target) -> Result<i64, Failure> {
+/// Like [`open_at_text`], for a command that also works without a backup. It opens one only for a name or an entry.
+pub fn read_at_for_node(text: &str, node: &Target) -> Result<i64, Failure> {
     if PointName::try_from(text.to_owned()).is_err() && entry_in(text).is_none() {
-        return read_time(text, Output::Text);
+        return read_time(text, OutputFormat::Text);
     }
-    Ok(find(text, &SourceArgs::of(node.clone()), Output::Text)?.1)
+    Ok(find(text, &SourceArgs::for_node(node.clone()), OutputFormat::Text)?.1)
 }
 
-fn read_time(text: &str, output: Output) -> Result<i64, Failure> {
+/// Reads a time, and prints how it was understood. Fails if it is invalid, in the future, or ambiguous with nobody to
+/// ask.
+fn read_time(text: &str, output: OutputFormat) -> Result<i64, Failure> {
     let zone = Zone::local();
     let now_ms = signed_unix_ms();
-    let Reading { mut ms, local_ms } = parse(text, &zone, now_ms).ok_or_else(|| {
+    let ParsedTime { mut ms, local_ms } = parse(text, &zone, now_ms).ok_or_else(|| {
         let forms = "write '10 minutes ago', 22:30, '2026-11-29 22:30 +01:00' or @SECONDS";
         Failure::new(
             Exit::Usage,
             format!("{text:?} is not a time, nor the name of a restore point: {forms}"),
         )
     })?;
-    let is_attended =
-        output == Output::Text && std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
+    let is_attended = output == OutputFormat::Text
+        && std::io::stdin().is_terminal()
+        && std::io::stderr().is_terminal();
     match local_ms {
-        Some(local_ms) if is_attended => ms = ask(text, [ms, local_ms], &zone)?,
+        Some(local_ms) if is_attended => ms = ask_for_zone(text, [ms, local_ms], &zone)?,
         Some(local_ms) => {
-            let forms =
-                format!("'{}' for local time, or '{}' for UTC", local(local_ms, &zone), utc(ms));
+            let forms = format!(
+                "'{}' for local time, or '{}' for UTC",
+                format_local(local_ms, &zone),
+                utc(ms)
+            );
             return Err(Failure::new(Exit::Usage, format!("{text:?} has no zone: write {forms}")));
         }
         None => {}
     }
-    let read = format!("{text:?} is {}", both(ms, &zone));
+    let read = format!("{text:?} is {}", format_both_zones(ms, &zone));
     if ms > now_ms + CLOCK_SKEW_MS {
         return Err(Failure::new(Exit::Usage, format!("{read}, which is in the future")));
     }
-    if output == Output::Text {
+    if output == OutputFormat::Text {
         print(&format!("--at {read}\n"))?;
     }
     Ok(ms)
 }
 
-fn ask(text: &str, readings: [i64; 2], zone: &Zone) -> Result<i64, Failure> {
-    let [as_utc, as_local] = readings.map(|ms| both(ms, zone));
-    tell(&format!(
+/// Asks the user whether a date is meant as UTC (the first reading) or as local time (the second).
+fn ask_for_zone(text: &str, readings: [i64; 2], zone: &Zone) -> Result<i64, Failure> {
+    let [as_utc, as_local] = readings.map(|ms| format_both_zones(ms, zone));
+    eprint_line(&format!(
         "{text:?} has no zone. Is it\n  1: UTC, {as_utc}\n  2: local time, {as_local}\nType 1 or 2:"
     ));
     match std::io::stdin().lines().next().and_then(Result::ok).as_deref().map(str::trim) {
@@ -179,21 +198,24 @@ fn ask(text: &str, readings: [i64; 2], zone: &Zone) -> Result<i64, Failure> {
     }
 }
 
-fn local(ms: i64, zone: &Zone) -> String {
+/// Formats a time in the local zone, with its offset.
+fn format_local(ms: i64, zone: &Zone) -> String {
     with_offset(ms, zone.offset_at(ms))
 }
 
-fn both(ms: i64, zone: &Zone) -> String {
+/// Formats a time in UTC, followed by the local time if that differs.
+fn format_both_zones(ms: i64, zone: &Zone) -> String {
     if zone.offset_at(ms) == Offset::UTC {
         utc(ms)
     } else {
-        format!("{} ({})", utc(ms), local(ms, zone))
+        format!("{} ({})", utc(ms), format_local(ms, zone))
     }
 }
 
-fn parse(text: &str, zone: &Zone, now_ms: i64) -> Option<Reading> {
+/// Parses `now`, `@SECONDS`, a duration before now, an ISO 8601 date, or the free forms of [`DateParts`], in that order.
+fn parse(text: &str, zone: &Zone, now_ms: i64) -> Option<ParsedTime> {
     let text = text.trim().to_lowercase();
-    let exact = |ms| Some(Reading { ms, local_ms: None });
+    let exact = |ms| Some(ParsedTime { ms, local_ms: None });
     let millis = |text: &str| i64::try_from(parse_duration(text).ok()?.as_millis()).ok();
     if text == "now" {
         return exact(now_ms);
@@ -211,48 +233,52 @@ fn parse(text: &str, zone: &Zone, now_ms: i64) -> Option<Reading> {
         let has_zone = text.ends_with('z') || time.contains(['+', '-']);
         return if has_zone { exact(ms) } else { Some(without_zone(ms, zone)) };
     }
-    Words::of(&text, zone)?.reading(zone, now_ms)
+    DateParts::parse(&text, zone)?.reading(zone, now_ms)
 }
 
-fn without_zone(ms: i64, zone: &Zone) -> Reading {
-    Reading { ms, local_ms: Some(zone.moment_of(ms)).filter(|local_ms| *local_ms != ms) }
+/// Returns both readings of a date without a zone. `ms` is that date taken as UTC.
+fn without_zone(ms: i64, zone: &Zone) -> ParsedTime {
+    ParsedTime { ms, local_ms: Some(zone.local_to_unix_ms(ms)).filter(|local_ms| *local_ms != ms) }
 }
 
 /// The parts of a text such as `Sat Dec 26 13:14:32 CET 2026` or `yesterday 10:30 pm`, in any order.
 #[derive(Default)]
-struct Words<'a> {
+struct DateParts<'a> {
     date: Option<&'a str>,
     year: Option<&'a str>,
     month: Option<usize>,
     day: Option<&'a str>,
+    /// `Some(true)` for "yesterday", and `Some(false)` for "today".
     is_yesterday: Option<bool>,
     time: Option<&'a str>,
+    /// `Some(true)` for "pm", and `Some(false)` for "am".
     is_afternoon: Option<bool>,
     offset: Option<Offset>,
 }
 
-impl<'a> Words<'a> {
-    fn of(text: &'a str, zone: &Zone) -> Option<Self> {
-        let mut words = Self::default();
+impl<'a> DateParts<'a> {
+    /// Sorts the words of a text into the fields. Returns `None` if a word is unknown, or a field is given twice.
+    fn parse(text: &'a str, zone: &Zone) -> Option<Self> {
+        let mut parts = Self::default();
         for word in text.split([' ', ',']).filter(|word| !word.is_empty()) {
             let abbreviates = |name: &&str| word.len() >= 3 && name.starts_with(word);
             let is_number = word.bytes().all(|byte| byte.is_ascii_digit());
             let is_repeated = if WEEKDAYS.iter().any(abbreviates) {
                 false
             } else if let Some(month) = MONTHS.iter().position(abbreviates) {
-                words.month.replace(month + 1).is_some()
+                parts.month.replace(month + 1).is_some()
             } else if let Some(offset) = offset_of(word, zone) {
-                words.offset.replace(offset).is_some()
+                parts.offset.replace(offset).is_some()
             } else {
                 match word {
-                    "am" | "pm" => words.is_afternoon.replace(word == "pm").is_some(),
+                    "am" | "pm" => parts.is_afternoon.replace(word == "pm").is_some(),
                     "today" | "yesterday" => {
-                        words.is_yesterday.replace(word == "yesterday").is_some()
+                        parts.is_yesterday.replace(word == "yesterday").is_some()
                     }
-                    _ if is_number && word.len() == 4 => words.year.replace(word).is_some(),
-                    _ if is_number => words.day.replace(word).is_some(),
-                    _ if word.contains('-') => words.date.replace(word).is_some(),
-                    _ if word.contains(':') => words.time.replace(word).is_some(),
+                    _ if is_number && word.len() == 4 => parts.year.replace(word).is_some(),
+                    _ if is_number => parts.day.replace(word).is_some(),
+                    _ if word.contains('-') => parts.date.replace(word).is_some(),
+                    _ if word.contains(':') => parts.time.replace(word).is_some(),
                     _ => return None,
                 }
             };
@@ -260,7 +286,7 @@ impl<'a> Words<'a> {
                 return None;
             }
         }
-        Some(words)
+        Some(parts)
     }
 
     fn time_of_day_ms(&self) -> Option<i64> {
@@ -273,7 +299,8 @@ impl<'a> Words<'a> {
         })
     }
 
-    fn reading(&self, zone: &Zone, now_ms: i64) -> Option<Reading> {
+    /// Combines the parts into a time. Returns `None` if they are incomplete or contradict each other.
+    fn reading(&self, zone: &Zone, now_ms: i64) -> Option<ParsedTime> {
         let date = match (self.date, self.year, self.month, self.day, self.is_yesterday) {
             (Some(date), None, None, None, None) => date.to_owned(),
             (None, Some(year), Some(month), Some(day), None) => format!("{year}-{month}-{day}"),
@@ -282,16 +309,17 @@ impl<'a> Words<'a> {
         };
         let ms = parse_utc(&date)? + self.time_of_day_ms()?;
         Some(match self.offset {
-            Some(offset) => Reading { ms: ms - millis_of(offset), local_ms: None },
+            Some(offset) => ParsedTime { ms: ms - millis_of(offset), local_ms: None },
             None => without_zone(ms, zone),
         })
     }
 
-    /// A time alone is the last one at which the clock showed it. `yesterday` alone is a day ago.
-    fn recent(&self, zone: &Zone, now_ms: i64) -> Option<Reading> {
+    /// Resolves parts without a date. A time of day alone means the last time that the clock showed it, and `yesterday`
+    /// alone means 24 hours ago.
+    fn recent(&self, zone: &Zone, now_ms: i64) -> Option<ParsedTime> {
         if self.time.is_none() {
             return (self.is_yesterday == Some(true))
-                .then_some(Reading { ms: now_ms - DAY_MS, local_ms: None });
+                .then_some(ParsedTime { ms: now_ms - DAY_MS, local_ms: None });
         }
         let clock = clock_at(now_ms, self.offset.unwrap_or_else(|| zone.offset_at(now_ms)));
         let time_of_day = SignedDuration::from_millis(self.time_of_day_ms()?);
@@ -301,13 +329,14 @@ impl<'a> Words<'a> {
             if self.is_yesterday.unwrap_or(is_ahead) { today.yesterday().ok()? } else { today };
         let ms = match self.offset {
             Some(offset) => unix_ms_of(digits) - millis_of(offset),
-            None => zone.moment_of(unix_ms_of(digits)),
+            None => zone.local_to_unix_ms(unix_ms_of(digits)),
         };
-        Some(Reading { ms, local_ms: None })
+        Some(ParsedTime { ms, local_ms: None })
     }
 }
 
-/// The same abbreviation means different zones in different countries, so only those of the local zone are known.
+/// Reads a word as a zone: UTC, a numeric offset, or an abbreviation. The same abbreviation means different zones in
+/// different countries, so only those of the local zone are accepted.
 fn offset_of(word: &str, zone: &Zone) -> Option<Offset> {
     if matches!(word, "utc" | "gmt" | "z") {
         Some(Offset::UTC)
@@ -318,11 +347,62 @@ fn offset_of(word: &str, zone: &Zone) -> Option<Offset> {
     }
 }
 
+/// The years 1800 to 2100, in which a zone's abbreviations are searched. A recurring rule has transitions without end.
+const HISTORY_START: Timestamp = Timestamp::constant(-5_364_662_400, 0);
+const HISTORY_END: Timestamp = Timestamp::constant(4_102_444_800, 0);
+
+/// A time zone, with which local times are read and printed.
+pub struct Zone(TimeZone);
+
+impl Zone {
+    /// Returns the zone of `TZ` or of the system. As in the C library, it is UTC if that cannot be read (tzset(3)).
+    pub fn local() -> Self {
+        Self(TimeZone::try_system().unwrap_or(TimeZone::UTC))
+    }
+
+    /// Returns the zone of a POSIX rule.
+    #[cfg(test)]
+    pub fn named(rule: &str) -> Self {
+        Self(TimeZone::posix(rule).unwrap())
+    }
+
+    /// Returns the offset from UTC at a time. Outside the years -9999 to 9999, it is that of the nearest time within
+    /// them.
+    pub fn offset_at(&self, ms: i64) -> Offset {
+        let limit = if ms < 0 { Timestamp::MIN } else { Timestamp::MAX };
+        self.0.to_offset(Timestamp::from_second(ms.div_euclid(1000)).unwrap_or(limit))
+    }
+
+    /// Converts a local date and time to an instant. `digits_ms` is that date and time as if it were in UTC.
+    ///
+    /// A time that the clocks skip or repeat is read as the later moment in Europe and east of it, and as the earlier one
+    /// in America. Each of jiff's own strategies would change the meaning of `--at` in one of them.
+    pub fn local_to_unix_ms(&self, digits_ms: i64) -> i64 {
+        let estimate_ms = digits_ms - millis_of(self.offset_at(digits_ms));
+        digits_ms - millis_of(self.offset_at(estimate_ms))
+    }
+
+    /// Returns the offset that an abbreviation such as `CEST` last had in this zone.
+    pub fn offset_named(&self, abbreviation: &str) -> Option<Offset> {
+        let transitions = self.0.following(HISTORY_START).map(|transition| transition.timestamp());
+        let starts = std::iter::once(HISTORY_START).chain(transitions);
+        starts
+            .take_while(|start| *start < HISTORY_END)
+            .map(|start| self.0.to_offset_info(start))
+            .filter(|period| period.abbreviation().eq_ignore_ascii_case(abbreviation))
+            .last()
+            .map(|period| period.offset())
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use jiff::tz::offset;
+
     use super::*;
 
     const BERLIN: &str = "CET-1CEST,M3.5.0,M10.5.0/3";
+    const NEW_YORK: &str = "EST5EDT,M3.2.0,M11.1.0";
 
     fn read(text: &str) -> Option<(String, Option<String>)> {
         let zone = Zone::named(BERLIN);
@@ -380,6 +460,33 @@ mod tests {
             "today",
         ] {
             assert_eq!(read(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn skipped_and_repeated_times_have_one_meaning() {
+        for (zone, digits, moment) in [
+            (BERLIN, "2026-03-29 02:30", "2026-03-29 01:30:00.000Z"),
+            (BERLIN, "2026-10-25 02:30", "2026-10-25 01:30:00.000Z"),
+            (NEW_YORK, "2026-03-08 02:30", "2026-03-08 06:30:00.000Z"),
+            (NEW_YORK, "2026-11-01 01:30", "2026-11-01 05:30:00.000Z"),
+        ] {
+            assert_eq!(utc(Zone::named(zone).local_to_unix_ms(parse_utc(digits).unwrap())), moment);
+        }
+    }
+
+    #[test]
+    fn only_its_own_abbreviations_are_known() {
+        assert_eq!(Zone::named(BERLIN).offset_named("cest"), Some(offset(2)));
+        assert_eq!(Zone::named(BERLIN).offset_named("cet"), Some(offset(1)));
+        assert_eq!(Zone::named(BERLIN).offset_named("est"), None);
+        assert_eq!(Zone::named("EAT-3").offset_named("eat"), Some(offset(3)));
+    }
+
+    #[test]
+    fn extreme_moments_have_an_offset() {
+        for ms in [i64::MIN, i64::MAX] {
+            assert_eq!(Zone::named(BERLIN).offset_at(ms), offset(1));
         }
     }
 }

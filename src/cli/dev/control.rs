@@ -1,4 +1,8 @@
-//! The Unix socket through which `dev restart` and `dev kill` talk to the running `dev`. Each side sends one line of JSON.
+//! The control socket of `litefs-py dev`, the command that runs a whole cluster as child processes on one machine.
+//!
+//! `dev kill` and `dev restart` are separate processes, and ask the running `dev` over a Unix socket in the cluster's
+//! directory. On each connection the client sends one [`Request`] and gets one [`Reply`], each as a line of JSON.
+//! [`listen`] is the server, which passes each request to the supervisor's loop, and [`ask`] is the client.
 
 use std::time::Duration;
 
@@ -21,7 +25,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a node may take to stop, start and catch up.
 const ANSWER_TIMEOUT: Duration = Duration::from_mins(3);
 
-/// Each names a node, or the witness.
+/// What a client asks for. Each variant has the name of a node, or `witness`.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Request {
@@ -29,6 +33,7 @@ pub enum Request {
     Kill(String),
 }
 
+/// The answer to a request: the id of the process that was started or killed, or the reason for a failure.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Reply {
@@ -51,14 +56,14 @@ enum RequestError {
     Failed(Failure),
 }
 
-/// A request, with the channel for its answer.
-pub struct Order {
+/// A request on its way to the supervisor, with the channel for the process id that answers it.
+pub struct PendingRequest {
     pub request: Request,
     pub reply: oneshot::Sender<Result<u32, Failure>>,
 }
 
 /// Listens on the socket, and passes requests to the returned receiver until that is dropped.
-pub fn listen(layout: &Layout) -> Result<mpsc::Receiver<Order>, Failure> {
+pub fn listen(layout: &Layout) -> Result<mpsc::Receiver<PendingRequest>, Failure> {
     let path = layout.control_socket();
     let listener = bind_socket(&path, None)
         .and_then(UnixListener::from_std)
@@ -81,7 +86,8 @@ pub fn listen(layout: &Layout) -> Result<mpsc::Receiver<Order>, Failure> {
     Ok(receiver)
 }
 
-async fn serve(mut stream: UnixStream, requests: mpsc::Sender<Order>) {
+/// Handles one connection, and writes its reply.
+async fn serve(mut stream: UnixStream, requests: mpsc::Sender<PendingRequest>) {
     let reply = match answer(&mut stream, requests).await {
         Ok(pid) => Reply::Pid(pid),
         Err(error) => Reply::Error(error.to_string()),
@@ -92,16 +98,17 @@ async fn serve(mut stream: UnixStream, requests: mpsc::Sender<Order>) {
     }
 }
 
+/// Reads a request, passes it to the supervisor, and waits for the result.
 async fn answer(
     stream: &mut UnixStream,
-    requests: mpsc::Sender<Order>,
+    requests: mpsc::Sender<PendingRequest>,
 ) -> Result<u32, RequestError> {
     let line = tokio::time::timeout(REQUEST_TIMEOUT, read_line(stream))
         .await
         .map_err(|_| RequestError::Timeout)??;
     let request: Request = serde_json::from_str(&line)?;
     let (reply, done) = oneshot::channel();
-    requests.send(Order { request, reply }).await.map_err(|_| RequestError::Stopping)?;
+    requests.send(PendingRequest { request, reply }).await.map_err(|_| RequestError::Stopping)?;
     done.await.map_err(|_| RequestError::Stopping)?.map_err(RequestError::Failed)
 }
 
@@ -111,13 +118,14 @@ async fn read_line(stream: &mut UnixStream) -> std::io::Result<String> {
     Ok(line)
 }
 
-/// Asks the running `dev` for something, and returns the id of the process that it has started or killed.
+/// Sends a request to the running `dev`, and returns the id of the process that it has started or killed.
 pub async fn ask(layout: &Layout, request: &Request) -> Result<u32, Failure> {
     let path = layout.control_socket();
     let failed = |error: &dyn std::fmt::Display| {
         let why = format!("no litefs-py dev runs in {}: {error}", layout.dir().display());
         Failure::new(Exit::Unavailable, why)
     };
+    // The path of a Unix socket has a length limit, which that of the directory may exceed.
     let short = ShortPath::of(&path).map_err(|error| failed(&error))?;
     let mut stream = UnixStream::connect(short.as_path()).await.map_err(|error| failed(&error))?;
     let exchange = async {

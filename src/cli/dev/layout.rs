@@ -1,4 +1,17 @@
-//! The layout of a `dev` cluster's directory, and its creation.
+//! Creates and opens the directory of a local test cluster, which `litefs-py dev` runs on one machine.
+//!
+//! ```text
+//! DIR/dev.json      the names and ports of the nodes
+//! DIR/dev.lock      locked while a `dev` runs the cluster
+//! DIR/dev.sock      the control socket of that `dev`
+//! DIR/ready.json    written when all nodes serve
+//! DIR/ca/           the certificate authority
+//! DIR/n1/, n2/ ...  each node's config.yml, tls/, data/, mount/, apps/, api.sock and logs
+//! ```
+//!
+//! `dev` calls [`Layout::prepare`], which creates all this at the first start. Other commands call [`Layout::open`] to
+//! find the nodes for their option `--dir`. A node's *mesh* port is the one for the other nodes, and a *witness* is a
+//! process without data that lets either of two nodes continue alone.
 
 use std::fs::{self, File, TryLockError};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -6,8 +19,8 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::files::replace;
 use crate::{Exit, Failure, file_failure};
+use litefs_py_applications::DevMachine;
 use litefs_py_config::{Config, EngineKind, Immutable, Member, show};
 use litefs_py_mesh::Ca;
 
@@ -33,27 +46,27 @@ struct SavedNode {
     name: String,
     mesh_port: u16,
     api_port: u16,
-    /// LiteFS's port, with that engine.
+    /// The port of LiteFS, if the cluster replicates with that instead of the built-in engine.
     #[serde(default)]
     litefs_port: Option<u16>,
 }
 
-/// What the user asks of a cluster. One that exists is only compared with it.
+/// The kind of cluster that the user asks for. A new one is created like this, and an existing one is checked against it.
 #[derive(Debug, Clone, Copy)]
-pub struct Shape {
-    /// `None`: the default for a new cluster, and any number for one that exists.
+pub struct ClusterSpec {
+    /// The number of nodes. `None` means the default for a new cluster, and any number for an existing one.
     pub nodes: Option<u8>,
     pub has_witness: bool,
     pub engine: EngineKind,
 }
 
-/// The directory of a cluster.
+/// An opened cluster directory, with its nodes.
 #[derive(Debug)]
 pub struct Layout {
     dir: PathBuf,
     nodes: Vec<Node>,
     pub witness_port: Option<u16>,
-    /// Held while this process runs the cluster.
+    /// The lock file, which is held if this process runs the cluster.
     _lock: Option<File>,
 }
 
@@ -97,7 +110,7 @@ impl Node {
         self.dir.join("agent.log")
     }
 
-    /// Whether its engine can run applications.
+    /// Returns whether the node can run applications that fail over, which it cannot with LiteFS.
     pub fn runs_applications(&self) -> bool {
         self.litefs_port.is_none()
     }
@@ -122,20 +135,20 @@ impl Layout {
     }
 
     /// Opens or creates a cluster's directory, and locks it against a second start.
-    pub fn prepare(dir: &Path, shape: Shape) -> Result<Self, Failure> {
+    pub fn prepare(dir: &Path, spec: ClusterSpec) -> Result<Self, Failure> {
         fs::create_dir_all(dir).map_err(|error| file_failure("make", dir, &error))?;
         let dir = fs::canonicalize(dir).map_err(|error| file_failure("open", dir, &error))?;
         let lock = lock(&dir)?;
         let saved = match read_saved(&dir)? {
             Some(saved) => saved,
-            None => make(&dir, shape)?,
+            None => make(&dir, spec)?,
         };
-        if shape.has_witness && saved.witness_port.is_none() {
+        if spec.has_witness && saved.witness_port.is_none() {
             let why =
                 "the cluster there has no witness; leave --witness out, or use another directory";
             return Err(Failure::new(Exit::Usage, format!("{}: {why}", dir.display())));
         }
-        if let Some(count) = shape.nodes
+        if let Some(count) = spec.nodes
             && saved.nodes.len() != usize::from(count)
         {
             let why = format!(
@@ -174,6 +187,21 @@ impl Layout {
     }
 }
 
+/// Returns the paths that a `dev` node uses in place of a real machine's, or `None` if `config` is not that of such a
+/// node.
+pub fn machine_of(config: &Config) -> Option<DevMachine> {
+    let layout = Layout::open(config.data_dir.ancestors().nth(2)?).ok()?;
+    let node = layout.nodes().iter().find(|node| node.data() == config.data_dir)?;
+    Some(DevMachine {
+        data_dir: node.data(),
+        mount: node.mount(),
+        installations: node.applications(),
+        agent_log: node.agent_log(),
+        mounts: layout.mounts(),
+    })
+}
+
+/// Locks the directory for as long as the returned file is open. Fails if another `dev` has it.
 fn lock(dir: &Path) -> Result<File, Failure> {
     let path = dir.join("dev.lock");
     let file = File::options()
@@ -192,6 +220,7 @@ fn lock(dir: &Path) -> Result<File, Failure> {
     }
 }
 
+/// Reads `dev.json`. Returns `None` if the directory has no complete cluster.
 fn read_saved(dir: &Path) -> Result<Option<SavedLayout>, Failure> {
     let path = dir.join("dev.json");
     let text = match fs::read_to_string(&path) {
@@ -217,15 +246,17 @@ fn nodes(dir: &Path, saved: &SavedLayout) -> Vec<Node> {
         .collect()
 }
 
-fn make(dir: &Path, shape: Shape) -> Result<SavedLayout, Failure> {
-    let engine = shape.engine;
-    let count = shape.nodes.unwrap_or(NODES_DEFAULT - u8::from(shape.has_witness));
-    let each = if engine == EngineKind::Litefs { 3 } else { 2 };
-    let ports = free_ports(each * usize::from(count) + 1)?;
+/// Creates a new cluster in `dir`: chooses the ports, and writes the certificates and each node's configuration.
+fn make(dir: &Path, spec: ClusterSpec) -> Result<SavedLayout, Failure> {
+    let engine = spec.engine;
+    let count = spec.nodes.unwrap_or(NODES_DEFAULT - u8::from(spec.has_witness));
+    let ports_per_node = if engine == EngineKind::Litefs { 3 } else { 2 };
+    // The last port is for the witness.
+    let ports = free_ports(ports_per_node * usize::from(count) + 1)?;
     let saved = SavedLayout {
-        witness_port: ports.last().copied().filter(|_| shape.has_witness),
+        witness_port: if spec.has_witness { ports.last().copied() } else { None },
         nodes: (1..=count)
-            .zip(ports.chunks_exact(each))
+            .zip(ports.chunks_exact(ports_per_node))
             .map(|(number, ports)| SavedNode {
                 name: format!("n{number}"),
                 mesh_port: ports[0],
@@ -252,6 +283,7 @@ fn make(dir: &Path, shape: Shape) -> Result<SavedLayout, Failure> {
     Ok(saved)
 }
 
+/// Creates a node's directories, and writes its certificate and configuration.
 fn make_node(
     node: &Node,
     id: u64,
@@ -314,4 +346,22 @@ fn free_ports(count: usize) -> Result<Vec<u16>, Failure> {
         return Err(Failure::new(Exit::Unavailable, why));
     }
     Ok(free)
+}
+
+/// Replaces a file in one step: a reader finds the old one or the new one.
+pub fn replace(path: &Path, text: &str) -> Result<(), Failure> {
+    let new = path.with_extension("new");
+    fs::write(&new, text)
+        .and_then(|()| fs::rename(&new, path))
+        .map_err(|error| file_failure("write", path, &error))
+}
+
+/// Removes a file that may not be there.
+pub fn remove(path: &Path) -> Result<(), Failure> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+            Err(file_failure("remove", path, &error))
+        }
+        _ => Ok(()),
+    }
 }

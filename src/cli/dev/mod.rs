@@ -1,37 +1,36 @@
-//! `litefs-py dev`: a cluster of several nodes on this machine, each a process of its own.
+//! `litefs-py dev`: runs a whole cluster on this machine, for trying things out and for tests. Each node is a child
+//! process.
 //!
-//! Promises:
+//! [`layout`] creates the cluster's directory, and [`supervisor`] starts, watches and stops the [`processes`]. `dev kill`
+//! and `dev restart` reach the supervisor through the [`control`] socket. [`mounts`] removes the FUSE mounts that killed
+//! nodes leave behind.
+//!
+//! The command promises:
 //! - `DIR/ready.json` exists only while all nodes serve.
 //! - Ctrl-C, SIGTERM and a closed terminal stop all nodes and leave no process and no mount. If this process is
 //!   killed, its nodes are killed with it.
 //! - A node that ends is not restarted, except by `litefs-py dev --dir DIR restart NAME`.
-//! - The added applications run beside the nodes. A node that ends takes its guards with it, as a failed machine does.
+//! - Added applications run beside the nodes. When a node ends, its applications are killed, as on a failed machine.
 //! - A second start in the same directory continues with its data. Two at the same time are refused.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::arguments::duration;
 use super::{Exit, Failure, block_on, output};
+use crate::output::eprint_line;
 use control::Request;
-use layout::Shape;
-use litefs_py_config::EngineKind;
+use layout::ClusterSpec;
+use litefs_py_config::{EngineKind, parse_duration};
 
-mod agent;
 mod control;
-mod files;
 mod layout;
-mod logs;
-mod machine;
-mod messages;
 pub mod mounts;
-mod ready;
+mod processes;
 mod supervisor;
-mod witness;
 
-pub use layout::{Layout, Node};
-pub use machine::machine_of;
+pub use layout::{Layout, Node, machine_of};
 
+/// The arguments of `litefs-py dev`.
 #[derive(Debug, clap::Args)]
 #[command(override_usage = "litefs-py dev [OPTIONS] --dir <DIR> [COMMAND]")]
 pub struct Args {
@@ -52,7 +51,7 @@ pub struct Args {
     #[arg(long)]
     flat: bool,
     /// How long to wait for the nodes to become ready, such as 60s.
-    #[arg(long, default_value = "60s", value_parser = duration)]
+    #[arg(long, default_value = "60s", value_parser = parse_duration)]
     timeout: Duration,
     #[command(subcommand)]
     command: Option<Command>,
@@ -99,9 +98,12 @@ pub fn run(args: &Args) -> Result<(), Failure> {
                 if args.flat {
                     super::join::warn_of_flat();
                 }
-                let shape =
-                    Shape { nodes: args.nodes, has_witness: args.witness, engine: args.engine };
-                let layout = Layout::prepare(dir, shape)?;
+                let spec = ClusterSpec {
+                    nodes: args.nodes,
+                    has_witness: args.witness,
+                    engine: args.engine,
+                };
+                let layout = Layout::prepare(dir, spec)?;
                 supervisor::run(&layout, args.timeout).await
             }
             Some(Command::Kill { name }) => {
@@ -115,4 +117,9 @@ pub fn run(args: &Args) -> Result<(), Failure> {
             }
         }
     })
+}
+
+/// Prints a message of the running `litefs-py dev` to standard error.
+fn print_message(text: &str) {
+    eprint_line(&format!("litefs-py dev: {text}"));
 }

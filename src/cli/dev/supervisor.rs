@@ -1,20 +1,27 @@
-//! Starts the nodes, reports when all serve, watches them, and stops them in order.
+//! The main loop of `litefs-py dev`, which runs a test cluster as child processes on one machine.
+//!
+//! [`run`] starts the witness (a tie-breaker for two nodes), if there is one, and the nodes. When all serve, it writes
+//! `ready.json`. From then on [`Cluster`] answers `dev kill` and `dev restart` on the control socket, and reports nodes
+//! that end, without restarting them. A signal stops everything: first the applications, then the nodes, and last their
+//! mounts.
+//!
+//! A [`NodeSlot`] holds what belongs to one node, and does what systemd would do on a real machine. Its fd store keeps
+//! the node's FUSE descriptors open while the node is down, so that programs wait instead of getting errors. Its
+//! *agent* is the process that runs the node's applications, each under a supervising process that is called its
+//! *guard*.
 
 use std::path::Path;
 use std::time::Duration;
 
 use rustix::process::Signal;
+use serde::Serialize;
 use tokio::signal::unix::SignalKind;
 use tokio::time::Instant;
 
-use super::agent::Agent;
-use super::control::{self, Order, Request};
-use super::files::remove;
-use super::layout::{Layout, Node};
-use super::logs::LoggedChild;
-use super::messages::say;
-use super::witness::{self, Witness};
-use super::{mounts, ready};
+use super::control::{self, PendingRequest, Request};
+use super::layout::{Layout, Node, remove, replace};
+use super::processes::{Agent, LoggedChild, WITNESS_NAME, Witness};
+use super::{mounts, print_message};
 use crate::runtime::listen_for;
 use crate::supervision::{FdStore, node_program};
 use crate::{Exit, Failure, file_failure};
@@ -29,13 +36,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a node may take to say whether it is ready.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a killed process may take to exit. One that takes longer is stuck in the kernel (bounded-answer).
+/// How long a killed process may take to exit. One that takes longer is stuck in the kernel, and no request may hang on
+/// it.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long programs wait for a node that has ended. Then they get errors.
+/// How long the mount of a node that has ended is held open. Programs wait during this time, and get errors afterwards.
 const KEEP_TIME: Duration = Duration::from_secs(10);
 
-/// Overrides that time, in milliseconds, for tests of the errors.
+/// Overrides [`KEEP_TIME`], in milliseconds, for tests of those errors.
 const KEEP_VARIABLE: &str = "LITEFS_PY_DEV_KEEP_MS";
 
 fn keep_time() -> Duration {
@@ -43,19 +51,20 @@ fn keep_time() -> Duration {
     set.map_or(KEEP_TIME, Duration::from_millis)
 }
 
-/// A node and its process, once it was started.
-struct Slot<'a> {
+/// One node of the cluster, with its processes.
+struct NodeSlot<'a> {
     node: &'a Node,
+    /// The node's latest process, which may have ended. It is `None` before the first start.
     process: Option<LoggedChild>,
     /// Holds the node's mount while it is down.
     fd_store: FdStore,
-    /// When its end was reported.
+    /// When the end of that process was noticed. It is `None` while the node runs.
     ended: Option<Instant>,
-    /// It runs from when the node is ready until the node ends.
+    /// The node's latest agent, which runs from when the node is ready until the node ends.
     agent: Option<Agent>,
 }
 
-impl Slot<'_> {
+impl NodeSlot<'_> {
     fn child(&self) -> Option<&Child> {
         self.process.as_ref().map(|process| &process.child)
     }
@@ -68,6 +77,7 @@ impl Slot<'_> {
         Ok(self.process.insert(LoggedChild::start(program, self.node.log())?).child.pid())
     }
 
+    /// Returns whether the agent is still running. It ends only after its applications have.
     fn has_agent(&self) -> bool {
         self.agent.as_ref().is_some_and(|agent| !agent.has_ended())
     }
@@ -78,6 +88,7 @@ impl Slot<'_> {
         }
     }
 
+    /// Returns whether any application has been added to the cluster and not removed, as far as this node knows.
     fn has_applications(&self) -> bool {
         approvals::read(&self.node.data())
             .is_ok_and(|all| all.values().any(|it| it.definition.is_some()))
@@ -89,7 +100,7 @@ pub async fn run(layout: &Layout, timeout: Duration) -> Result<(), Failure> {
     let mut signals = Signals::new()?;
     let slots = layout.nodes().iter().map(|node| {
         let failed = |error| file_failure("listen in", node.dir(), &error);
-        Ok(Slot {
+        Ok(NodeSlot {
             node,
             process: None,
             fd_store: FdStore::start(node.dir()).map_err(failed)?,
@@ -98,25 +109,25 @@ pub async fn run(layout: &Layout, timeout: Duration) -> Result<(), Failure> {
         })
     });
     let slots = slots.collect::<Result<Vec<_>, Failure>>()?;
-    let witness = Witness::of(layout)?;
+    let witness = Witness::for_layout(layout)?;
     let mut cluster = Cluster { layout, timeout, keep_time: keep_time(), slots, witness };
     remove(&layout.ready_file())?;
     detach_all(layout);
     let result = tokio::select! {
         name = signals.next() => {
-            say(&format!("{name}: stopping"));
+            print_message(&format!("{name}: stopping"));
             Ok(())
         }
         failure = cluster.run() => Err(failure),
     };
-    let tidy = remove(&layout.ready_file());
+    let ready_file = remove(&layout.ready_file());
     cluster.stop(&mut signals).await;
     detach_all(layout);
     let socket = remove(&layout.control_socket());
-    result.and(tidy).and(socket)
+    result.and(ready_file).and(socket)
 }
 
-/// Ends the nodes' mounts, and no other: the cluster's directory may itself be where a disk is mounted.
+/// Unmounts the nodes' mounts, and no others, because the cluster's directory may itself be the mount point of a disk.
 fn detach_all(layout: &Layout) {
     for node in layout.nodes() {
         mounts::detach(&node.mount());
@@ -141,6 +152,7 @@ impl Signals {
         })
     }
 
+    /// Waits for the next signal, and returns its name.
     async fn next(&mut self) -> &'static str {
         tokio::select! {
             _ = self.interrupt.recv() => "SIGINT",
@@ -150,12 +162,14 @@ impl Signals {
     }
 }
 
+/// The running cluster.
 struct Cluster<'a> {
     layout: &'a Layout,
+    /// How long the nodes may take to become ready.
     timeout: Duration,
     /// [`KEEP_TIME`], or what a test has set.
     keep_time: Duration,
-    slots: Vec<Slot<'a>>,
+    slots: Vec<NodeSlot<'a>>,
     witness: Option<Witness>,
 }
 
@@ -168,9 +182,14 @@ impl Cluster<'_> {
         }
     }
 
-    async fn begin(&mut self) -> Result<tokio::sync::mpsc::Receiver<Order>, Failure> {
+    /// Starts everything, and waits until all nodes serve. Returns the channel of the control socket's requests.
+    async fn begin(&mut self) -> Result<tokio::sync::mpsc::Receiver<PendingRequest>, Failure> {
         let requests = control::listen(self.layout)?;
-        say(&format!("starting {} nodes in {}", self.slots.len(), self.layout.dir().display()));
+        print_message(&format!(
+            "starting {} nodes in {}",
+            self.slots.len(),
+            self.layout.dir().display()
+        ));
         if let Some(witness) = &mut self.witness {
             witness.start().await?;
         }
@@ -183,28 +202,32 @@ impl Cluster<'_> {
             && let Some(first) = self.slots.first()
         {
             witness.add_once(first.node).await?;
-            say(&format!("witness  {}", witness.address));
+            print_message(&format!("witness  {}", witness.address));
         }
         self.write_ready()?;
         for slot in &self.slots {
-            say(&format!(
+            print_message(&format!(
                 "{}  {}  http://{}",
                 slot.node.name,
                 slot.node.mount().display(),
                 slot.node.api
             ));
         }
-        say("all nodes serve; Ctrl-C stops them");
+        print_message("all nodes serve; Ctrl-C stops them");
         Ok(requests)
     }
 
-    async fn serve(&mut self, requests: &mut tokio::sync::mpsc::Receiver<Order>) -> Failure {
+    /// Answers requests, and watches the processes between them. Returns only if the control socket ends.
+    async fn serve(
+        &mut self,
+        requests: &mut tokio::sync::mpsc::Receiver<PendingRequest>,
+    ) -> Failure {
         loop {
             tokio::select! {
                 request = requests.recv() => match request {
                     // An answer that nobody waits for any more is dropped.
-                    Some(Order { request: Request::Restart(name), reply }) => drop(reply.send(self.restart(&name).await)),
-                    Some(Order { request: Request::Kill(name), reply }) => drop(reply.send(self.kill(&name).await)),
+                    Some(PendingRequest { request: Request::Restart(name), reply }) => drop(reply.send(self.restart(&name).await)),
+                    Some(PendingRequest { request: Request::Kill(name), reply }) => drop(reply.send(self.kill(&name).await)),
                     None => return Failure::new(Exit::Software, "the control socket ended"),
                 },
                 () = tokio::time::sleep(POLL_INTERVAL) => {
@@ -215,7 +238,7 @@ impl Cluster<'_> {
         }
     }
 
-    /// Gives each running node an agent, once an earlier one has ended.
+    /// Starts an agent for each running node that has none. After a restart, this waits for the end of the earlier agent.
     fn start_agents(&mut self) {
         for slot in &mut self.slots {
             if slot.node.runs_applications() && slot.ended.is_none() && !slot.has_agent() {
@@ -224,9 +247,10 @@ impl Cluster<'_> {
         }
     }
 
-    /// Reports the end of each node once. Programs that use its mount wait for [`KEEP_TIME`]. Then the mount returns
-    /// errors. It stays, because otherwise an application could create a database in the directory below, which nobody
-    /// replicates.
+    /// Reports the end of each node once, and kills its applications.
+    ///
+    /// Programs that use its mount wait for [`KEEP_TIME`], and then get errors. The dead mount is not removed, because an
+    /// application could then create a database in the directory beneath it, which nobody replicates.
     fn report_ends(&mut self) {
         for slot in &mut self.slots {
             if slot.ended.is_some_and(|ended| ended.elapsed() > self.keep_time) {
@@ -238,12 +262,12 @@ impl Cluster<'_> {
                 slot.ended = Some(Instant::now());
                 slot.stop_agent(Signal::USR1);
                 if slot.has_applications() {
-                    // A killed instance could wait for the mount, and would keep the port that its successor needs.
+                    // A killed application could hang on the mount, and would keep the port that its successor needs.
                     slot.fd_store.clear();
                 }
                 let name = &slot.node.name;
                 let dir = self.layout.dir().display();
-                say(&format!(
+                print_message(&format!(
                     "{name} ended ({how}); litefs-py dev --dir {dir} restart {name} starts it again"
                 ));
             }
@@ -258,13 +282,15 @@ impl Cluster<'_> {
         })
     }
 
+    /// Kills a node with its applications, or the witness, and waits for their end. Returns the killed process's id.
     async fn kill(&mut self, name: &str) -> Result<u32, Failure> {
-        let process = if let Some(witness) = self.witness.as_ref().filter(|_| name == witness::NAME)
+        let process = if name == WITNESS_NAME
+            && let Some(witness) = &self.witness
         {
             witness.process.as_ref().map(|process| &process.child)
         } else {
             let index = self.index_of(name)?;
-            self.slots.get(index).and_then(Slot::child)
+            self.slots.get(index).and_then(NodeSlot::child)
         };
         let Some(process) = process.filter(|process| process.exit().is_none()) else {
             return Err(Failure::new(Exit::Unavailable, format!("{name} is down already")));
@@ -284,18 +310,21 @@ impl Cluster<'_> {
             }
         };
         if tokio::time::timeout(KILL_TIMEOUT, guards_ended).await.is_err() {
-            say(&format!("a process of an application on {name} has not ended"));
+            print_message(&format!("a process of an application on {name} has not ended"));
         }
         Ok(pid)
     }
 
+    /// Restarts a node or the witness, whether it runs or not. Returns the id of the new process once that serves.
     async fn restart(&mut self, name: &str) -> Result<u32, Failure> {
-        if let Some(witness) = self.witness.as_mut().filter(|_| name == witness::NAME) {
+        if name == WITNESS_NAME
+            && let Some(witness) = &mut self.witness
+        {
             let pid = witness.start().await?;
             return self.write_ready().map(|()| pid);
         }
         let index = self.index_of(name)?;
-        say(&format!("starting {name} again"));
+        print_message(&format!("starting {name} again"));
         let Some(slot) = self.slots.get_mut(index) else {
             return Err(Failure::new(Exit::Software, "the node is not in the cluster's list"));
         };
@@ -322,18 +351,19 @@ impl Cluster<'_> {
             (false, Some(_)) => "; writes wait unless it holds the witness's vote",
             (false, None) => "; writes wait until a quorum runs",
         };
-        say(&format!("{name} serves again{writes}"));
+        print_message(&format!("{name} serves again{writes}"));
         Ok(pid)
     }
 
+    /// Returns whether enough nodes are running to form a quorum.
     fn has_majority(&self) -> bool {
-        let nodes = self.slots.iter().filter_map(Slot::child);
+        let nodes = self.slots.iter().filter_map(NodeSlot::child);
         let running = nodes.filter(|process| process.exit().is_none()).count();
         running >= QuorumSet::size(self.slots.len())
     }
 
-    /// Waits until these nodes are ready. Fails when one of them exits, or on timeout. Without a quorum a node is never
-    /// ready, so it is then enough that it answers.
+    /// Waits until the nodes in these slots are ready. Fails when one of them exits, or on timeout. Without a quorum a
+    /// node is never ready, so it is then enough that it answers.
     async fn until_ready(&mut self, indexes: &[usize]) -> Result<(), Failure> {
         let deadline = Instant::now() + self.timeout;
         let mut last = String::new();
@@ -369,7 +399,7 @@ impl Cluster<'_> {
                 return Err(Failure::new(Exit::Unavailable, why));
             }
             if text != last {
-                say(&text);
+                print_message(&text);
                 last = text;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -378,7 +408,7 @@ impl Cluster<'_> {
 
     fn write_ready(&self) -> Result<(), Failure> {
         let nodes = self.slots.iter().filter_map(|slot| Some((slot.node, slot.child()?.pid())));
-        ready::write(&self.layout.ready_file(), nodes, self.witness.as_ref())
+        write_ready_file(&self.layout.ready_file(), nodes, self.witness.as_ref())
     }
 
     /// Stops everything in order, and sends SIGKILL after the timeout or a second signal.
@@ -386,10 +416,10 @@ impl Cluster<'_> {
         tokio::select! {
             ended = self.stop_in_order() => {
                 if !ended {
-                    say(&format!("not all nodes ended within {STOP_TIMEOUT:?}: killing them"));
+                    print_message(&format!("not all nodes ended within {STOP_TIMEOUT:?}: killing them"));
                 }
             }
-            name = signals.next() => say(&format!("{name} again: killing the nodes")),
+            name = signals.next() => print_message(&format!("{name} again: killing the nodes")),
         }
         for process in self.processes() {
             process.signal(Signal::KILL);
@@ -403,17 +433,20 @@ impl Cluster<'_> {
             self.until_guards_ended().await;
         };
         if tokio::time::timeout(KILL_TIMEOUT, all_ended).await.is_err() {
-            say("not all nodes ended though they were killed; ps shows what they wait for");
+            print_message(
+                "not all nodes ended though they were killed; ps shows what they wait for",
+            );
         }
     }
 
-    /// The applications stop first, because they need their nodes for that. Returns whether the nodes ended in time.
+    /// Stops the applications and then the nodes, because an application needs its node while it stops. Returns whether
+    /// the nodes have ended in time.
     async fn stop_in_order(&mut self) -> bool {
         for slot in &self.slots {
             slot.stop_agent(Signal::TERM);
         }
         if tokio::time::timeout(STOP_TIMEOUT, self.until_guards_ended()).await.is_err() {
-            say(&format!("not all applications ended within {STOP_TIMEOUT:?}"));
+            print_message(&format!("not all applications ended within {STOP_TIMEOUT:?}"));
         }
         for process in self.processes() {
             process.signal(Signal::TERM);
@@ -422,14 +455,15 @@ impl Cluster<'_> {
     }
 
     async fn until_guards_ended(&self) {
-        while self.slots.iter().any(Slot::has_agent) {
+        while self.slots.iter().any(NodeSlot::has_agent) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
+    /// Returns the processes of the nodes and of the witness.
     fn processes(&self) -> impl Iterator<Item = &Child> {
         let witness = self.witness.as_ref().and_then(|witness| witness.process.as_ref());
-        self.slots.iter().filter_map(Slot::child).chain(witness.map(|process| &process.child))
+        self.slots.iter().filter_map(NodeSlot::child).chain(witness.map(|process| &process.child))
     }
 
     async fn until_ended(&self) {
@@ -439,8 +473,10 @@ impl Cluster<'_> {
     }
 }
 
-/// Waits for the process to exit, and returns false if it is stuck. `data` is its data directory if the fd store does
-/// not hold its mount, because a killed process may then wait forever for that mount.
+/// Waits for a node's process to exit, and returns false if it is stuck.
+///
+/// `data` is its data directory if the fd store does not hold its mount. A killed process may then wait forever for its
+/// own mount, and the data directory shows that state before the timeout does.
 async fn ends_by_itself(process: &Child, data: Option<&Path>) -> bool {
     let deadline = Instant::now() + STOP_TIMEOUT;
     while Instant::now() < deadline {
@@ -454,6 +490,7 @@ async fn ends_by_itself(process: &Child, data: Option<&Path>) -> bool {
     false
 }
 
+/// Probes a node, and returns why it is not ready, or `None` if it is. Without a majority, any answer counts as ready.
 async fn why_not_ready(node: &Node, has_majority: bool) -> Option<String> {
     let client = Client { address: Address::Tcp(node.api.to_string()), token: None };
     match client.receive_within(&CheckReadiness { lag: None }, PROBE_TIMEOUT).await {
@@ -461,4 +498,51 @@ async fn why_not_ready(node: &Node, has_majority: bool) -> Option<String> {
         Err(ClientError::Refused { message, .. }) => has_majority.then_some(message),
         Err(_) => Some("not up yet".to_owned()),
     }
+}
+
+/// The content of `DIR/ready.json`. Scripts and tests wait for this file, which is written when all nodes serve.
+#[derive(Serialize)]
+struct Ready<'a> {
+    nodes: Vec<ReadyNode<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    witness: Option<ReadyWitness>,
+}
+
+#[derive(Serialize)]
+struct ReadyWitness {
+    pid: u32,
+    address: String,
+}
+
+#[derive(Serialize)]
+struct ReadyNode<'a> {
+    name: &'a str,
+    pid: u32,
+    mount: std::path::PathBuf,
+    api: String,
+}
+
+/// Writes `ready.json`. `nodes` has each node with the id of its process.
+fn write_ready_file<'a>(
+    path: &Path,
+    nodes: impl Iterator<Item = (&'a Node, u32)>,
+    witness: Option<&Witness>,
+) -> Result<(), Failure> {
+    let witness = witness.and_then(|witness| {
+        Some(ReadyWitness {
+            pid: witness.process.as_ref()?.child.pid(),
+            address: witness.address.to_string(),
+        })
+    });
+    let nodes = nodes
+        .map(|(node, pid)| ReadyNode {
+            name: &node.name,
+            pid,
+            mount: node.mount(),
+            api: format!("http://{}", node.api),
+        })
+        .collect();
+    let text = serde_json::to_string_pretty(&Ready { nodes, witness })
+        .map_err(|error| file_failure("write", path, &error))?;
+    replace(path, &(text + "\n"))
 }

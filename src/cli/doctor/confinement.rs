@@ -1,4 +1,8 @@
-//! Checks whether a security module of the kernel is in the way. A machine without one gets no line.
+//! The checks of `litefs-py doctor` for `AppArmor` and `SELinux`, which can keep the node from mounting or applications
+//! from using the mount. A machine on which neither is enforced gets no line.
+//!
+//! The functions take the root directory as `root`, so that tests can supply a fake one. The paths below are relative
+//! to it.
 
 use std::fs;
 use std::path::Path;
@@ -8,12 +12,14 @@ use rustix::process::geteuid;
 use litefs_py_base::report::doctor::Check;
 use litefs_py_config::{Config, EngineKind};
 
+/// The `AppArmor` profile of fusermount3, the helper through which a process without root mounts a FUSE file system.
 const PROFILE: &str = "etc/apparmor.d/fusermount3";
 /// The profile includes this file, which is for the administrator's own rules.
 const LOCAL_RULES: &str = "etc/apparmor.d/local/fusermount3";
 /// The Debian package makes the local rules include this file.
 const PACKAGE_RULES: &str = "usr/share/litefs-py/apparmor-fusermount3";
 
+/// Returns a check for each of the two security modules that is enforced.
 pub fn inspect(config: &Config) -> impl Iterator<Item = Check> {
     let root = Path::new("/");
     // LiteFS runs fusermount3 even as root.
@@ -25,7 +31,8 @@ fn read(root: &Path, path: &str) -> Option<String> {
     fs::read_to_string(root.join(path)).ok()
 }
 
-/// Only root may read the list of the loaded profiles. For other users, the files in /etc have to do.
+/// Returns whether `AppArmor` enforces the profile of fusermount3. Only root may read the list of the loaded profiles, so
+/// for other users it is inferred from the files in /etc.
 fn is_enforced(root: &Path) -> bool {
     if let Some(loaded) = read(root, "sys/kernel/security/apparmor/profiles") {
         return loaded.lines().any(|line| line.ends_with("fusermount3 (enforce)"));
@@ -35,7 +42,8 @@ fn is_enforced(root: &Path) -> bool {
         && !root.join("etc/apparmor.d/disable/fusermount3").exists()
 }
 
-/// Whether the rule `mount ... -> PATTERN,` of `apparmor.d(5)` names this directory, or a tree that contains it.
+/// Returns whether `rule` has the form `mount ... -> PATTERN,` of `apparmor.d(5)`, and names the directory `mount` or a
+/// tree that contains it.
 fn allows(rule: &str, mount: &Path) -> bool {
     let rule = rule.trim().strip_prefix("mount ").and_then(|rule| rule.split_once("->"));
     let Some((_, pattern)) = rule else { return false };
@@ -47,7 +55,8 @@ fn allows(rule: &str, mount: &Path) -> bool {
     }
 }
 
-/// Since 25.04, Ubuntu lets fusermount3 mount only in a few places, such as /mnt and the homes.
+/// Checks that the profile allows the mount point. Since 25.04, Ubuntu lets fusermount3 mount only in a few places,
+/// such as /mnt and the homes. Returns `None` if the profile is not enforced.
 fn apparmor(root: &Path, mount: &Path, needs_fusermount: bool) -> Option<Check> {
     let name = "apparmor";
     if !is_enforced(root) {
@@ -58,7 +67,8 @@ fn apparmor(root: &Path, mount: &Path, needs_fusermount: bool) -> Option<Check> 
     }
     let local = read(root, LOCAL_RULES);
     let has_package = local.as_ref().is_some_and(|rules| rules.contains(PACKAGE_RULES));
-    let files = [read(root, PROFILE), local, read(root, PACKAGE_RULES).filter(|_| has_package)];
+    let files =
+        [read(root, PROFILE), local, if has_package { read(root, PACKAGE_RULES) } else { None }];
     let path = mount.display();
     if files.iter().flatten().flat_map(|text| text.lines()).any(|rule| allows(rule, mount)) {
         return Some(Check::fine(name, format!("the profile of fusermount3 allows {path}")));
@@ -73,6 +83,7 @@ fn apparmor(root: &Path, mount: &Path, needs_fusermount: bool) -> Option<Check> 
     ))
 }
 
+/// Returns a warning if `SELinux` is enforcing.
 fn selinux(root: &Path) -> Option<Check> {
     read(root, "sys/fs/selinux/enforce").filter(|mode| mode.trim() == "1")?;
     Some(Check::warning(

@@ -1,4 +1,9 @@
-//! Checks the data directory: whether it is writable, its free space, its file system, and how fast the disk syncs.
+//! The checks of `litefs-py doctor` for the data directory, in which a node stores its Raft log and its databases.
+//!
+//! [`inspect`] writes and syncs a temporary file there, as the log does. From that and from statfs(2) it makes three
+//! checks: whether the file system is suitable, how much space is free, and how fast the disk syncs. The node reserves
+//! space with fallocate(2) before it accepts a write, so a file system is unsuitable if such a reservation is missing
+//! or unreliable.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -12,10 +17,10 @@ use litefs_py_base::report::doctor::Check;
 
 /// A sync that takes longer is slow: each COMMIT waits for the disks of two nodes.
 const SYNC_TIME_MAX: Duration = Duration::from_millis(10);
-/// What a small COMMIT takes besides its sync (docs/reference/performance.md).
+/// The time that a small COMMIT takes besides its sync (docs/reference/performance.md).
 const COMMIT_WORK_TIME: Duration = Duration::from_millis(1);
 const SYNC_COUNT: usize = 20;
-/// The smallest write of the Raft log.
+/// The data of each test write, which is as large as the smallest write of the Raft log.
 const WRITTEN: [u8; 4096] = [0x5a; 4096];
 /// Less free space than this gets a warning: the log alone may take some hundred MiB.
 const FREE_BYTES_LOW: u64 = 1 << 30;
@@ -24,27 +29,35 @@ const FREE_BYTES_MIN: u64 = 4 << 20;
 
 /// The magic number of tmpfs (statfs(2), linux/magic.h). Those of ZFS and bcachefs below are from their sources.
 const TMPFS: u32 = 0x0102_1994;
-/// The copy-on-write file systems.
+/// The magic numbers and the names of the copy-on-write file systems.
 const COPY_ON_WRITE: [(u32, &str); 3] =
     [(0x9123_683e, "btrfs"), (0x2fc1_2fc1, "ZFS"), (0xca45_1a4e, "bcachefs")];
 
+/// Checks the data directory `data`, or its nearest ancestor if it does not exist yet.
 pub fn inspect(data: &Path) -> Vec<Check> {
     let name = "data directory";
     let Some(directory) = existing(data) else {
         let found = format!("{}: none of its parent directories exists", data.display());
         return vec![Check::wrong(name, found, "see data_dir in the configuration")];
     };
-    let shown = if directory == data {
+    let description = if directory == data {
         data.display().to_string()
     } else {
         format!("{} will be made in {}", data.display(), directory.display())
     };
     match measure(&directory) {
-        Ok(Measured { sync, reserves }) => {
-            vec![kind(&directory, shown, reserves), space(&directory), speed(sync)]
+        Ok(WriteMeasurement { sync, reserves }) => {
+            vec![
+                check_file_system(&directory, description, reserves),
+                check_space(&directory),
+                check_speed(sync),
+            ]
         }
         Err(error) if is_full(&error) => {
-            vec![kind(&directory, shown, Fallocate::Untested), full(&directory)]
+            vec![
+                check_file_system(&directory, description, Fallocate::Untested),
+                report_full(&directory),
+            ]
         }
         Err(error) => {
             let found = format!("{}: {error}", directory.display());
@@ -71,21 +84,22 @@ pub enum Fallocate {
     Untested,
 }
 
-/// Checks the type of the file system.
-fn kind(directory: &Path, shown: String, reserves: Fallocate) -> Check {
+/// Checks the type of the file system. `description` names the directory in the message.
+fn check_file_system(directory: &Path, description: String, reserves: Fallocate) -> Check {
     // The number is 32 bits wide, in a field that is wider on most machines.
     let number =
         rustix::fs::statfs(directory).map_or(0, |stat| u32::try_from(stat.f_type).unwrap_or(0));
-    about_kind(number, is_overwritten(directory), shown, reserves)
+    judge_file_system(number, is_nocow(directory), description, reserves)
 }
 
-/// Whether copy-on-write is turned off for this directory (`chattr +C`).
-fn is_overwritten(directory: &Path) -> bool {
+/// Returns whether copy-on-write is turned off for this directory (`chattr +C`).
+fn is_nocow(directory: &Path) -> bool {
     let opened = rustix::fs::open(directory, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty());
     opened.and_then(ioctl_getflags).is_ok_and(|flags| flags.contains(IFlags::NOCOW))
 }
 
-pub fn about_kind(number: u32, overwritten: bool, shown: String, reserves: Fallocate) -> Check {
+/// Judges a file system by its magic `number`, and by whether it can reserve space. `shown` names the directory.
+pub fn judge_file_system(number: u32, is_nocow: bool, shown: String, reserves: Fallocate) -> Check {
     let name = "data directory";
     if number == TMPFS {
         return Check::warning(
@@ -94,8 +108,8 @@ pub fn about_kind(number: u32, overwritten: bool, shown: String, reserves: Fallo
             "its data is lost when the machine stops: choose a directory on a disk",
         );
     }
-    let copies = COPY_ON_WRITE.iter().find(|(known, _)| *known == number);
-    if let Some((_, system)) = copies.filter(|_| !overwritten) {
+    if !is_nocow && let Some((_, system)) = COPY_ON_WRITE.iter().find(|(known, _)| *known == number)
+    {
         return Check::warning(
             name,
             format!("{shown} is on {system}, which copies what is overwritten"),
@@ -115,10 +129,11 @@ pub fn about_kind(number: u32, overwritten: bool, shown: String, reserves: Fallo
     Check::fine(name, shown)
 }
 
+/// The name of the check for free space.
 const SPACE: &str = "disk space";
 const SPACE_UNKNOWN: &str = "not known";
 
-/// What a file system has left.
+/// The free and the total space of a file system.
 #[derive(Clone, Copy)]
 struct Space {
     free_bytes: u64,
@@ -127,7 +142,7 @@ struct Space {
 }
 
 impl Space {
-    fn of(directory: &Path) -> Option<Self> {
+    fn for_directory(directory: &Path) -> Option<Self> {
         let stat = rustix::fs::statvfs(directory).ok()?;
         Some(Self {
             free_bytes: stat.f_bavail.saturating_mul(stat.f_frsize),
@@ -143,17 +158,18 @@ impl Space {
     }
 }
 
-fn space(directory: &Path) -> Check {
-    match Space::of(directory) {
-        Some(space) => about_space(space.free_bytes, space.all_bytes, space.lacks_inodes),
+fn check_space(directory: &Path) -> Check {
+    match Space::for_directory(directory) {
+        Some(space) => judge_space(space.free_bytes, space.all_bytes, space.lacks_inodes),
         None => Check::warning(SPACE, SPACE_UNKNOWN, "check it with df"),
     }
 }
 
-pub fn about_space(free: u64, all: u64, no_files: bool) -> Check {
-    let found = Space { free_bytes: free, all_bytes: all, lacks_inodes: no_files }.describe();
-    if free < FREE_BYTES_MIN || no_files {
-        return about_full_disk(&found);
+/// Judges `free` of `all` bytes. The disk counts as full without inodes, and gets a warning below 1 GiB or 5 %.
+pub fn judge_space(free: u64, all: u64, lacks_inodes: bool) -> Check {
+    let found = Space { free_bytes: free, all_bytes: all, lacks_inodes }.describe();
+    if free < FREE_BYTES_MIN || lacks_inodes {
+        return full_disk(&found);
     }
     if free < FREE_BYTES_LOW || free < all / 20 {
         return Check::warning(SPACE, found, FULL);
@@ -164,16 +180,18 @@ pub fn about_space(free: u64, all: u64, no_files: bool) -> Check {
 const FULL: &str = "a full disk takes the node out of the cluster, until there is space again; then it comes back by \
                     itself";
 
-/// The check for a write that failed although space seems free, because of a quota or the reserve for root.
-fn full(directory: &Path) -> Check {
-    about_full_disk(&Space::of(directory).map_or_else(|| SPACE_UNKNOWN.to_owned(), Space::describe))
+/// Reports a full disk after the test write has failed. Space may still seem free, because of a quota or root's reserve.
+fn report_full(directory: &Path) -> Check {
+    let space = Space::for_directory(directory);
+    full_disk(&space.map_or_else(|| SPACE_UNKNOWN.to_owned(), Space::describe))
 }
 
-fn about_full_disk(found: &str) -> Check {
+fn full_disk(found: &str) -> Check {
     Check::wrong(SPACE, format!("the disk is full: {found}"), FULL)
 }
 
-fn speed(sync: Duration) -> Check {
+/// Judges the time of one sync, and estimates the rate of commits from it.
+fn check_speed(sync: Duration) -> Check {
     let name = "disk speed";
     // A COMMIT waits for one sync, which the nodes make at the same time.
     let commits = 1.0 / (sync + COMMIT_WORK_TIME).as_secs_f64();
@@ -189,14 +207,15 @@ fn speed(sync: Duration) -> Check {
     Check::fine(name, found)
 }
 
-struct Measured {
+/// The results of the test writes.
+struct WriteMeasurement {
     /// The median time of a write with its sync.
     sync: Duration,
     reserves: Fallocate,
 }
 
 /// Measures with a file that is used like those of the Raft log: its space is reserved first, and then written.
-fn measure(directory: &Path) -> io::Result<Measured> {
+fn measure(directory: &Path) -> io::Result<WriteMeasurement> {
     let path = directory.join(format!(".doctor-{}", std::process::id()));
     let mut file = File::options().create_new(true).write(true).open(&path)?;
     // The file is unlinked at once, so that nothing is left if this fails.
@@ -217,5 +236,5 @@ fn measure(directory: &Path) -> io::Result<Measured> {
         times.push(begun.elapsed());
     }
     times.sort_unstable();
-    Ok(Measured { sync: times.get(SYNC_COUNT / 2).copied().unwrap_or_default(), reserves })
+    Ok(WriteMeasurement { sync: times.get(SYNC_COUNT / 2).copied().unwrap_or_default(), reserves })
 }

@@ -1,8 +1,12 @@
 //! `litefs-py doctor`: finds problems that keep a node on this machine from running, or from running well.
 //!
-//! Each check prints a line: what was checked, what was found, and what to do about it. The checks ask the system,
-//! so that they also help when the node does not start or is not set up yet. A running node is asked for the
-//! cluster's problems, its members and its open files. To measure the disk's speed, a small temporary file is written to the data directory.
+//! [`Environment`] first gathers the configuration, and what a running node reports. [`inspect`] then runs all checks.
+//! Each gives a row with what was checked and what was found, and advice if something is wrong. Most checks ask the
+//! operating system, so that they also help when the node does not start or is not set up yet. They are in [`system`],
+//! [`mount_point`], [`requests`], [`confinement`] and [`disk`], and those that a node also runs itself are in the crate
+//! `node`. [`cluster`] shows the problems that a running node knows of.
+//!
+//! The command changes nothing, except that it writes a small temporary file to the data directory to time the disk.
 
 use std::path::{Path, PathBuf};
 
@@ -21,10 +25,10 @@ pub mod cluster;
 mod confinement;
 mod disk;
 mod mount_point;
-mod notify;
 mod requests;
 mod system;
 
+/// The arguments of `litefs-py doctor`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
@@ -34,20 +38,21 @@ pub struct Args {
     json: bool,
 }
 
-/// What the checks need to know.
+/// What the checks need to know about this machine and its node.
 struct Environment {
+    /// The node's configuration, or the defaults if the machine is not set up yet.
     config: Config,
     /// The path of the configuration file, if it does not exist yet.
     missing: Option<PathBuf>,
     /// The report of the node, if it is running. The node itself then uses the ports and the mount point.
-    node: Option<Running>,
+    node: Option<RunningNode>,
     /// The other members of the cluster: name and address.
     others: Vec<(String, String)>,
 }
 
 /// What a running node reports about itself.
 #[derive(Debug, Default)]
-struct Running {
+struct RunningNode {
     members: Vec<MemberStatus>,
     /// The number of its open files, and their limit.
     files: Option<(u64, u64)>,
@@ -56,22 +61,24 @@ struct Running {
     config: Option<Config>,
 }
 
+/// Prints all checks, and fails if any of them is WRONG. Warnings do not change the exit code.
 pub fn run(args: &Args) -> Result<(), Failure> {
-    let checks = inspect(&Environment::of(&args.target)?);
-    print(&if args.json { json(&checks)? } else { shown(&checks) })?;
+    let checks = inspect(&Environment::gather(&args.target)?);
+    print(&if args.json { json(&checks)? } else { render(&checks) })?;
     let wrong = checks.iter().filter(|check| check.state == State::Wrong).count();
     if wrong > 0 {
         let all = checks.len();
-        let told = format!(
+        let why = format!(
             "{wrong} of {all} checks found a problem that keeps a node from running as it is configured"
         );
-        return Err(Failure::new(Exit::Unavailable, told));
+        return Err(Failure::new(Exit::Unavailable, why));
     }
     Ok(())
 }
 
 impl Environment {
-    fn of(target: &Target) -> Result<Self, Failure> {
+    /// Reads the configuration, and asks the node if it runs.
+    fn gather(target: &Target) -> Result<Self, Failure> {
         let path = block_on(target.file())?.unwrap_or_else(|| target.config.clone());
         // A node with a Unix socket is on this machine, and knows its configuration.
         let config = if target.api.as_ref().is_some_and(|api| api.starts_with("unix:")) {
@@ -83,12 +90,12 @@ impl Environment {
             return Ok(Self { config, missing: Some(path), node: None, others: Vec::new() });
         };
         let client = Client::of_socket(config.api.socket.clone());
-        let node = block_on(async { Ok(Running::ask(&client).await) })?;
+        let node = block_on(async { Ok(RunningNode::ask(&client).await) })?;
         // The configuration file lists only the members from the time when it was written.
         let members: Vec<(String, String)> = match &node {
             Some(node) if !node.members.is_empty() => {
-                let told = node.members.iter();
-                told.map(|member| (member.name.clone(), member.address.clone())).collect()
+                let members = node.members.iter();
+                members.map(|member| (member.name.clone(), member.address.clone())).collect()
             }
             _ => litefs_py_node::known_members(&config),
         };
@@ -97,8 +104,9 @@ impl Environment {
     }
 }
 
-impl Running {
-    /// Returns `None` if no node answers.
+impl RunningNode {
+    /// Asks the node for all that the checks use. Returns `None` if no node answers, and leaves a field empty if only its
+    /// request fails.
     async fn ask(client: &Client) -> Option<Self> {
         client.reachable().await.ok()?;
         let members = client.send(&ListMembers {}).await.unwrap_or_default();
@@ -115,8 +123,9 @@ impl Running {
     }
 }
 
-fn inspect(known: &Environment) -> Vec<Check> {
-    let Environment { config, missing, node, others } = known;
+/// Runs all checks that apply, in the order in which they are printed.
+fn inspect(environment: &Environment) -> Vec<Check> {
+    let Environment { config, missing, node, others } = environment;
     let mut checks = Vec::new();
     checks.extend(missing.as_deref().map(not_set_up));
     checks.extend([
@@ -127,7 +136,9 @@ fn inspect(known: &Environment) -> Vec<Check> {
         system::clock(),
         mount_point::inspect(config, node.is_some()),
     ]);
-    checks.extend(node.as_ref().and_then(|_| requests::inspect(config)));
+    if node.is_some() {
+        checks.extend(requests::inspect(config));
+    }
     checks.extend(confinement::inspect(config));
     checks.extend(mount_point::set_aside(config));
     checks.extend(disk::inspect(&config.data_dir));
@@ -140,9 +151,9 @@ fn inspect(known: &Environment) -> Vec<Check> {
     checks.extend(network::ports(config, node.is_some()));
     checks.extend(others.iter().map(|(name, address)| network::reach(name, address)));
     // Only a running node knows the settings that were made for the whole cluster.
-    if let Some(Running { config: Some(config), status: Some(status), .. }) = node {
+    if let Some(RunningNode { config: Some(config), status: Some(status), .. }) = node {
         checks.extend(cluster::inspect(status));
-        checks.extend(notify::inspect(config, &status.safety));
+        checks.extend(cluster::inspect_notifications(config, &status.safety));
     }
     checks
 }
@@ -155,7 +166,8 @@ fn not_set_up(path: &Path) -> Check {
     )
 }
 
-fn shown(checks: &[Check]) -> String {
+/// Formats the checks as a table, followed by their advice.
+fn render(checks: &[Check]) -> String {
     let rows: Vec<_> = checks
         .iter()
         .map(|check| {

@@ -1,4 +1,9 @@
-//! Checks the mount point.
+//! The checks of `litefs-py doctor` for the directory on which the node mounts its FUSE file system.
+//!
+//! A program that writes there while nothing is mounted creates files that are not replicated, and that the next mount
+//! hides. So this *bare* directory has to be empty, and the node protects it against writes ([`Protection`]). While it is
+//! mounted on, nobody can look at it. The check then relies on what the node has recorded in its data directory before it
+//! mounted.
 
 use std::path::Path;
 
@@ -10,11 +15,12 @@ use litefs_py_store::bare;
 
 const NAME: &str = "mount point";
 
+/// Checks that the bare directory is empty and protected. `runs` says whether a node answers on this machine.
 pub fn inspect(config: &Config, runs: bool) -> Check {
     let path = &config.mount.path;
     let record = BareRecord::read(&config.data_dir, path);
     if !is_fuse_mounted(path) {
-        return unmounted(config, record.as_ref());
+        return inspect_unmounted(config, record.as_ref());
     }
     match record {
         _ if !runs => Check::warning(
@@ -22,8 +28,8 @@ pub fn inspect(config: &Config, runs: bool) -> Check {
             format!("{} is mounted, and no node answers", path.display()),
             "a node that was killed leaves its mount; the next start clears it",
         ),
-        Some(BareRecord { hidden: Some(found), .. }) => hides(path, &found),
-        Some(record) => protected(
+        Some(BareRecord { hidden: Some(found), .. }) => warn_of_hidden_files(path, &found),
+        Some(record) => judge_protection(
             config,
             &format!("{} is mounted, and the directory beneath it", path.display()),
             record.protection,
@@ -39,7 +45,7 @@ pub fn inspect(config: &Config, runs: bool) -> Check {
     }
 }
 
-/// Warns for as long as files that were set aside are there.
+/// Warns for as long as there are files that the node has moved out of the bare directory.
 pub fn set_aside(config: &Config) -> Option<Check> {
     let aside = aside_of(&config.mount.path);
     aside.is_dir().then(|| {
@@ -51,7 +57,8 @@ pub fn set_aside(config: &Config) -> Option<Check> {
     })
 }
 
-fn unmounted(config: &Config, record: Option<&BareRecord>) -> Check {
+/// Checks the bare directory while nothing is mounted on it. `record` is `None` if the node has never mounted there.
+fn inspect_unmounted(config: &Config, record: Option<&BareRecord>) -> Check {
     let path = &config.mount.path;
     let bare = match bare::look(path) {
         Ok(bare) => bare,
@@ -82,6 +89,7 @@ fn unmounted(config: &Config, record: Option<&BareRecord>) -> Check {
             Check::wrong(NAME, found, advice)
         };
     }
+    // These are empty databases, which a program has created by merely opening them.
     if let Some(file) = bare.nothing.first() {
         return Check::warning(
             NAME,
@@ -90,19 +98,22 @@ fn unmounted(config: &Config, record: Option<&BareRecord>) -> Check {
         );
     }
     match (Protection::of(path), record) {
-        (Protection::Covered, Some(BareRecord { hidden: Some(found), .. })) => hides(path, found),
+        (Protection::Covered, Some(BareRecord { hidden: Some(found), .. })) => {
+            warn_of_hidden_files(path, found)
+        }
         (Protection::None, None) if config.mount.immutable == Immutable::Auto => Check::warning(
             NAME,
             format!("{} is empty, and not protected yet", path.display()),
             "the node protects it when it starts; start no application before that",
         ),
         (protection, _) => {
-            protected(config, &format!("{} is empty, and", path.display()), protection)
+            judge_protection(config, &format!("{} is empty, and", path.display()), protection)
         }
     }
 }
 
-fn hides(path: &Path, found: &str) -> Check {
+/// Returns the warning that the mount hides the files that `found` names.
+fn warn_of_hidden_files(path: &Path, found: &str) -> Check {
     Check::warning(
         NAME,
         format!("the mount on {} hides {found}", path.display()),
@@ -110,7 +121,8 @@ fn hides(path: &Path, found: &str) -> Check {
     )
 }
 
-fn protected(config: &Config, subject: &str, protection: Protection) -> Check {
+/// Judges how an empty bare directory is protected. `subject` is the beginning of the message.
+fn judge_protection(config: &Config, subject: &str, protection: Protection) -> Check {
     match protection {
         Protection::Immutable => Check::fine(NAME, format!("{subject} is immutable")),
         Protection::ReadOnly => {

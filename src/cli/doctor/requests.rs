@@ -1,4 +1,9 @@
-//! Times a request to the mount, and says what would make it faster.
+//! The check of `litefs-py doctor` that times a FUSE request to the running node's mount, and says what would make it
+//! faster.
+//!
+//! Most of a slow request's time goes into waking an idle core for the daemon. FUSE over `io_uring` avoids that, because
+//! the request stays on the caller's core. In a KVM guest, halt polling makes the wake-up cheaper. A slow request is no
+//! fault, so it only adds advice to a passed check.
 
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -18,19 +23,19 @@ const SLOW: Duration = Duration::from_micros(40);
 const ENABLE_URING: &str = "/sys/module/fuse/parameters/enable_uring";
 const IDLE_DRIVER: &str = "/sys/devices/system/cpu/cpuidle/current_driver";
 
-/// What decides the time of a request.
+/// The properties of this machine that decide how long a request takes.
 #[derive(Debug, Clone, Copy)]
 struct Machine {
-    /// `None`: the node's threads are not visible from here.
+    /// Whether the node serves the mount over `io_uring`. It is `None` if the node's threads are not visible from here.
     uses_io_uring: Option<bool>,
-    /// The kernel's setting, if it has one.
+    /// Whether FUSE over `io_uring` is enabled in the kernel. It is `None` if the kernel lacks the feature.
     offers_io_uring: Option<bool>,
-    /// It is a guest of KVM, and its idle cores halt at once.
+    /// Whether halt polling would help, because this is a KVM guest whose idle cores halt at once.
     could_poll: bool,
 }
 
 impl Machine {
-    fn of(config: &Config) -> Self {
+    fn detect(config: &Config) -> Self {
         let read = |path| fs::read_to_string(path).ok().map(|text| text.trim().to_owned());
         let clocks = read("/sys/devices/system/clocksource/clocksource0/available_clocksource");
         Self {
@@ -41,6 +46,7 @@ impl Machine {
         }
     }
 
+    /// Returns the advice that applies to this machine.
     fn remedies(self) -> Vec<&'static str> {
         let mut remedies = Vec::new();
         if self.uses_io_uring != Some(true) {
@@ -60,7 +66,8 @@ impl Machine {
     }
 }
 
-/// Whether the process at this socket has the threads of `src/fuse/serving.rs` that stay on a core.
+/// Returns whether the daemon behind the API socket serves its mount over `io_uring`. It then has a thread for each core,
+/// whose name begins with `fuse-core`.
 fn uses_io_uring(socket: &Path) -> io::Result<bool> {
     let pid = rustix::net::sockopt::socket_peercred(UnixStream::connect(socket)?)?.pid;
     let mut threads = fs::read_dir(format!("/proc/{pid}/task"))?.flatten();
@@ -68,7 +75,7 @@ fn uses_io_uring(socket: &Path) -> io::Result<bool> {
     Ok(threads.any(|thread| name_of(thread).is_ok_and(|name| name.starts_with("fuse-core"))))
 }
 
-/// The median time of statfs(2), which the kernel never caches.
+/// Measures the median time of statfs(2), which the kernel never caches.
 fn sample(mount: &Path) -> io::Result<Duration> {
     let deadline = Instant::now() + SAMPLING_TIME;
     let mut times = Vec::new();
@@ -81,20 +88,21 @@ fn sample(mount: &Path) -> io::Result<Duration> {
     Ok(times[times.len() / 2])
 }
 
+/// Runs [`sample`] on a thread with a timeout, because a request to a stuck mount never returns.
 fn time(mount: PathBuf) -> io::Result<Duration> {
-    let (tell, told) = std::sync::mpsc::channel();
-    std::thread::Builder::new().spawn(move || tell.send(sample(&mount)))?;
-    told.recv_timeout(TIMEOUT).map_err(|_| io::ErrorKind::TimedOut)?
+    let (sender, receiver) = std::sync::mpsc::channel();
+    std::thread::Builder::new().spawn(move || sender.send(sample(&mount)))?;
+    receiver.recv_timeout(TIMEOUT).map_err(|_| io::ErrorKind::TimedOut)?
 }
 
-/// For a node that is running.
+/// Checks the mount of a running node. Returns `None` if nothing is mounted, or if LiteFS serves the mount.
 pub fn inspect(config: &Config) -> Option<Check> {
     let path = &config.mount.path;
     if config.engine != EngineKind::Embedded || !litefs_py_node::is_fuse_mounted(path) {
         return None;
     }
     Some(match time(path.clone()) {
-        Ok(time) => judge(time, Machine::of(config)),
+        Ok(time) => judge(time, Machine::detect(config)),
         Err(error) => Check::warning(
             NAME,
             format!("cannot time a request to {}: {error}", path.display()),
@@ -103,6 +111,7 @@ pub fn inspect(config: &Config) -> Option<Check> {
     })
 }
 
+/// Reports the measured time, with the remedies if it is slow.
 fn judge(time: Duration, machine: Machine) -> Check {
     let way = match machine.uses_io_uring {
         Some(true) => " over io_uring",

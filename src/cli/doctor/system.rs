@@ -1,4 +1,6 @@
-//! Checks the kernel, the limits of a process, and the clock.
+//! The checks of `litefs-py doctor` for the operating system: FUSE passthrough, the limit of open files, the kernel's
+//! timeout for FUSE requests, and the clock. Each function returns one [`Check`], which is a row of the command's
+//! table.
 
 use std::path::Path;
 
@@ -20,6 +22,7 @@ const TIMESYNCD: &str = "/run/systemd/timesync/synchronized";
 const WITHOUT_PASSTHROUGH: &str = "without it, databases are slower, the native library has no effect, and a restart \
     of the daemon closes open files and restarts guarded applications";
 
+/// Checks that the node can use FUSE passthrough, with which the kernel accesses local files without asking the daemon.
 pub fn passthrough(config: &Config) -> Check {
     let name = "passthrough";
     let release = rustix::system::uname().release().to_string_lossy().into_owned();
@@ -41,7 +44,7 @@ pub fn passthrough(config: &Config) -> Check {
     }
 }
 
-/// The first two numbers of a kernel's release.
+/// Returns the major and the minor number of a kernel's release.
 pub fn version(release: &str) -> Option<(u32, u32)> {
     let mut numbers = release.split(['.', '-']).map(str::parse);
     match (numbers.next(), numbers.next()) {
@@ -50,7 +53,8 @@ pub fn version(release: &str) -> Option<(u32, u32)> {
     }
 }
 
-/// `node` has the open files and the limit of a running node, whose service may have another limit than this process.
+/// Checks the limit of open files. `node` is the number that a running node has open, and its limit. That is preferred,
+/// because the node's service may have another limit than this process.
 pub fn open_files(node: Option<(u64, u64)>) -> Check {
     let name = "open files";
     let more =
@@ -83,8 +87,8 @@ pub fn request_timeout() -> Check {
     check_request_timeout(limit)
 }
 
-/// The effective timeout in seconds. A setting of 0 means none. The maximum limits the default, and also applies if
-/// there is no default.
+/// Returns the effective timeout in seconds, from the kernel's default and maximum (`most`). A setting of 0 means none.
+/// The maximum limits the default, and also applies if there is no default.
 pub fn request_limit(default: Option<u64>, most: Option<u64>) -> Option<u64> {
     let set = |limit: Option<u64>| limit.filter(|limit| *limit > 0);
     match (set(default), set(most)) {
@@ -93,6 +97,7 @@ pub fn request_limit(default: Option<u64>, most: Option<u64>) -> Option<u64> {
     }
 }
 
+/// Warns of any timeout, because a COMMIT may wait for a quorum without limit.
 pub fn check_request_timeout(limit: Option<u64>) -> Check {
     let name = "fuse timeout";
     let Some(limit) = limit else { return Check::fine(name, "none") };
@@ -104,7 +109,8 @@ pub fn check_request_timeout(limit: Option<u64>) -> Check {
     )
 }
 
-/// Replication does not depend on clocks, but certificates have dates and people compare logs.
+/// Checks that some daemon sets the clock. Replication does not depend on clocks, but certificates have dates and people
+/// compare logs.
 pub fn clock() -> Check {
     let name = "clock";
     let daemons = ["chronyd", "ntpd", "ntpd-rs", "systemd-timesyncd"];
@@ -122,7 +128,7 @@ pub fn clock() -> Check {
     }
 }
 
-/// Whether a process of that name runs (`proc_pid_comm(5)`: 15 bytes of it).
+/// Returns whether a process of that name runs. The kernel keeps only 15 bytes of a name (`proc_pid_comm(5)`).
 fn runs(name: &str) -> bool {
     let name = name.get(..15).unwrap_or(name);
     pids().filter_map(program_of).any(|program| program.trim() == name)

@@ -17,7 +17,7 @@ const LACKS_INODES: bool = true;
 const DOES_NOT_OVERWRITE: bool = false;
 const OVERWRITES: bool = true;
 
-fn of<'a>(checks: &'a [Check], name: &str) -> &'a Check {
+fn find_check<'a>(checks: &'a [Check], name: &str) -> &'a Check {
     checks.iter().find(|check| check.name == name).unwrap()
 }
 
@@ -41,7 +41,7 @@ fn config(directory: &Path) -> Config {
     config
 }
 
-fn known(config: &Config) -> Environment {
+fn environment(config: &Config) -> Environment {
     Environment { config: config.clone(), missing: None, node: None, others: Vec::new() }
 }
 
@@ -49,15 +49,15 @@ fn known(config: &Config) -> Environment {
 fn a_correct_setup_passes_the_checks() {
     let directory = tempfile::tempdir().unwrap();
     let config = config(directory.path());
-    let checks = inspect(&known(&config));
+    let checks = inspect(&environment(&config));
     for name in ["data directory", "certificate", "private key", "port of the mesh"] {
-        assert_ne!(of(&checks, name).state, State::Wrong, "{checks:?}");
+        assert_ne!(find_check(&checks, name).state, State::Wrong, "{checks:?}");
     }
     assert!(!config.data_dir.exists(), "it changes nothing");
     let left = fs::read_dir(directory.path()).unwrap().count();
     assert_eq!(left, 1, "nothing but tls");
     assert!(checks.iter().all(|check| (check.state == State::Fine) == check.advice.is_none()));
-    assert!(shown(&checks).lines().count() > checks.len());
+    assert!(render(&checks).lines().count() > checks.len());
 }
 
 #[test]
@@ -68,11 +68,11 @@ fn what_is_missing_is_named() {
     fs::write(&config.mesh.tls.ca, "no certificate").unwrap();
     fs::set_permissions(&config.mesh.tls.key, fs::Permissions::from_mode(0o644)).unwrap();
     config.data_dir = "/proc/nothing/there".into();
-    let checks = inspect(&known(&config));
-    assert_eq!(of(&checks, "certificate").state, State::Wrong);
-    assert_eq!(of(&checks, "certificate of the CA").state, State::Wrong);
-    assert_eq!(of(&checks, "private key").state, State::Warning);
-    assert_eq!(of(&checks, "data directory").state, State::Wrong);
+    let checks = inspect(&environment(&config));
+    assert_eq!(find_check(&checks, "certificate").state, State::Wrong);
+    assert_eq!(find_check(&checks, "certificate of the CA").state, State::Wrong);
+    assert_eq!(find_check(&checks, "private key").state, State::Warning);
+    assert_eq!(find_check(&checks, "data directory").state, State::Wrong);
 }
 
 #[test]
@@ -111,13 +111,16 @@ fn ports_and_members() {
     ];
     let mut checks = network::ports(&config, NODE_IS_STOPPED).to_vec();
     checks.extend(others.iter().map(|(name, address)| network::reach(name, address)));
-    assert_eq!(of(&checks, "port of the mesh").state, State::Wrong);
+    assert_eq!(find_check(&checks, "port of the mesh").state, State::Wrong);
     let members: Vec<_> = checks.iter().filter(|check| check.name == "member").collect();
     assert_eq!(
         members.iter().map(|check| check.state).collect::<Vec<_>>(),
         [State::Fine, State::Wrong]
     );
-    assert_eq!(of(&network::ports(&config, NODE_RUNS), "port of the mesh").state, State::Fine);
+    assert_eq!(
+        find_check(&network::ports(&config, NODE_RUNS), "port of the mesh").state,
+        State::Fine
+    );
 }
 
 #[test]
@@ -137,12 +140,13 @@ fn a_machine_can_be_checked_before_it_is_set_up() {
         dir: None,
         node: None,
     };
-    let mut known = Environment::of(&target(directory.path().join("config.yml"))).unwrap();
-    known.config.data_dir = directory.path().join("data");
-    let checks = inspect(&known);
-    assert!(of(&checks, "configuration").found.ends_with("config.yml is not there yet"));
+    let mut environment =
+        Environment::gather(&target(directory.path().join("config.yml"))).unwrap();
+    environment.config.data_dir = directory.path().join("data");
+    let checks = inspect(&environment);
+    assert!(find_check(&checks, "configuration").found.ends_with("config.yml is not there yet"));
     assert!(!checks.iter().any(|check| check.name.contains("certificate")), "{checks:?}");
-    assert_eq!(of(&checks, "data directory").state, State::Fine, "{checks:?}");
+    assert_eq!(find_check(&checks, "data directory").state, State::Fine, "{checks:?}");
 }
 
 /// The configuration file has only the members from the time when it was written.
@@ -160,8 +164,8 @@ fn the_members_come_from_the_cluster() {
                       "voters": [1, 4], "index": 12}"#;
     fs::write(config.data_dir.join("members"), members).unwrap();
     let target = Target { config: path, api: None, token_file: None, dir: None, node: None };
-    let known = Environment::of(&target).unwrap();
-    assert_eq!(known.others, [("n4".to_owned(), "127.0.0.1:9".to_owned())]);
+    let environment = Environment::gather(&target).unwrap();
+    assert_eq!(environment.others, [("n4".to_owned(), "127.0.0.1:9".to_owned())]);
 }
 
 #[test]
@@ -182,7 +186,7 @@ fn the_kernels_timeout_for_fuse() {
 #[test]
 fn file_systems_without_reliable_reservation_get_a_warning() {
     let about = |number, overwritten, reserves| {
-        disk::about_kind(number, overwritten, "/data".to_owned(), reserves)
+        disk::judge_file_system(number, overwritten, "/data".to_owned(), reserves)
     };
     assert_eq!(
         about(0xef53, DOES_NOT_OVERWRITE, disk::Fallocate::Works).state,
@@ -208,7 +212,7 @@ fn file_systems_without_reliable_reservation_get_a_warning() {
 
 #[test]
 fn a_full_disk_fails_the_check() {
-    let state = |free, no_files| disk::about_space(free, 100 << 30, no_files).state;
+    let state = |free, no_files| disk::judge_space(free, 100 << 30, no_files).state;
     assert_eq!(state(50 << 30, HAS_INODES), State::Fine);
     assert_eq!(state(2 << 30, HAS_INODES), State::Warning);
     assert_eq!(state(1 << 20, HAS_INODES), State::Wrong);

@@ -1,4 +1,15 @@
-//! `litefs-py run`: the guard of an application, and the commands that it and its services start.
+//! `litefs-py run`, which runs an application's guard by hand, and the helper commands that every guard uses.
+//!
+//! A *guard* is the process that supervises one application on one machine. It starts the application only while the
+//! cluster has given this machine the *grant*, the right to run it. The logic is in the crate `guard`, which reaches
+//! the node through [`ApiNode`]. `litefs-py app guard` shares [`open_guard_process`] and [`serve`] with this command.
+//!
+//! The helper commands are hidden:
+//!
+//! - `run-watchdog` is the application's parent process, and kills it when the grant runs out, even if the guard hangs.
+//! - `run-exec` runs one command of `litefs-py app exec` inside the application.
+//! - `run-permit` tells systemd whether a guarded service may start on this machine.
+//! - `cleanup` kills the containers or units that a dead guard has left.
 
 mod node;
 
@@ -20,6 +31,7 @@ use litefs_py_guard::{
 };
 use node::ApiNode;
 
+/// The arguments of `litefs-py run`.
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("payload").required(true), mut_args = hide_options_of_definition)]
 pub struct Args {
@@ -34,14 +46,16 @@ pub struct Args {
     command: Vec<OsString>,
 }
 
-/// These options stay known, so that the refusal can say what to use instead.
+/// Hides the options that only `app add` takes. They are still parsed, so that the error can say what to use instead.
 fn hide_options_of_definition(argument: clap::Arg) -> clap::Arg {
     let is_hidden = argument.get_long().is_some_and(|name| Options::OF_DEFINITION.contains(&name));
     if is_hidden { argument.hide(true) } else { argument }
 }
 
+/// The arguments of `run-watchdog`, with which a guard describes what to run and how.
 #[derive(Debug, clap::Args)]
 pub struct WatchdogArgs {
+    // The soft limit of open files for the application.
     #[arg(long)]
     open_files: Option<u64>,
     #[arg(long, value_parser = from_json::<Task>)]
@@ -49,6 +63,7 @@ pub struct WatchdogArgs {
     /// Run what the guard of this application has installed, instead of a command.
     #[arg(long)]
     application: Option<String>,
+    // The socket on which the commands of `app exec` arrive.
     #[arg(long)]
     exec_socket: Option<PathBuf>,
     #[command(flatten)]
@@ -59,6 +74,7 @@ pub struct WatchdogArgs {
     command: Vec<OsString>,
 }
 
+/// The arguments of `run-exec`: a description of the running application, as JSON.
 #[derive(Debug, clap::Args)]
 pub struct ExecArgs {
     #[arg(value_parser = from_json::<Running>)]
@@ -69,8 +85,10 @@ fn from_json<T: serde::de::DeserializeOwned>(text: &str) -> serde_json::Result<T
     serde_json::from_str(text)
 }
 
+/// The arguments of `run-permit`.
 #[derive(Debug, clap::Args)]
 pub struct PermitArgs {
+    // The permit, a file that exists only while this machine has the grant.
     permit: PathBuf,
     /// The service needs no permit once the cluster has forgotten this application.
     #[arg(long)]
@@ -82,6 +100,7 @@ pub struct PermitArgs {
     target: Target,
 }
 
+/// The arguments of `litefs-py cleanup`.
 #[derive(Debug, clap::Args)]
 pub struct CleanupArgs {
     /// The name of the application.
@@ -89,6 +108,7 @@ pub struct CleanupArgs {
     name: String,
 }
 
+/// Parses the name of an application on the command line.
 pub fn application_name(text: &str) -> Result<String, &'static str> {
     check_name(text)?;
     Ok(text.to_owned())
@@ -117,6 +137,7 @@ impl From<GuardError> for Failure {
     }
 }
 
+/// Runs `litefs-py run` until a signal stops it.
 pub fn run(args: &Args) -> Result<(), Failure> {
     if args.options.release_command.is_some() {
         let why = "litefs-py run has no releases, so it takes no --release-command; use litefs-py app add";
@@ -126,24 +147,27 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     let settings = args.options.settings(&args.name, &args.command, &config)?;
     logging::init(&config.log)?;
     block_on(async {
-        serve(settings, &mut open_station(&args.target, &args.name).await?)
+        serve(settings, &mut open_guard_process(&args.target, &args.name).await?)
             .await
             .map(drop)
             .map_err(Failure::from)
     })
 }
 
-pub async fn open_station(target: &Target, name: &str) -> Result<Station, Failure> {
+/// Creates the state that lasts as long as the guard's process, such as its connection to the node and its listening
+/// ports.
+pub async fn open_guard_process(target: &Target, name: &str) -> Result<Station, Failure> {
     let api = ApiNode { client: target.client().await?, name: name.to_owned() };
     Ok(Station::new(Arc::new(api))?)
 }
 
-/// Runs a guard until a signal stops it, or its definition is replaced.
-pub async fn serve(settings: Settings, station: &mut Station) -> Result<Departure, GuardError> {
+/// Runs a guard until a signal stops it, or until an update replaces the application's definition. Returns which it was.
+pub async fn serve(settings: Settings, process: &mut Station) -> Result<Departure, GuardError> {
     let ready = format!("{} is ready to run {}", settings.node, settings.name);
-    Box::pin(guard::run(settings, station, || tracing::info!("{ready}"))).await
+    Box::pin(guard::run(settings, process, || tracing::info!("{ready}"))).await
 }
 
+/// Runs `run-watchdog`. Its *payload* is what the application consists of: a command, systemd units or a Compose project.
 pub fn run_watchdog(args: &WatchdogArgs) -> Result<(), Failure> {
     // If this fails, the application only has a higher limit than it was meant to have.
     let _ = setrlimit(
@@ -172,6 +196,7 @@ pub fn run_watchdog(args: &WatchdogArgs) -> Result<(), Failure> {
     })
 }
 
+/// Runs `run-exec`.
 pub fn run_exec(ExecArgs { running }: &ExecArgs) -> Result<(), Failure> {
     block_on(async {
         guard::exec::run_session(running).await.map_err(|error| {
@@ -180,7 +205,8 @@ pub fn run_exec(ExecArgs { running }: &ExecArgs) -> Result<(), Failure> {
     })
 }
 
-/// systemd skips the start of a service whose `ExecCondition` exits with a code from 1 to 254 (`systemd.service(5)`).
+/// Runs `run-permit`, which succeeds if the service may start. It is the service's `ExecCondition`, and systemd skips the
+/// start if that exits with a code from 1 to 254 (`systemd.service(5)`).
 pub fn check_permit(args: &PermitArgs) -> Result<(), Failure> {
     let is_forgotten = |name: &String| {
         let asked = block_on(async {
@@ -201,12 +227,15 @@ pub fn check_permit(args: &PermitArgs) -> Result<(), Failure> {
     if !may_start {
         return Err(Failure::new(Exit::NoPermission, why));
     }
-    // A service with a root directory of its own cannot see the payload. Its guard records the versions a little later.
+    // Record the versions of the service's packages, which fails if they are older than those that have run this data.
+    // A service with a root directory of its own cannot see the payload, and its guard then records them a little
+    // later.
     let payload =
         args.application.as_deref().and_then(|name| Payload::installed(name).ok().flatten());
     Ok(payload.iter().try_for_each(Payload::record_software)?)
 }
 
+/// Runs `litefs-py cleanup`, which also removes the guard's firewall rules.
 pub fn clean_up(CleanupArgs { name }: &CleanupArgs) -> Result<(), Failure> {
     let cleaned = guard::clean_up(name).map(|()| guard::holding::remove_firewall(name));
     cleaned.map_err(|error| {

@@ -1,4 +1,5 @@
-//! The node's API, as a guard uses it.
+//! Implements the interface through which a guard, the supervisor of an application, talks to its node, over the HTTP
+//! API.
 
 use std::io;
 use std::net::IpAddr;
@@ -21,13 +22,14 @@ use litefs_py_guard::Node;
 use litefs_py_mesh::output_gate::{Counters, counters_path};
 use litefs_py_mesh::relay::Side;
 
-/// The node's API, for one application.
+/// A client of the node's API, for the guard of the application `name`.
 pub struct ApiNode {
     pub client: Client,
     pub name: String,
 }
 
 impl ApiNode {
+    /// Sends a request, and sorts a failure into an unknown application, a temporary failure, or a refusal.
     async fn send<R: Request<Answer: DeserializeOwned>>(
         &self,
         request: R,

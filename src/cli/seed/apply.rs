@@ -1,5 +1,15 @@
-//! `litefs-py apply-seed`: repeats the next step of this machine's set-up until none is left. Nobody watches it, so it
-//! reports each obstacle as its status, and goes on trying.
+//! `litefs-py apply-seed`: sets up this machine from a seed, without a user. A systemd service runs it at boot.
+//!
+//! A *seed* is one secret file that describes a whole cluster: its machines, its settings, its applications, and its
+//! witness (a tie-breaker for two nodes). Every machine gets the same file. [`advance`] takes the next step that is
+//! still missing:
+//!
+//! 1. A *blank* machine, one without a node's configuration or data, founds or joins the cluster, and starts its node.
+//! 2. Once that node votes, the machine adds the witness and the applications that the cluster does not have yet.
+//!
+//! All the while, and until the seed expires, it answers the other machines, so that they can join too. Nobody watches
+//! the command, so it reports each obstacle as the status of its service, and keeps trying. It starts over when the
+//! file changes.
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
@@ -7,8 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::entry::{Entry, enter, has_joined};
-use super::host::{OwnMachine, SeedOrigin};
+use super::host::{EnterOutcome, LocalMachine, SeedOrigin, enter, has_joined};
 use crate::app::seeded;
 use crate::config_file::load_config;
 use crate::progress::StatusLine;
@@ -22,9 +31,11 @@ use litefs_py_seed::media::SEED_PATH;
 use litefs_py_seed::{Machine, Seed, SeedError, machine};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A registry limits how often an image may be asked for, and a cluster how many tokens it has.
+/// The delay after a failed step. It is long because a registry limits how often an image may be pulled, and a cluster
+/// how many join tokens it has.
 const RETRY_DELAY: Duration = Duration::from_secs(15);
 
+/// The arguments of `litefs-py apply-seed`.
 #[derive(Debug, clap::Args)]
 #[group(skip)]
 pub struct Args {
@@ -41,11 +52,27 @@ pub struct Args {
     config: PathBuf,
 }
 
-/// What changes when the file is written or replaced. `None`: it does not exist.
-fn version_of(file: &Path) -> Option<(u64, u64, i64, i64)> {
-    file.metadata().ok().map(|it| (it.ino(), it.len(), it.ctime(), it.ctime_nsec()))
+/// The metadata of a file that changes when it is written or replaced.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct FileVersion {
+    inode: u64,
+    bytes: u64,
+    changed_seconds: i64,
+    changed_nanoseconds: i64,
 }
 
+/// Returns `None` if the file does not exist.
+fn version_of(file: &Path) -> Option<FileVersion> {
+    let metadata = file.metadata().ok()?;
+    Some(FileVersion {
+        inode: metadata.ino(),
+        bytes: metadata.len(),
+        changed_seconds: metadata.ctime(),
+        changed_nanoseconds: metadata.ctime_nsec(),
+    })
+}
+
+/// Reads a seed, and refuses a file to which all users have access.
 fn read(path: &Path) -> Result<Seed, Failure> {
     let unreadable = |error| file_failure("read", path, &error);
     let file = File::open(path).map_err(unreadable)?;
@@ -60,11 +87,13 @@ fn read(path: &Path) -> Result<Seed, Failure> {
     })
 }
 
+/// Follows the seed until its file is removed, or until it has expired on a machine that is set up.
 pub fn run(args: &Args) -> Result<(), Failure> {
     args.file.metadata().map_err(|error| file_failure("read", &args.file, &error))?;
     let mut progress = StatusLine::default();
     while let Some(version) = version_of(&args.file) {
         let is_current = || version_of(&args.file) == Some(version);
+        // The boolean says whether to go on.
         let followed = read(&args.file).and_then(|seed| {
             if seed.has_expired() && args.config.exists() {
                 progress.report("done: the seed has expired");
@@ -82,13 +111,15 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         }
     }
     if let Ok(config) = load_config(&args.config) {
-        // Nothing will be added any more. The directory may be gone.
+        // Nothing will be added any more, so the list of applications that are still to be added is cleared. The
+        // directory may be gone.
         let _ = not_added::write(&config.data_dir, &NotAdded::new());
     }
     Ok(())
 }
 
-/// Returns when the seed has expired or changed.
+/// Sets the machine up from one version of the seed, and answers the other machines. Returns when the seed has expired,
+/// or when `is_current` says that its file has changed.
 fn follow(
     args: &Args,
     seed: Seed,
@@ -100,9 +131,9 @@ fn follow(
         // This comes first, so that the user can log in whatever else is wrong.
         machine::authorize_keys(&seed, Path::new("/"))?;
     }
-    let machine = own_entry(args, &seed)?;
+    let machine = find_local_machine(args, &seed)?;
     if sets_up_machine {
-        // The clock may be set only once the network works.
+        // This comes before the check of the expiry, because the clock may be right only once the network works.
         set_up_machine(&seed, &machine)?;
     }
     if seed.has_expired() {
@@ -112,15 +143,15 @@ fn follow(
         );
         return Err(Failure::new(Exit::Data, why));
     }
-    let own = Arc::new(OwnMachine::new(seed, SeedOrigin::File, machine, &args.config)?);
-    let _listening = own.listen()?;
+    let local = Arc::new(LocalMachine::new(seed, SeedOrigin::File, machine, &args.config)?);
+    let _listening = local.listen()?;
     let mut is_done = false;
-    while is_current() && !own.seed.has_expired() {
-        let outcome = if is_done { Ok(None) } else { advance(&own, progress) };
+    while is_current() && !local.seed.has_expired() {
+        let outcome = if is_done { Ok(None) } else { advance(&local, progress) };
         is_done = outcome == Ok(None);
         let (status, pause) = match outcome {
             Ok(None) => (
-                format!("done: machines with this seed can join until {}", own.seed.expiry()),
+                format!("done: machines with this seed can join until {}", local.seed.expiry()),
                 POLL_INTERVAL,
             ),
             Ok(Some(waiting)) => (waiting, POLL_INTERVAL),
@@ -132,7 +163,8 @@ fn follow(
     Ok(())
 }
 
-fn own_entry(args: &Args, seed: &Seed) -> Result<Machine, Failure> {
+/// Finds this machine in the seed: by the name in its configuration, by `--name`, or else by its MAC or IP address.
+fn find_local_machine(args: &Args, seed: &Seed) -> Result<Machine, Failure> {
     let configured = args.config.exists().then(|| load_config(&args.config)).transpose()?;
     let Some(name) = configured.map(|it| it.node.name).or_else(|| args.name.clone()) else {
         return Ok(machine::identify(seed)?.clone());
@@ -146,6 +178,7 @@ fn own_entry(args: &Args, seed: &Seed) -> Result<Machine, Failure> {
     })
 }
 
+/// Gives this machine the network address and the host name that the seed has for it.
 fn set_up_machine(seed: &Seed, machine: &Machine) -> Result<(), Failure> {
     let failed = |what: &str, error: &dyn std::fmt::Display| {
         Failure::new(Exit::OsError, format!("cannot {what}: {error}"))
@@ -159,43 +192,51 @@ fn set_up_machine(seed: &Seed, machine: &Machine) -> Result<(), Failure> {
 }
 
 /// Takes the next step. Returns what the machine waits for, or `None` if nothing is left.
-fn advance(own: &OwnMachine, progress: &mut StatusLine) -> Result<Option<String>, Failure> {
-    if own.state().map_err(|why| Failure::new(Exit::Config, why))? == State::Blank {
-        if let Entry::Waiting(why) = enter(own)? {
+fn advance(local: &LocalMachine, progress: &mut StatusLine) -> Result<Option<String>, Failure> {
+    if local.state().map_err(|why| Failure::new(Exit::Config, why))? == State::Blank {
+        if let EnterOutcome::Waiting(why) = enter(local)? {
             return Ok(Some(why));
         }
         systemctl(&["start", "--no-block", "litefs-py.service"]).map_err(|error| {
             Failure::new(Exit::OsError, format!("cannot start the node: {error}"))
         })?;
-        return Ok(Some(format!("{} has entered the cluster {}", own.name(), own.seed.cluster)));
+        return Ok(Some(format!(
+            "{} has entered the cluster {}",
+            local.name(),
+            local.seed.cluster
+        )));
     }
-    let status = block_on(own.status());
+    let status = block_on(local.status());
     let Some(status) = status.ok().filter(has_joined) else {
         return Ok(Some("waiting until the node is ready and votes".to_owned()));
     };
-    // A witness that is down holds up no application.
-    let witness = add_witness(own, &status);
-    let waiting = add_applications(own, progress)?;
+    // The applications are added even if the witness is down. Its failure is reported afterwards.
+    let witness = add_witness(local, &status);
+    let waiting = add_applications(local, progress)?;
     witness.map(|()| waiting)
 }
 
-fn add_witness(own: &OwnMachine, status: &Status) -> Result<(), Failure> {
-    let Some(witness) = own.seed.witness.as_ref().filter(|_| status.witness.is_none()) else {
+/// Adds the seed's witness, unless the cluster has one already.
+fn add_witness(local: &LocalMachine, status: &Status) -> Result<(), Failure> {
+    let (Some(witness), None) = (&local.seed.witness, &status.witness) else {
         return Ok(());
     };
     let body = Json(WitnessBody { address: witness.address.clone(), token: witness.token.clone() });
-    let added = own.target.ask(&AddWitness { body, timeout: Timeout::DEFAULT });
+    let added = local.target.send_blocking(&AddWitness { body, timeout: Timeout::DEFAULT });
     added.map(drop).map_err(|Failure { exit, message }| {
         Failure::new(exit, format!("cannot add the witness: {message}; it is tried again"))
     })
 }
 
+/// Adds the seed's applications that the cluster lacks. Returns what this machine waits for, if it leaves that to
+/// another.
 fn add_applications(
-    own: &OwnMachine,
+    local: &LocalMachine,
     progress: &mut StatusLine,
 ) -> Result<Option<String>, Failure> {
-    let missing = seeded::serve_and_list_missing(&own.seed, &own.target)?;
-    let data_dir = load_config(&own.target.config)?.data_dir;
+    let missing = seeded::serve_and_list_missing(&local.seed, &local.target)?;
+    let data_dir = load_config(&local.target.config)?.data_dir;
+    // This file has the reason why each application is not added yet, which the node reports as a problem.
     let mut reasons = not_added::read(&data_dir);
     let report = |reasons: &NotAdded| {
         not_added::write(&data_dir, reasons)
@@ -204,8 +245,9 @@ fn add_applications(
     reasons.retain(|name, _| missing.iter().any(|(other, _)| *other == name));
     report(&reasons)?;
     let Some((first, _)) = missing.first() else { return Ok(None) };
-    let earlier = own.seed.machines.iter().take_while(|other| **other != own.machine);
-    let states = block_on(async { Ok(exchange::ask_for_states(&own.tls, earlier).await) })?;
+    // Only the first member in the seed's order adds applications, so that two machines do not add the same one.
+    let earlier = local.seed.machines.iter().take_while(|other| **other != local.machine);
+    let states = block_on(async { Ok(exchange::ask_for_states(&local.tls, earlier).await) })?;
     if let Some((adder, _)) = states.iter().find(|(_, state)| *state == Ok(State::Member)) {
         return Ok(Some(format!("waiting for {} to add {first}", adder.name)));
     }
@@ -219,7 +261,7 @@ fn add_applications(
     for (name, application) in missing {
         progress.report(&format!("adding {name}"));
         if let Err(Failure { exit, message }) =
-            seeded::add(name, application, &own.seed, &own.target)
+            seeded::add(name, application, &local.seed, &local.target)
         {
             reasons.insert(name.clone(), message.replace(char::is_control, " "));
             report(&reasons)?;

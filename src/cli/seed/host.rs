@@ -1,4 +1,12 @@
-//! Answers the other machines of a seed, on a thread of its own.
+//! This machine's part in forming a cluster from a seed, for `litefs-py apply-seed` and `litefs-py serve`.
+//!
+//! A *seed* lists the machines of a cluster, and has the secret with which they authenticate each other before any
+//! cluster exists. A machine is *blank* while it has neither a node's configuration nor its data. [`enter`] asks the
+//! other machines for their states, and makes a blank machine found or join the cluster.
+//!
+//! [`LocalMachine`] also answers those questions for the others, on a thread of its own. It reports its state, gives
+//! join tokens to blank machines, and hands over the role of primary if the cluster replicates with LiteFS, where only
+//! the primary can write.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -7,20 +15,22 @@ use std::thread::JoinHandle;
 
 use tokio::sync::{Mutex, oneshot};
 
+use crate::backup::new_cluster::RestoreArgs;
 use crate::config_file::load_config;
-use crate::output::tell;
+use crate::join::{self, NodeSetup};
+use crate::output::eprint_line;
 use crate::target::Target;
 use crate::{Exit, Failure, block_on};
 use litefs_py_api::requests::{
     CreateToken, GetStatus, Json, ListMembers, RemoveMember, SwitchOver, SwitchoverBody, Timeout,
     TokenBody,
 };
-use litefs_py_base::engine::{MemberStatus, Role, Status};
+use litefs_py_base::engine::{MemberRole, MemberStatus, Role, Status};
 use litefs_py_base::members::{MemberChange, Told};
 use litefs_py_config::{Config, EngineKind};
 use litefs_py_mesh::{SharedTls, listening_address, open_port};
 use litefs_py_node::DataDirectory;
-use litefs_py_seed::exchange::{self, Host, State};
+use litefs_py_seed::exchange::{self, Host, State, Step};
 use litefs_py_seed::{Machine, Seed};
 
 const TOKEN_VALIDITY: &str = "2m";
@@ -28,28 +38,34 @@ const TOKEN_VALIDITY: &str = "2m";
 /// Where a seed comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SeedOrigin {
+    /// `litefs-py apply-seed` has read it from a file.
     File,
-    /// `litefs-py serve` has made it of a list of peers.
+    /// `litefs-py serve` has made it from a list of peers and a shared secret.
     Peers,
 }
 
-/// This machine, as one of a seed.
-pub struct OwnMachine {
+/// This machine, with the seed that lists it.
+pub struct LocalMachine {
     pub seed: Seed,
     pub origin: SeedOrigin,
+    /// The seed's settings, with which the node's configuration begins.
     pub settings: Config,
+    /// The TLS configuration for connections between the machines of the seed.
     pub tls: SharedTls,
+    /// This machine's entry in the seed.
     pub machine: Machine,
+    /// The way to this machine's node, which may not run yet.
     pub target: Target,
-    /// Rule 83: it is set before a member is asked for a token, so that the first machine does not take this one for blank
-    /// and found a second cluster.
+    /// Whether this machine is founding or joining right now. It is set before a member is asked for a token. Otherwise
+    /// the seed's first machine could take this one for blank, and found a second cluster.
     pub is_entering: AtomicBool,
-    /// Rule 190: while it is locked, this machine gives the role of LiteFS's primary to nobody who asks for it.
+    /// The lock that this machine holds while it migrates the schema as LiteFS's primary. Meanwhile it gives that role
+    /// to nobody, because a migration that is interrupted may be applied twice in part.
     pub primary_role: Mutex<()>,
 }
 
-impl OwnMachine {
-    /// `config` is where its node's configuration is, or will be.
+impl LocalMachine {
+    /// Describes this machine. `config` is the path at which its node's configuration is, or will be.
     pub fn new(
         seed: Seed,
         origin: SeedOrigin,
@@ -62,7 +78,7 @@ impl OwnMachine {
             seed,
             origin,
             machine,
-            target: Target::of(config),
+            target: Target::for_config(config),
             is_entering: AtomicBool::new(false),
             primary_role: Mutex::new(()),
         })
@@ -72,7 +88,8 @@ impl OwnMachine {
         self.target.send(&GetStatus {}).await
     }
 
-    /// Passes the role of LiteFS's primary to this member, or else to any.
+    /// Passes the role of LiteFS's primary to the member `to`, or with `None` to any. Fails while this machine
+    /// migrates, and if it is not the primary.
     pub async fn give_up_primary_role(&self, to: Option<&str>) -> Result<(), Failure> {
         let later = |why: &str| Failure::new(Exit::TryAgain, format!("{} {why}", self.name()));
         let _role = self.primary_role.try_lock().map_err(|_| later("is migrating"))?;
@@ -85,6 +102,8 @@ impl OwnMachine {
         self.target.send(&SwitchOver { timeout: Timeout::DEFAULT, body }).await.map(drop)
     }
 
+    /// Creates a join token for another machine. If that machine was reinstalled, the member that it used to be is
+    /// removed first.
     async fn token_for(&self, machine: &Machine) -> Result<String, Failure> {
         let client = self.target.client().await?;
         let name = &machine.name;
@@ -109,7 +128,9 @@ impl OwnMachine {
                         "the member {name} at {address} may still exist; if it is gone, run litefs-py member remove {name}"
                     ));
                 }
-                tell(&format!("{name} has been reinstalled; removing the member that it was"));
+                eprint_line(&format!(
+                    "{name} has been reinstalled; removing the member that it was"
+                ));
                 let remove = RemoveMember { name: name.clone(), timeout: Timeout::DEFAULT };
                 if let Told::Accepted { what } = client.send(&remove).await? {
                     return later(what);
@@ -124,7 +145,7 @@ impl OwnMachine {
         }
     }
 
-    /// Answers until the result is dropped.
+    /// Starts to answer the other machines on a thread, until the result is dropped.
     pub fn listen(self: &Arc<Self>) -> Result<Listening, Failure> {
         let mut address =
             listening_address(self.settings.mesh.listen, &self.machine.mesh_address());
@@ -133,25 +154,25 @@ impl OwnMachine {
             Failure::new(Exit::OsError, format!("cannot listen on {address}: {error}"))
         };
         let listener = open_port(address).map_err(failed)?;
-        let own = Arc::clone(self);
+        let local = Arc::clone(self);
         let (stop, stopped) = oneshot::channel();
         let thread = std::thread::spawn(move || {
             let served = block_on(async {
                 let listener = tokio::net::TcpListener::from_std(listener).map_err(failed)?;
                 tokio::select! {
-                    () = exchange::serve(listener, &own.tls, &*own) => Ok(()),
+                    () = exchange::serve(listener, &local.tls, &*local) => Ok(()),
                     _ = stopped => Ok(()),
                 }
             });
             if let Err(failure) = served {
-                tell(&failure.message);
+                eprint_line(&failure.message);
             }
         });
         Ok(Listening(Some((stop, thread))))
     }
 }
 
-impl Host for OwnMachine {
+impl Host for LocalMachine {
     fn name(&self) -> &str {
         &self.machine.name
     }
@@ -186,7 +207,8 @@ impl Host for OwnMachine {
     async fn invite(&self, name: &str) -> Result<String, String> {
         let machine =
             self.seed.machines.iter().find(|one| one.name == name && one.name != self.name());
-        // Rule 83: after the loss of its data, this machine would found a second cluster beside a member that it does not list.
+        // A machine that this seed does not list is refused. Otherwise, after the loss of its data, this machine would
+        // not ask that member, and could found a second cluster beside it.
         let machine = machine.ok_or_else(|| match self.origin {
             SeedOrigin::File => format!("the seed has no other machine {name:?}"),
             SeedOrigin::Peers => {
@@ -204,10 +226,11 @@ impl Host for OwnMachine {
     }
 }
 
+/// The thread that answers the other machines, and the sender whose drop stops it.
 pub struct Listening(Option<(oneshot::Sender<()>, JoinHandle<()>)>);
 
 impl Drop for Listening {
-    /// Returns when the port is free.
+    /// Stops the thread, and returns when the port is free.
     fn drop(&mut self) {
         if let Some((stop, thread)) = self.0.take() {
             drop(stop);
@@ -215,4 +238,79 @@ impl Drop for Listening {
             let _ = thread.join();
         }
     }
+}
+
+/// The result of an attempt of a blank machine to enter the cluster.
+pub enum EnterOutcome {
+    /// The node's configuration and its certificates are written.
+    Done,
+    /// Nothing has changed. The text says what the machine waits for.
+    Waiting(String),
+}
+
+/// Returns whether the node is ready and votes.
+pub fn has_joined(status: &Status) -> bool {
+    let votes =
+        status.members.iter().any(|it| it.id == status.id && it.role != MemberRole::Learner);
+    status.not_ready.is_empty() && votes
+}
+
+/// Asks the other machines for their states, and then founds or joins the cluster if that is possible now.
+pub fn enter(local: &LocalMachine) -> Result<EnterOutcome, Failure> {
+    let LocalMachine { seed, settings, tls, machine, .. } = local;
+    let others = seed.machines.iter().filter(|other| *other != machine);
+    let states = block_on(async { Ok(exchange::ask_for_states(tls, others).await) })?;
+    let step = exchange::next_step(machine, &seed.machines[0], &states);
+    if let Step::Wait(why) = step {
+        return Ok(EnterOutcome::Waiting(why));
+    }
+    seed.write_secrets()?;
+    let setup = NodeSetup::with_settings(
+        machine.name.clone(),
+        machine.mesh_address(),
+        local.target.config.clone(),
+        settings.clone(),
+    );
+    // Containers that have all lost their volumes come back with the data of their backup.
+    let backup = match (&step, local.origin) {
+        (Step::Found, SeedOrigin::Peers) => RestoreArgs::from_own_backup(settings, &seed.cluster)?,
+        _ => RestoreArgs::default(),
+    };
+    local.is_entering.store(true, Ordering::SeqCst);
+    let entered = if let Step::Join(members) = step {
+        join_through(local, &members, &setup)
+    } else {
+        join::found_cluster(&setup, &seed.cluster, &backup).map(|_| None)
+    };
+    local.is_entering.store(false, Ordering::SeqCst);
+    Ok(entered?.map_or(EnterOutcome::Done, EnterOutcome::Waiting))
+}
+
+/// Asks the members for a join token, and joins through the first that gives one. Returns `None` after joining, or else
+/// the first member's reason for refusing.
+fn join_through(
+    local: &LocalMachine,
+    members: &[&Machine],
+    setup: &NodeSetup,
+) -> Result<Option<String>, Failure> {
+    let mut refusal = None;
+    for member in members {
+        match block_on(async {
+            Ok(exchange::ask_for_invitation(&local.tls, member, local.name()).await)
+        })? {
+            Ok(token) => {
+                return join::join_cluster(
+                    setup,
+                    &join::read_token(&token)?,
+                    &[member.mesh_address()],
+                )
+                .map(|_| None);
+            }
+            Err(why) => {
+                refusal =
+                    refusal.or(Some(format!("waiting to join through {}: {why}", member.name)));
+            }
+        }
+    }
+    Ok(refusal)
 }

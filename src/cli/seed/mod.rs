@@ -1,20 +1,24 @@
-//! `litefs-py seed` makes a seed, and `litefs-py apply-seed` sets up a machine from it.
+//! `litefs-py seed` makes a seed, and `litefs-py apply-seed` ([`mod@apply`]) sets up a machine from it.
+//!
+//! A seed is one secret file from which blank machines form a cluster and start its applications, without a user. Its
+//! format and the protocol between the machines are in the crate `seed`. [`host`] connects that protocol to this
+//! machine's node.
 
 mod apply;
-pub mod entry;
 pub mod host;
 
 use std::path::PathBuf;
 
 use crate::app::seeded;
 use crate::config_file::{config_failure, read_file};
-use crate::output::{print, tell};
+use crate::output::{eprint_line, print};
 use crate::{Exit, Failure};
 use litefs_py_seed::media::{self, IMAGE_FILE, SEED_FILE, SEED_PATH, USER_DATA_FILE};
 use litefs_py_seed::{SeedError, description, warnings};
 
 pub use apply::{Args as ApplyArgs, run as apply};
 
+/// The arguments of `litefs-py seed`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// The description of the cluster: its machines, SSH keys, backup and applications.
@@ -36,7 +40,7 @@ pub fn run(Args { file, output }: &Args) -> Result<(), Failure> {
         .map_err(|error| config_failure(file, &error))?;
     media::write(&seed, output)?;
     for warning in warnings(&seed) {
-        tell(&format!("warning: {warning}"));
+        eprint_line(&format!("warning: {warning}"));
     }
     for (name, application) in &seed.applications {
         if let names @ [_, ..] = &application.project_names()[..] {

@@ -1,4 +1,4 @@
-//! Migrates and runs the application of `litefs-py serve`, and tries again after a failure.
+//! Runs the schema migration and then the application of `litefs-py serve`, and tries each again after a failure.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -6,16 +6,17 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::arguments::Args;
+use super::setup::Args;
 use litefs_py_base::Backoff;
 use litefs_py_config::EngineKind;
 use litefs_py_supervision::{Application, Migration, Program, StartError, Turn, kill_orphans};
 
-/// The delay before the next attempt doubles up to the maximum, until the application has run for as long.
+/// The delay before the next attempt doubles up to the maximum. It starts over once the application has run for that
+/// long.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 
-/// What the application's process is doing.
+/// What the application's process is doing. The monitor reports the container's health from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
     /// It waits for the node, or for the first attempt to migrate.

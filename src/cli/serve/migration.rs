@@ -1,7 +1,16 @@
-//! Keeps the migrations of `litefs-py serve` on several nodes apart (Rule 190).
+//! Lets only one node at a time run the schema migration of `litefs-py serve --migrate`.
 //!
-//! With the embedded engine, a lock on the mount keeps the nodes apart. LiteFS has none, and only its primary can write. So
-//! there the primary's role is the lock: a node asks for it, and the primary keeps it until its own migration has ended.
+//! The containers of a cluster often start together, and each wants to migrate before it starts its application.
+//! [`MigrationTurn`] is the lock that each takes first. With the built-in engine, it is a file lock on the mount, which
+//! holds across the cluster. LiteFS has no such locks, and only its primary can write, so there the primary's role is
+//! the lock.
+//!
+//! # Rules
+//!
+//! - **The primary keeps its role while it migrates.** With LiteFS, `serve` migrates only on the primary, and passes
+//!   that role on only while it is not migrating. A node that wants the role asks the primary for it. Without this,
+//!   containers that start together take the role from each other in the middle of a migration, and apply a part of it
+//!   twice.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -10,10 +19,10 @@ use std::time::Duration;
 use tokio::sync::MutexGuard;
 use tokio::time::{sleep, timeout};
 
-use super::readiness::{POLL_INTERVAL, wait_until_current};
+use super::{POLL_INTERVAL, wait_until_current};
 use crate::progress::StatusLine;
 use crate::runtime::in_thread;
-use crate::seed::host::OwnMachine;
+use crate::seed::host::LocalMachine;
 use crate::{Failure, file_failure};
 use litefs_py_base::engine::{Role, Status};
 use litefs_py_config::{Config, EngineKind};
@@ -21,35 +30,41 @@ use litefs_py_seed::exchange::{Host, ask_for_handover};
 use litefs_py_supervision::Turn;
 
 const LOCK_FILE: &str = "litefs-py-migrate.lock";
+/// How long this node waits when it passes the role of LiteFS's primary on.
 pub const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// This node's turn to migrate, with what it holds meanwhile.
 pub struct MigrationTurn<'a> {
-    own: &'a OwnMachine,
+    local: &'a LocalMachine,
     exclusion: Exclusion<'a>,
 }
 
+/// The lock that keeps the other nodes from migrating, which depends on the engine.
 enum Exclusion<'a> {
+    /// The built-in engine uses a lock on a file in the mount.
     FileLock {
         path: PathBuf,
+        /// The locked file, during the turn.
         held: Option<File>,
     },
-    /// `lender` is the node that has handed the role over.
+    /// LiteFS uses the role of its primary.
     PrimaryRole {
+        /// The local lock that makes this node refuse other nodes' requests for the role, during the turn.
         held: Option<MutexGuard<'a, ()>>,
+        /// The node that has handed the role over, and gets it back after the turn.
         lender: Option<String>,
     },
 }
 
 impl<'a> MigrationTurn<'a> {
-    pub fn new(own: &'a OwnMachine, config: &Config) -> Self {
+    pub fn new(local: &'a LocalMachine, config: &Config) -> Self {
         let exclusion = match config.engine {
             EngineKind::Embedded => {
                 Exclusion::FileLock { path: config.mount.path.join(LOCK_FILE), held: None }
             }
             EngineKind::Litefs => Exclusion::PrimaryRole { held: None, lender: None },
         };
-        Self { own, exclusion }
+        Self { local, exclusion }
     }
 }
 
@@ -59,17 +74,18 @@ impl Turn for MigrationTurn<'_> {
             Exclusion::FileLock { path, held } => *held = Some(lock(path.clone()).await),
             Exclusion::PrimaryRole { held, lender } => {
                 if held.is_none() {
-                    *held = Some(self.own.primary_role.lock().await);
+                    *held = Some(self.local.primary_role.lock().await);
                 }
-                *lender = become_primary(self.own).await;
+                *lender = become_primary(self.local).await;
             }
         }
-        wait_until_current(self.own).await;
+        // The migration has to see what earlier migrations have committed.
+        wait_until_current(self.local).await;
     }
 
     async fn is_lost(&mut self) -> bool {
         matches!(self.exclusion, Exclusion::PrimaryRole { .. })
-            && !self.own.status().await.is_ok_and(|status| status.role == Role::Primary)
+            && !self.local.status().await.is_ok_and(|status| status.role == Role::Primary)
     }
 
     async fn end(&mut self, _: i32) {
@@ -78,16 +94,21 @@ impl Turn for MigrationTurn<'_> {
             Exclusion::PrimaryRole { held, lender } => {
                 *held = None;
                 if let Some(lender) = lender {
-                    // Its application may be running, unlike ours. If this fails, the role stays here, which works too.
-                    let _ = timeout(HANDOVER_TIMEOUT, self.own.give_up_primary_role(Some(lender)))
-                        .await;
+                    // The lender's application may be running, unlike ours. If this fails, the role stays here, which
+                    // works too.
+                    let _ =
+                        timeout(HANDOVER_TIMEOUT, self.local.give_up_primary_role(Some(lender)))
+                            .await;
                 }
             }
         }
     }
 }
 
-/// If this node loses the lock, the children of this process can no longer write (docs/reference/files.md, "A lost lock").
+/// Waits for the lock on the file at `path`, and returns the file that holds it.
+///
+/// If this node loses the lock later, the children of this process can no longer write (docs/reference/files.md, "A lost
+/// lock"), so a migration cannot go on without it.
 async fn lock(path: PathBuf) -> File {
     let mut progress = StatusLine::default();
     progress.report("waiting for the turn to migrate");
@@ -98,7 +119,7 @@ async fn lock(path: PathBuf) -> File {
             let file = File::options().create(true).append(true).open(&path).map_err(failed)?;
             file.lock().map(|()| file).map_err(failed)
         };
-        // It fails while there is no quorum.
+        // Locking fails while there is no quorum.
         match in_thread(take).await {
             Ok(file) => return file,
             Err(failure) => progress.report(&failure.message),
@@ -107,16 +128,16 @@ async fn lock(path: PathBuf) -> File {
     }
 }
 
-/// Returns the node that has handed the role over, if one has.
-async fn become_primary(own: &OwnMachine) -> Option<String> {
+/// Asks the primary for its role until this node has it. Returns the node that has handed it over, if one has.
+async fn become_primary(local: &LocalMachine) -> Option<String> {
     let mut progress = StatusLine::default();
     let mut lender = None;
     loop {
-        match own.status().await {
+        match local.status().await {
             Ok(Status { role: Role::Primary, .. }) => return lender,
-            Ok(Status { leader: Some(primary), .. }) if primary != own.name() => {
-                let asked = match own.seed.machines.iter().find(|peer| peer.name == primary) {
-                    Some(peer) => ask_for_handover(&own.tls, peer, own.name()).await,
+            Ok(Status { leader: Some(primary), .. }) if primary != local.name() => {
+                let asked = match local.seed.machines.iter().find(|peer| peer.name == primary) {
+                    Some(peer) => ask_for_handover(&local.tls, peer, local.name()).await,
                     None => Err(format!("the primary, {primary}, is not among the peers")),
                 };
                 match asked {

@@ -1,11 +1,21 @@
-//! `litefs-py serve`: the first process of a container. It forms a cluster with its peers as the machines of a seed do,
-//! runs the node, migrates, and runs the application (docs/internals/decisions/one-seed-for-all-machines.md).
+//! `litefs-py serve`: the first process of a container that runs a node and an application together
+//! (docs/internals/decisions/one-seed-for-all-machines.md).
+//!
+//! It takes these steps:
+//!
+//! 1. [`Setup`] turns the list of peers and their shared secret into a *seed*, the description from which machines
+//!    without data form a cluster by themselves. If the container's volume is still empty, `serve` founds or joins the
+//!    cluster.
+//! 2. It starts the node as a child process, and waits until that has all data.
+//! 3. [`application`] runs the schema migration, one node at a time ([`MigrationTurn`]), and then the application.
+//!    Meanwhile, [`Monitor`] reports the container's problems to the node.
+//! 4. After a signal, or when the node or the application has ended for good, it stops the application and then the node.
+//!
+//! The node replicates with the built-in engine or with LiteFS, in which only one node, the *primary*, can write.
 
 mod application;
-mod arguments;
 mod migration;
 mod monitor;
-mod readiness;
 mod setup;
 
 use std::ffi::OsString;
@@ -22,13 +32,14 @@ use tokio::signal::unix::SignalKind;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::output::tell;
+use crate::output::eprint_line;
 use crate::progress::StatusLine;
 use crate::runtime::{in_thread, listen_for};
-use crate::seed::entry::{Entry, enter};
-use crate::seed::host::OwnMachine;
+use crate::seed::host::{EnterOutcome, LocalMachine, enter, has_joined};
 use crate::{Exit, Failure, block_on, logging};
 use application::Phase;
+use litefs_py_api::requests::{Barrier, Timeout};
+use litefs_py_base::engine::{MemberRole, Status};
 use litefs_py_base::procfs::own_program;
 use litefs_py_config::LogLevel;
 use litefs_py_guard::User;
@@ -38,27 +49,24 @@ use litefs_py_supervision::{
 };
 use migration::{HANDOVER_TIMEOUT, MigrationTurn};
 use monitor::Monitor;
-use readiness::{POLL_INTERVAL, wait_until_current};
 use setup::{SECRET_VARIABLE, Setup};
 
-pub use arguments::Args;
+pub use setup::Args;
 
-/// A cluster limits how many tokens it has, and each attempt to join takes one.
+/// The delay after a failed attempt to join. A cluster limits how many join tokens it has, and each attempt takes one.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Why `serve` ends.
 enum End {
-    /// By SIGTERM or Ctrl-C.
+    /// SIGTERM or Ctrl-C has arrived.
     Stopped,
-    Exited {
-        what: &'static str,
-        code: i32,
-    },
+    /// The node or the application, as `what` says, has ended for good.
+    Exited { what: &'static str, code: i32 },
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {
     logging::init_plain(LogLevel::Info)?;
-    // What a failed application leaves behind comes to this process, also if it is not the first one.
+    // The orphans of a failed application become children of this process, even if it is not the container's first one.
     set_child_subreaper(Some(getpid()))
         .map_err(|error| Failure::new(Exit::OsError, format!("cannot adopt orphans: {error}")))?;
     let end = block_on(async {
@@ -68,7 +76,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         }
     })?;
     if let End::Exited { what, code } = end {
-        tell(&format!("litefs-py: {what} has ended with {code}"));
+        eprint_line(&format!("litefs-py: {what} has ended with {code}"));
         std::process::exit(code)
     }
     Ok(())
@@ -85,23 +93,23 @@ async fn serve(args: &Args) -> Result<End, Failure> {
         }
     };
     let setup = Setup::new(args)?;
-    let own = &setup.own;
-    let _listening = own.listen()?;
+    let local = &setup.local;
+    let _listening = local.listen()?;
     tokio::select! {
-        entered = become_member(own) => entered?,
+        entered = become_member(local) => entered?,
         end = until_stopped() => return Ok(end),
     }
     let config = setup.renew_config()?;
-    let mut turn = MigrationTurn::new(own, &config);
-    let mut monitor = Monitor::new(own, &config, setup.health.clone())?;
+    let mut turn = MigrationTurn::new(local, &config);
+    let mut monitor = Monitor::new(local, &config, setup.health.clone())?;
     share_output_with(&setup.user);
-    let me = own_program().map_err(StartError::of("the node"))?;
+    let executable = own_program().map_err(StartError::of("the node"))?;
     let words = [
-        me.into(),
+        executable.into(),
         "node".into(),
         "--restart".into(),
         "--config".into(),
-        own.target.config.clone().into(),
+        local.target.config.clone().into(),
     ];
     let mut node = program("the node", &words, &User::current())?;
     monitor.problems.give_to(&mut node.command);
@@ -111,7 +119,7 @@ async fn serve(args: &Args) -> Result<End, Failure> {
         Application::new(|name: &str, words: &Vec<OsString>| program(name, words, &setup.user));
     let (phase, phases) = watch::channel(Phase::Preparing);
     let run_application = async {
-        wait_until_current(own).await;
+        wait_until_current(local).await;
         application::run(&mut application, args, config.engine, &mut turn, &phase).await?;
         Ok(End::Exited { what: "the application", code: 0 })
     };
@@ -122,9 +130,9 @@ async fn serve(args: &Args) -> Result<End, Failure> {
         end = until_stopped() => Ok(end),
     };
 
-    // Replicas forward their writes to the primary's application, so that role moves before the application stops. If this
-    // fails, the node tries again when it stops.
-    let _ = timeout(HANDOVER_TIMEOUT, own.give_up_primary_role(None)).await;
+    // With LiteFS, replicas forward their writes to the primary's application, so that role moves before the
+    // application stops. If this fails, the node tries again when it stops.
+    let _ = timeout(HANDOVER_TIMEOUT, local.give_up_primary_role(None)).await;
     // The application stops before the node, whose mount it uses. SIGUSR1 tells the node that its stop is not planned.
     application.stop(Signal::TERM, STOP_TIMEOUT).await;
     drop(turn);
@@ -136,6 +144,8 @@ async fn serve(args: &Args) -> Result<End, Failure> {
     end
 }
 
+/// Builds a child process that runs the command `words` as `user`, in its own process group and without the peers'
+/// secret.
 fn program(name: &str, words: &[OsString], user: &User) -> Result<Program, StartError> {
     let mut command = child_command(words).map_err(StartError::of(name))?;
     command.env_remove(SECRET_VARIABLE).stdin(Stdio::null());
@@ -157,16 +167,17 @@ fn share_output_with(user: &User) {
     }
 }
 
-async fn become_member(own: &Arc<OwnMachine>) -> Result<(), Failure> {
+/// Founds or joins the cluster, and repeats that until it works. Returns at once if this node is a member already.
+async fn become_member(local: &Arc<LocalMachine>) -> Result<(), Failure> {
     let mut progress = StatusLine::default();
-    while own.state().map_err(|why| Failure::new(Exit::Config, why))? == State::Blank {
-        let entering = Arc::clone(own);
+    while local.state().map_err(|why| Failure::new(Exit::Config, why))? == State::Blank {
+        let entering = Arc::clone(local);
         let (status, pause) = match in_thread(move || enter(&entering)).await {
-            Ok(Entry::Done) => (
-                format!("{} has entered the cluster {}", own.name(), own.seed.cluster),
+            Ok(EnterOutcome::Done) => (
+                format!("{} has entered the cluster {}", local.name(), local.seed.cluster),
                 Duration::ZERO,
             ),
-            Ok(Entry::Waiting(why)) => (why, 2 * POLL_INTERVAL),
+            Ok(EnterOutcome::Waiting(why)) => (why, 2 * POLL_INTERVAL),
             Err(Failure {
                 exit: Exit::TryAgain | Exit::Unavailable | Exit::NoPermission,
                 message,
@@ -177,4 +188,36 @@ async fn become_member(own: &Arc<OwnMachine>) -> Result<(), Failure> {
         sleep(pause).await;
     }
     Ok(())
+}
+
+/// How often `serve` asks the node while it waits for something.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Waits until the node has all data, and most peers have joined its cluster. Before that, the application would show an
+/// empty database, or accept writes that only the first node has.
+async fn wait_until_current(local: &LocalMachine) {
+    let mut progress = StatusLine::default();
+    loop {
+        match check_current(local).await {
+            Ok(()) => return,
+            Err(why) => progress.report(&format!("waiting until {why}")),
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Checks the conditions of [`wait_until_current`] once. The error says what has to happen first.
+async fn check_current(local: &LocalMachine) -> Result<(), &'static str> {
+    let status = local.status().await.ok().filter(has_joined);
+    let Status { members, .. } = status.ok_or("the node is ready and votes")?;
+    let voters = members.iter().filter(|member| member.role != MemberRole::Learner).count();
+    if 2 * voters <= local.seed.machines.len() {
+        return Err("most peers have joined");
+    }
+    local
+        .target
+        .send(&Barrier { timeout: Timeout::DEFAULT })
+        .await
+        .map(drop)
+        .map_err(|_| "the node has caught up")
 }

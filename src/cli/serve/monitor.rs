@@ -1,4 +1,13 @@
-//! Checks the container of `litefs-py serve`, and tells the node what is wrong with it.
+//! Watches the container of `litefs-py serve`, which runs a node and an application, and tells the node what is wrong
+//! with it.
+//!
+//! Every two seconds, [`Monitor`] judges the application by its process and by its health URL, if it has one. It also
+//! looks for files beneath the mount, and for members that the container's list of peers lacks. It writes the problems
+//! into a file in memory that the node has inherited, and the node reports them with those of the cluster, for example
+//! in `litefs-py status`.
+//!
+//! If the cluster replicates with LiteFS and this application is failing, the monitor also passes the role of primary,
+//! the only node that can write, to a healthy member.
 
 use std::convert::Infallible;
 use std::fs::File;
@@ -10,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::application::Phase;
 use super::migration::HANDOVER_TIMEOUT;
-use crate::seed::host::OwnMachine;
+use crate::seed::host::LocalMachine;
 use crate::{Exit, Failure, file_failure};
 use litefs_py_base::engine::{MemberRole, ProblemKind, SafetyProblem, Status};
 use litefs_py_config::{Config, EngineKind};
@@ -21,35 +30,41 @@ use litefs_py_seed::exchange::Host;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+/// How many health checks in a row a working application has to fail before it counts as failing.
 const FAILURES_MAX: u32 = 3;
 /// How long the application may take to pass its first check.
 const START_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// Whether the application works.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Verdict {
+enum ApplicationHealth {
     Starting,
     Working,
-    /// The text completes "the application on NAME". It stays while a new attempt has not proven itself.
+    /// The text completes the sentence "the application on NAME". A restarted application stays in this state until it
+    /// works.
     Failing(String),
 }
 
 /// The checks of one container, with their results so far.
 pub struct Monitor<'a> {
-    own: &'a OwnMachine,
+    local: &'a LocalMachine,
     engine: EngineKind,
+    /// The health check, if `--health` has given a URL.
     health: Option<Health>,
-    /// The mount point, opened before anything was mounted on it.
+    /// The directory beneath the mount, which was opened before anything was mounted on it. It is `None` if that was
+    /// impossible.
     bare_directory: Option<File>,
+    /// The file in memory from which the node reads the problems.
     pub problems: ContainerProblems,
-    verdict: Verdict,
+    state: ApplicationHealth,
+    /// How many health checks in a row have failed.
     failures: u32,
 }
 
 impl<'a> Monitor<'a> {
-    /// Call this before the node starts.
+    /// Creates the monitor. Call this before the node starts, while the directory beneath its mount can still be opened.
     pub fn new(
-        own: &'a OwnMachine,
+        local: &'a LocalMachine,
         config: &Config,
         url: Option<HealthUrl>,
     ) -> Result<Self, Failure> {
@@ -70,38 +85,41 @@ impl<'a> Monitor<'a> {
             Ok(true) if !is_mounted(mount) => File::open(mount).ok(),
             _ => None,
         };
-        let problems = ContainerProblems::new(&[starting(own)]).map_err(|error| {
+        let problems = ContainerProblems::new(&[starting(local)]).map_err(|error| {
             Failure::new(Exit::OsError, format!("cannot make a file in memory: {error}"))
         })?;
         let engine = config.engine;
         Ok(Self {
-            own,
+            local,
             engine,
             health,
             bare_directory,
             problems,
-            verdict: Verdict::Starting,
+            state: ApplicationHealth::Starting,
             failures: 0,
         })
     }
 
-    /// Checks at an interval, and whenever the phase changes.
+    /// Runs the checks at an interval, and whenever the phase of the application's process changes. It never returns.
     pub async fn run(&mut self, mut phases: watch::Receiver<Phase>) -> Infallible {
         loop {
             let phase = *phases.borrow_and_update();
             self.judge(phase).await;
-            let status = timeout(CHECK_TIMEOUT, self.own.status()).await.ok().and_then(Result::ok);
-            let mut problems = Vec::from_iter(match &self.verdict {
-                Verdict::Starting => Some(starting(self.own)),
-                Verdict::Working => None,
-                Verdict::Failing(what) => Some(application_problem(self.own.name(), what)),
+            let status =
+                timeout(CHECK_TIMEOUT, self.local.status()).await.ok().and_then(Result::ok);
+            let mut problems = Vec::from_iter(match &self.state {
+                ApplicationHealth::Starting => Some(starting(self.local)),
+                ApplicationHealth::Working => None,
+                ApplicationHealth::Failing(what) => {
+                    Some(application_problem(self.local.name(), what))
+                }
             });
             problems.extend(self.hidden_files());
             problems.extend(status.as_ref().and_then(|status| self.unlisted_members(status)));
-            // If the node is reading the list, the next round replaces it.
+            // This fails while the node is reading the list. The next round then replaces it.
             let _ = self.problems.replace(&problems);
-            if let (Verdict::Failing(_), EngineKind::Litefs, Some(status)) =
-                (&self.verdict, self.engine, &status)
+            if let (ApplicationHealth::Failing(_), EngineKind::Litefs, Some(status)) =
+                (&self.state, self.engine, &status)
             {
                 self.pass_on_primary_role(status).await;
             }
@@ -112,49 +130,55 @@ impl<'a> Monitor<'a> {
         }
     }
 
+    /// Updates the state of the application from the phase of its process.
     async fn judge(&mut self, phase: Phase) {
-        self.verdict = match phase {
-            Phase::Preparing => Verdict::Starting,
-            Phase::MigrationFailed { code } => Verdict::Failing(format!(
+        self.state = match phase {
+            Phase::Preparing => ApplicationHealth::Starting,
+            Phase::MigrationFailed { code } => ApplicationHealth::Failing(format!(
                 "does not run, because its migration has ended with {code}"
             )),
-            Phase::Exited { code } => Verdict::Failing(format!("has ended with {code}")),
+            Phase::Exited { code } => ApplicationHealth::Failing(format!("has ended with {code}")),
             Phase::Running { since } => self.judge_process(since).await,
         };
     }
 
-    async fn judge_process(&mut self, since: Instant) -> Verdict {
+    /// Judges an application whose process has been running `since` then. Without a health URL, it works once the
+    /// process has lasted for some seconds.
+    async fn judge_process(&mut self, since: Instant) -> ApplicationHealth {
         let Some(health) = &self.health else {
             return if since.elapsed() >= STEADY_TIME {
-                Verdict::Working
+                ApplicationHealth::Working
             } else {
-                self.verdict.clone()
+                self.state.clone()
             };
         };
         let check =
             Check { checks: None, health, to: &[], proxy_protocol: false, environment: &[] };
         let Err(error) = check.run().await else {
             self.failures = 0;
-            return Verdict::Working;
+            return ApplicationHealth::Working;
         };
         self.failures = self.failures.saturating_add(1);
-        let has_failed = match self.verdict {
-            Verdict::Working => self.failures >= FAILURES_MAX,
-            Verdict::Starting | Verdict::Failing(_) => since.elapsed() >= START_TIME_MAX,
+        let has_failed = match self.state {
+            ApplicationHealth::Working => self.failures >= FAILURES_MAX,
+            ApplicationHealth::Starting | ApplicationHealth::Failing(_) => {
+                since.elapsed() >= START_TIME_MAX
+            }
         };
         if has_failed {
-            Verdict::Failing(format!("fails its health check: {error}"))
+            ApplicationHealth::Failing(format!("fails its health check: {error}"))
         } else {
-            self.verdict.clone()
+            self.state.clone()
         }
     }
 
-    /// Docker does not see the mount, so `docker cp` writes beneath it, and reports success.
+    /// Returns a problem if there are files beneath the mount. Docker does not see the mount, so `docker cp` writes
+    /// beneath it, and reports success.
     fn hidden_files(&self) -> Option<SafetyProblem> {
         let directory = self.bare_directory.as_ref()?;
         let mut entries = rustix::fs::Dir::read_from(directory).ok()?.flatten();
         let entry = entries.find(|entry| ![c".", c".."].contains(&entry.file_name()))?;
-        let name = self.own.name();
+        let name = self.local.name();
         let text = format!(
             "{name} has files beneath its mount, such as {:?}, which are neither visible nor replicated",
             entry.file_name()
@@ -166,12 +190,13 @@ impl<'a> Monitor<'a> {
         )))
     }
 
-    /// Rule 83: after the loss of its volume, this node would not ask those members whether the cluster exists.
+    /// Returns a problem if the cluster has a member that is not among this container's peers. After the loss of its
+    /// volume, this node would not ask that member whether the cluster exists, and could found a second one.
     fn unlisted_members(&self, status: &Status) -> Option<SafetyProblem> {
-        let peers = &self.own.seed.machines;
+        let peers = &self.local.seed.machines;
         let unlisted =
             status.members.iter().find(|it| peers.iter().all(|peer| peer.name != it.name))?;
-        let name = self.own.name();
+        let name = self.local.name();
         let text = format!("the peers of {name} lack the member {}", unlisted.name);
         let problem =
             SafetyProblem::new(ProblemKind::SettingsDiffer, &format!("peers of {name}"), text);
@@ -182,7 +207,8 @@ impl<'a> Monitor<'a> {
         )
     }
 
-    /// LiteFS's replicas forward their writes to the primary's application, so the role goes to one that works.
+    /// Passes the role of LiteFS's primary to a voter whose application works, because the replicas forward their
+    /// writes to the primary's application.
     async fn pass_on_primary_role(&self, status: &Status) {
         let has_problem = |name: &str| {
             let mut problems = status.safety.problems.iter();
@@ -199,12 +225,14 @@ impl<'a> Monitor<'a> {
         });
         if let Some(successor) = successor {
             // It fails unless this node is the primary.
-            let _ = timeout(HANDOVER_TIMEOUT, self.own.give_up_primary_role(Some(&successor.name)))
-                .await;
+            let _ =
+                timeout(HANDOVER_TIMEOUT, self.local.give_up_primary_role(Some(&successor.name)))
+                    .await;
         }
     }
 }
 
-fn starting(own: &OwnMachine) -> SafetyProblem {
-    SafetyProblem { is_planned: true, ..application_problem(own.name(), "is starting") }
+/// Returns the problem that stands for a starting application. It is marked as planned, since nothing has failed.
+fn starting(local: &LocalMachine) -> SafetyProblem {
+    SafetyProblem { is_planned: true, ..application_problem(local.name(), "is starting") }
 }

@@ -1,5 +1,9 @@
-//! Holds a node's mount while its daemon is down, as systemd's fd store does. The daemon sends the descriptors
-//! (`sd_pid_notify_with_fds(3)`), and the next daemon inherits them (`sd_listen_fds(3)`).
+//! Keeps a node's FUSE mount alive while its daemon is down, as systemd's file descriptor store does.
+//!
+//! The kernel aborts a FUSE connection when its last descriptor is closed. While another process holds a copy, programs
+//! only wait, and the next daemon can answer them. `litefs-py dev` and `litefs-py node --restart` run without systemd,
+//! so they have an [`FdStore`] for each node. It speaks systemd's protocol: the daemon sends the descriptors to the
+//! notification socket (`sd_pid_notify_with_fds(3)`), and the next daemon inherits them (`sd_listen_fds(3)`).
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -22,9 +26,10 @@ pub const DESCRIPTORS_MAX: usize = 8;
 /// The longest message, in bytes.
 const MESSAGE_BYTES_MAX: usize = 4096;
 
+/// The stored descriptors of one node, and the socket on which a thread receives them.
 pub struct FdStore {
-    /// The socket to which the node sends its descriptors. The path leads through the open directory, because the path
-    /// of a socket must be short.
+    /// The path of the socket, for the daemon's `NOTIFY_SOCKET`. It leads through `/proc/PID/fd` and the open
+    /// directory, because the path of a socket must be short.
     pub address: PathBuf,
     _directory: std::fs::File,
     stored: Arc<Mutex<Vec<OwnedFd>>>,
@@ -49,17 +54,18 @@ impl FdStore {
         // The thread ends with this process.
         std::thread::Builder::new().name("fd-store".into()).spawn(move || {
             while let Ok((message, sent)) = receive(&socket) {
-                take(&message, sent, &mut all.lock());
+                apply_notification(&message, sent, &mut all.lock());
             }
         })?;
         Ok(Self { address, _directory: directory, stored })
     }
 
+    /// Returns whether the descriptors of a mount are stored.
     pub fn has_mount(&self) -> bool {
         !self.stored.lock().is_empty()
     }
 
-    /// The signal that ends the daemon for a restart. On SIGUSR2, it leaves its mount to the next daemon.
+    /// Returns the signal that ends the daemon for a restart. On SIGUSR2, it leaves its mount to the next daemon.
     pub fn restart_signal(&self) -> Signal {
         if self.has_mount() { Signal::USR2 } else { Signal::TERM }
     }
@@ -69,14 +75,14 @@ impl FdStore {
         self.stored.lock().clear();
     }
 
-    /// Returns a socket from which the next daemon reads the descriptors, and their number, or `None` if there are
-    /// none.
+    /// Sends copies of the descriptors into a socket pair. Returns the other end, which becomes the next daemon's
+    /// standard input, and the number of descriptors. Returns `None` if there are none.
     pub fn hand_out(&self) -> io::Result<Option<(OwnedFd, usize)>> {
         let stored = self.stored.lock();
         if stored.is_empty() {
             return Ok(None);
         }
-        let (ours, its) = UnixStream::pair()?;
+        let (ours, theirs) = UnixStream::pair()?;
         let descriptors: Vec<BorrowedFd<'_>> = stored.iter().map(AsFd::as_fd).collect();
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
         let mut ancillary = SendAncillaryBuffer::new(&mut space);
@@ -84,21 +90,22 @@ impl FdStore {
             return Err(io::Error::other("there are too many descriptors"));
         }
         sendmsg(&ours, &[IoSlice::new(b"\n")], &mut ancillary, SendFlags::empty())?;
-        Ok(Some((its.into(), stored.len())))
+        Ok(Some((theirs.into(), stored.len())))
     }
 }
 
-/// Applies a notification, which consists of lines of `NAME=value`.
-fn take(message: &str, sent: Vec<OwnedFd>, stored: &mut Vec<OwnedFd>) {
-    let says = |line| message.lines().any(|said| said == line);
-    if says("FDSTOREREMOVE=1") {
+/// Applies a notification, which consists of lines of `NAME=value`, and came with the descriptors `sent`.
+fn apply_notification(message: &str, sent: Vec<OwnedFd>, stored: &mut Vec<OwnedFd>) {
+    let has_line = |wanted| message.lines().any(|line| line == wanted);
+    if has_line("FDSTOREREMOVE=1") {
         stored.clear();
     }
-    if says("FDSTORE=1") && stored.len() + sent.len() <= DESCRIPTORS_MAX {
+    if has_line("FDSTORE=1") && stored.len() + sent.len() <= DESCRIPTORS_MAX {
         stored.extend(sent);
     }
 }
 
+/// Waits for the next notification, and returns its text and its descriptors.
 fn receive(socket: &UnixDatagram) -> io::Result<(String, Vec<OwnedFd>)> {
     let mut message = vec![0; MESSAGE_BYTES_MAX];
     let (len, sent) = receive_with(socket, &mut message, RecvFlags::CMSG_CLOEXEC)?;
@@ -111,6 +118,7 @@ pub fn take_from_stdin() -> io::Result<Vec<OwnedFd>> {
     Ok(receive_with(io::stdin(), &mut [0], RecvFlags::empty())?.1)
 }
 
+/// Receives one message into `message`. Returns its length, and the descriptors that came with it.
 fn receive_with(
     socket: impl AsFd,
     message: &mut [u8],
@@ -134,14 +142,18 @@ mod tests {
     fn descriptors_are_kept_until_they_are_removed() {
         let file = || OwnedFd::from(tempfile::tempfile().unwrap());
         let mut stored = Vec::new();
-        take("READY=1\n", vec![file()], &mut stored);
+        apply_notification("READY=1\n", vec![file()], &mut stored);
         assert!(stored.is_empty());
-        take("FDSTORE=1\nFDNAME=a\n", vec![file(), file()], &mut stored);
-        take("STATUS=FDSTOREREMOVE=1\n", Vec::new(), &mut stored);
+        apply_notification("FDSTORE=1\nFDNAME=a\n", vec![file(), file()], &mut stored);
+        apply_notification("STATUS=FDSTOREREMOVE=1\n", Vec::new(), &mut stored);
         assert_eq!(stored.len(), 2);
-        take("FDSTORE=1\n", (0..DESCRIPTORS_MAX).map(|_| file()).collect(), &mut stored);
+        apply_notification(
+            "FDSTORE=1\n",
+            (0..DESCRIPTORS_MAX).map(|_| file()).collect(),
+            &mut stored,
+        );
         assert_eq!(stored.len(), 2, "too many");
-        take("FDSTOREREMOVE=1\n", Vec::new(), &mut stored);
+        apply_notification("FDSTOREREMOVE=1\n", Vec::new(), &mut stored);
         assert!(stored.is_empty());
     }
 }

@@ -1,4 +1,8 @@
-//! What a child process inherits: the signal with which it dies, and for a node the descriptors of its mount.
+//! Starts child processes that die with their parent, and passes a node the descriptors of its FUSE mount.
+//!
+//! Both need work between fork and exec, where no safe Rust can run. So each child begins as the hidden subcommand
+//! `dev-child` ([`run_child`]), which sets the parent-death signal, receives the descriptors on standard input, and
+//! then executes the real command. [`node_program`] and [`unmanaged_command`] build such commands in the parent.
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -16,13 +20,14 @@ use litefs_py_base::procfs::own_program;
 use litefs_py_node::MOUNT_DESCRIPTOR;
 use litefs_py_supervision::{Program, StartError, child_command_inheriting};
 
-/// Another program to run as the nodes: for tests of this supervisor.
+/// The environment variable that names another program to run in place of a node, for tests of the supervisors.
 const PROGRAM_VARIABLE: &str = "LITEFS_PY_DEV_NODE_PROGRAM";
 
 /// These variables from systemd are meant for this process, and not for the nodes (`sd_notify(3)`).
 const NOT_INHERITED: [&str; 4] =
     ["NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC", "JOURNAL_STREAM"];
 
+/// The arguments of `dev-child`.
 #[derive(Debug, clap::Args)]
 pub struct ChildArgs {
     /// The process to die with.
@@ -36,7 +41,8 @@ pub struct ChildArgs {
     command: Vec<OsString>,
 }
 
-/// The node with this configuration file, which takes over the mount in `fd_store`, and stores its own there.
+/// Builds the process of the node with this configuration file. It takes over the mount in `fd_store`, and stores its
+/// own there.
 pub fn node_program(config: &Path, fd_store: &FdStore) -> Result<Program, StartError> {
     let build = || {
         let program =
@@ -51,12 +57,12 @@ pub fn node_program(config: &Path, fd_store: &FdStore) -> Result<Program, StartE
     build().map_err(StartError::of("the node"))
 }
 
-/// A subcommand of this program that has nothing to do with the service manager of this process.
+/// Builds a subcommand of this program that dies with this process, and does not inherit its connection to systemd.
 pub fn unmanaged_command(arguments: &[&OsStr]) -> io::Result<Command> {
     command_with(&[&[own_program()?.as_os_str()], arguments].concat(), None)
 }
 
-/// `stored` is what [`FdStore::hand_out`] has returned.
+/// Builds the `dev-child` command that executes `words`. `stored` is what [`FdStore::hand_out`] has returned.
 fn command_with(
     words: &[impl AsRef<OsStr>],
     stored: Option<(OwnedFd, usize)>,
@@ -75,8 +81,8 @@ fn command_with(
     Ok(command)
 }
 
-/// Asks the kernel to kill this process when the parent's thread ends, and then executes the command. This is a separate
-/// command, because no safe code can run between fork and exec. It returns only on failure.
+/// Runs `dev-child`: asks the kernel to kill this process when the parent's thread ends, and then executes the command.
+/// It returns only on failure.
 pub fn run_child(args: &ChildArgs) -> Failure {
     let failed = |why: &dyn std::fmt::Display| {
         let program = args.command.first().cloned().unwrap_or_default();

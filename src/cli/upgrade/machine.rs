@@ -1,12 +1,29 @@
-//! The steps of one machine's upgrade.
+//! The steps of `litefs-py upgrade`, which upgrades this machine's system while the other machines keep serving.
+//!
+//! The command may be started on all machines at once, so they take turns. A machine claims its turn by writing an
+//! [`UpgradeClaim`] into its node's data directory. The node reports that claim in the *stop check*, the cluster's
+//! answer to whether it can do without a member now. [`Machine::upgrade`] then takes these steps:
+//!
+//! 1. It waits for its turn, as [`next_step`] decides.
+//! 2. It *drains* the machine, which moves the applications and the leadership to other machines.
+//! 3. It runs the upgrade command, and reboots if that was asked for.
+//! 4. It waits until the machine serves again, and removes the claim. After a reboot, a systemd service does this step.
+//!
+//! A failure leaves the claim in place with the stage `Failed`, so that a bad upgrade does not spread to the other
+//! machines.
+//!
+//! # Rules
+//!
+//! - **Claim first, then ask.** A machine is upgraded only after it has stored its claim, and every other member has then
+//!   answered that it has no claim. It keeps the claim until it serves again, also through a reboot. Without this, two
+//!   machines that ask `can-stop` at the same time both get a yes, and reboot together.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use super::turns::{Move, next_move};
-use crate::output::{print, tell};
+use crate::output::{eprint_line, print};
 use crate::target::Target;
 use crate::{Exit, Failure, file_failure};
 use litefs_py_api::requests::{CanStop, Drain, GetStatus, ListApplications, Timeout, Undrain};
@@ -17,23 +34,29 @@ use litefs_py_config::show_duration;
 use litefs_py_guard::systemctl;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The unit that finishes an upgrade after its reboot.
 const SERVICE: &str = "litefs-py-upgrade.service";
 
+/// This machine, while it is being upgraded.
 pub struct Machine {
+    /// The name of its node.
     pub name: String,
     pub data_dir: PathBuf,
     pub target: Target,
+    /// The longest wait for any one step.
     pub timeout: Duration,
 }
 
-/// Reports what a loop waits for, and ends it in time.
-struct Patience {
+/// Paces a polling loop: reports what it waits for, and ends it after a timeout.
+struct Poller {
     timeout: Duration,
     began: Instant,
+    /// The reason that was printed last.
     shown: String,
 }
 
-impl Patience {
+impl Poller {
+    /// Prints `why` if it has changed, and sleeps for one interval. Fails once the timeout has passed.
     fn wait(&mut self, why: String) -> Result<(), Failure> {
         if self.began.elapsed() >= self.timeout {
             return Err(Failure::new(
@@ -42,7 +65,7 @@ impl Patience {
             ));
         }
         if why != self.shown {
-            tell(&format!("waiting: {why}"));
+            eprint_line(&format!("waiting: {why}"));
             self.shown = why;
         }
         std::thread::sleep(POLL_INTERVAL);
@@ -50,8 +73,8 @@ impl Patience {
     }
 }
 
-/// Turns a failure that may pass into a reason to wait.
-fn passing<T>(result: Result<T, Failure>) -> Result<Result<T, String>, Failure> {
+/// Turns a temporary failure into an inner `Err` with the reason to wait. Any other failure stays the outer `Err`.
+fn defer_temporary<T>(result: Result<T, Failure>) -> Result<Result<T, String>, Failure> {
     match result {
         Err(Failure { exit: Exit::Unavailable | Exit::TryAgain, message }) => Ok(Err(message)),
         result => result.map(Ok),
@@ -59,56 +82,68 @@ fn passing<T>(result: Result<T, Failure>) -> Result<Result<T, String>, Failure> 
 }
 
 impl Machine {
+    /// Asks the cluster whether it can do without this machine now, and which members have claims.
     fn check_stop(&self) -> Result<StopCheck, Failure> {
-        self.target.ask(&CanStop { name: self.name.clone(), wipe: false })
+        self.target.send_blocking(&CanStop { name: self.name.clone(), wipe: false })
     }
 
     fn ask_to_drain(&self) -> Result<(), Failure> {
-        self.target.ask(&Drain { name: self.name.clone(), timeout: Timeout::MAX }).map(drop)
+        self.target
+            .send_blocking(&Drain { name: self.name.clone(), timeout: Timeout::MAX })
+            .map(drop)
     }
 
     fn ask_to_undrain(&self) -> Result<(), Failure> {
-        self.target.ask(&Undrain { name: self.name.clone(), timeout: Timeout::MAX }).map(drop)
+        self.target
+            .send_blocking(&Undrain { name: self.name.clone(), timeout: Timeout::MAX })
+            .map(drop)
     }
 
-    pub fn turn_failure(&self, error: &std::io::Error) -> Failure {
+    /// Returns the failure for a claim that cannot be read or written.
+    pub fn claim_failure(&self, error: &std::io::Error) -> Failure {
         file_failure("record the upgrade in", &self.data_dir, error)
     }
 
-    pub fn record(&self, claim: &UpgradeClaim, stage: UpgradeStage) -> Result<(), Failure> {
+    /// Stores the claim with this stage.
+    pub fn store_claim(&self, claim: &UpgradeClaim, stage: UpgradeStage) -> Result<(), Failure> {
         UpgradeClaim { stage, ..claim.clone() }
             .write(&self.data_dir)
-            .map_err(|error| self.turn_failure(&error))
+            .map_err(|error| self.claim_failure(&error))
     }
 
-    pub fn release(&self) -> Result<(), Failure> {
-        UpgradeClaim::remove(&self.data_dir).map_err(|error| self.turn_failure(&error))
+    /// Removes the claim, which lets the next machine take its turn.
+    pub fn remove_claim(&self) -> Result<(), Failure> {
+        UpgradeClaim::remove(&self.data_dir).map_err(|error| self.claim_failure(&error))
     }
 
-    fn patience(&self) -> Patience {
-        Patience { timeout: self.timeout, began: Instant::now(), shown: String::new() }
+    fn poller(&self) -> Poller {
+        Poller { timeout: self.timeout, began: Instant::now(), shown: String::new() }
     }
 
-    /// Waits until `obstacle` finds none.
+    /// Polls `obstacle`, which returns a reason to wait, until it returns `None`. A temporary failure counts as such a
+    /// reason.
     fn wait_for(
         &self,
         obstacle: impl Fn() -> Result<Option<String>, Failure>,
     ) -> Result<(), Failure> {
-        let mut patience = self.patience();
-        while let Some(why) = passing(obstacle())?.unwrap_or_else(Some) {
-            patience.wait(why)?;
+        let mut poller = self.poller();
+        loop {
+            match defer_temporary(obstacle())? {
+                Ok(None) => return Ok(()),
+                Ok(Some(why)) | Err(why) => poller.wait(why)?,
+            }
         }
-        Ok(())
     }
 
-    /// A failure of `work` keeps the turn, and stops the other machines.
-    pub fn holding(
+    /// Runs `work` during this machine's turn. If it fails, the claim is marked as failed, which stops the other
+    /// machines.
+    pub fn during_turn(
         &self,
         claim: &UpgradeClaim,
         work: impl FnOnce() -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         work().or_else(|Failure { exit, message }| {
-            self.record(claim, UpgradeStage::Failed)?;
+            self.store_claim(claim, UpgradeStage::Failed)?;
             Err(Failure::new(
                 exit,
                 format!("{message}\n{}", UpgradeStage::Failed.describe(&self.name)),
@@ -116,6 +151,8 @@ impl Machine {
         })
     }
 
+    /// Takes all steps of the upgrade. `held` is the claim of an earlier attempt, with which this machine has its turn
+    /// already.
     pub fn upgrade(
         &self,
         held: Option<UpgradeClaim>,
@@ -128,16 +165,19 @@ impl Machine {
             );
             return Err(Failure::new(Exit::Config, why));
         }
-        // An earlier attempt may have broken the node. Nothing relies on it then, and the command may repair it.
+        // An earlier attempt may have broken the node. The cluster does not rely on it then, so the stop check and the
+        // drain are skipped, and the command gets the chance to repair it.
         let is_ready = || {
             self.target
-                .ask(&GetStatus {})
+                .send_blocking(&GetStatus {})
                 .is_ok_and(|it| it.stuck.is_none() && it.not_ready.is_empty())
         };
         let is_down = held.is_some() && !is_ready();
         let claim = match held {
             Some(claim) => claim,
-            None => self.wait_for_turn().or_else(|failure| self.release().and(Err(failure)))?,
+            None => {
+                self.wait_for_turn().or_else(|failure| self.remove_claim().and(Err(failure)))?
+            }
         };
         let can_stop = || {
             self.wait_for(|| {
@@ -145,13 +185,13 @@ impl Machine {
                 Ok((!check.can_stop).then(|| check.reasons.join("; ")))
             })
         };
-        self.holding(&claim, || {
-            self.record(&claim, UpgradeStage::Running)?;
+        self.during_turn(&claim, || {
+            self.store_claim(&claim, UpgradeStage::Running)?;
             if !is_down {
                 can_stop()?;
                 self.drain(&claim)?;
             }
-            tell(&format!("upgrading {}", self.name));
+            eprint_line(&format!("upgrading {}", self.name));
             let program = command.get_program().display().to_string();
             let ended = command.status().map_err(|error| {
                 Failure::new(Exit::OsError, format!("cannot run {program}: {error}"))
@@ -165,64 +205,73 @@ impl Machine {
             if !reboots {
                 return self.finish(&claim, "is upgraded");
             }
-            // Another machine may have failed while the command ran.
+            // Another machine may have failed while the command ran, so the stop check is repeated if the node can
+            // still answer it.
             if is_ready()
-                || (!is_down && self.target.ask(&GetStatus {}).is_ok_and(|it| it.stuck.is_none()))
+                || (!is_down
+                    && self.target.send_blocking(&GetStatus {}).is_ok_and(|it| it.stuck.is_none()))
             {
                 can_stop()?;
             }
-            self.record(&claim, UpgradeStage::Rebooting)?;
-            tell(&format!("rebooting; {SERVICE} finishes the upgrade"));
+            self.store_claim(&claim, UpgradeStage::Rebooting)?;
+            eprint_line(&format!("rebooting; {SERVICE} finishes the upgrade"));
             let rebooted = systemctl(&["reboot"]).map(drop);
             rebooted.map_err(|error| Failure::new(Exit::OsError, format!("cannot reboot: {error}")))
         })
     }
 
+    /// Waits until it is this machine's turn, and returns the stored claim.
     fn wait_for_turn(&self) -> Result<UpgradeClaim, Failure> {
-        let mut patience = self.patience();
+        let mut poller = self.poller();
+        // The claim that this machine has stored so far, and the machines that were last seen in their own turns.
         let mut claim = None;
         let mut holders = BTreeMap::new();
         loop {
-            let next = passing(self.check_stop())?.map(|mut check| {
-                let next = next_move(&self.name, &check);
+            let next = defer_temporary(self.check_stop())?.map(|mut check| {
+                let next = next_step(&self.name, &check);
                 check.upgrades.retain(|_, stage| *stage != UpgradeStage::Asking);
                 if check.upgrades.keys().any(|holder| !holders.contains_key(holder)) {
-                    // Each machine before this one has the whole time.
+                    // Another machine has begun its turn. The timeout starts over, because it applies to each of them.
                     holders = check.upgrades;
-                    patience.began = Instant::now();
+                    poller.began = Instant::now();
                 }
                 next
             });
-            match (next.unwrap_or_else(|why| Move::Wait { keeps_claim: false, why }), claim.take())
-            {
-                (Move::Go, Some(made)) => return Ok(made),
-                (Move::Claim, Some(_)) => {
+            match (
+                next.unwrap_or_else(|why| TurnStep::Wait { keeps_claim: false, why }),
+                claim.take(),
+            ) {
+                (TurnStep::Go, Some(stored)) => return Ok(stored),
+                // The node does not report the claim that was stored.
+                (TurnStep::Claim, Some(_)) => {
                     let why = "the running node is older than this command; restart it first";
                     return Err(Failure::new(Exit::Unavailable, why));
                 }
-                (Move::Go | Move::Claim, None) => {
-                    let status = self.target.ask(&GetStatus {})?;
+                (TurnStep::Go | TurnStep::Claim, None) => {
+                    let status = self.target.send_blocking(&GetStatus {})?;
+                    // The applications that can run here now, because their supervisor (guard) is up, have to be able
+                    // to afterwards.
                     let guarded =
                         status.applications.into_iter().filter(|it| it.guards.contains(&self.name));
                     let stage = UpgradeStage::Asking;
                     let was_drained = status.drained.contains(&self.name);
-                    let made = UpgradeClaim {
+                    let stored = UpgradeClaim {
                         stage,
                         applications: guarded.map(|it| it.name).collect(),
                         was_drained,
                     };
-                    self.record(&made, stage)?;
-                    claim = Some(made);
+                    self.store_claim(&stored, stage)?;
+                    claim = Some(stored);
                 }
-                (Move::Wait { keeps_claim, why }, made) => {
+                (TurnStep::Wait { keeps_claim, why }, stored) => {
                     if keeps_claim {
-                        claim = made;
-                    } else if made.is_some() {
-                        self.release()?;
+                        claim = stored;
+                    } else if stored.is_some() {
+                        self.remove_claim()?;
                     }
-                    patience.wait(why)?;
+                    poller.wait(why)?;
                 }
-                (Move::GiveUp(why), _) => {
+                (TurnStep::GiveUp(why), _) => {
                     return Err(Failure::new(
                         Exit::Unavailable,
                         format!("{} is not upgraded: {why}", self.name),
@@ -232,21 +281,22 @@ impl Machine {
         }
     }
 
-    /// Returns when this machine's applications run elsewhere. If one cannot, it may come back here.
+    /// Drains this machine, and returns when its applications run elsewhere. If that fails, the machine is undrained,
+    /// so that they can come back, unless an operator had drained it before.
     fn drain(&self, claim: &UpgradeClaim) -> Result<(), Failure> {
         // With LiteFS there are no applications, and a node that stops hands over the leadership by itself.
         if !self.target.running_config()?.has_files() {
             return Ok(());
         }
-        let applications = || self.target.ask(&ListApplications {});
+        let applications = || self.target.send_blocking(&ListApplications {});
         let own = applications()?.into_iter().filter(|it| {
             matches!(it.state, ApplicationState::Running | ApplicationState::Starting)
         });
         let own: Vec<_> =
             own.filter(|it| it.node.as_ref() == Some(&self.name)).map(|it| it.name).collect();
-        tell(&format!("draining {}", self.name));
+        eprint_line(&format!("draining {}", self.name));
         let drained = self.wait_for(|| {
-            let mut obstacle = passing(self.ask_to_drain())?.err();
+            let mut obstacle = defer_temporary(self.ask_to_drain())?.err();
             for ApplicationStatus { name, state, .. } in
                 applications()?.iter().filter(|it| own.contains(&it.name))
             {
@@ -266,16 +316,17 @@ impl Machine {
         if drained.is_err() && !claim.was_drained {
             // The first failure is the one to report.
             if let Err(failure) = self.wait_for(|| self.ask_to_undrain().map(|()| None)) {
-                tell(&format!("{} is still drained: {}", self.name, failure.message));
+                eprint_line(&format!("{} is still drained: {}", self.name, failure.message));
             }
         }
         drained
     }
 
-    /// Waits until the machine serves as it did before, and passes the turn on.
+    /// Waits until the machine serves as it did before, undrains it, and removes the claim. `outcome` goes into the
+    /// final message.
     pub fn finish(&self, claim: &UpgradeClaim, outcome: &str) -> Result<(), Failure> {
         self.wait_for(|| {
-            let status = self.target.ask(&GetStatus {})?;
+            let status = self.target.send_blocking(&GetStatus {})?;
             if let Some(why) = status.stuck.as_ref().or(status.not_ready.first()) {
                 return Ok(Some(format!("the node is not ready: {why}")));
             }
@@ -295,7 +346,80 @@ impl Machine {
             }
             Ok(None)
         })?;
-        self.release()?;
+        self.remove_claim()?;
         print(&format!("{} {outcome}, and serves again\n", self.name))
+    }
+}
+
+/// What a machine that wants its turn does after a stop check.
+#[derive(Debug, PartialEq, Eq)]
+pub enum TurnStep {
+    /// It is this machine's turn.
+    Go,
+    /// Nobody is in the way. The machine stores its claim, and checks again.
+    Claim,
+    /// The machine checks again later. Unless `keeps_claim`, it withdraws its claim meanwhile, so that another can go
+    /// first.
+    Wait { keeps_claim: bool, why: String },
+    /// Waiting cannot help, for this reason.
+    GiveUp(String),
+}
+
+/// Decides what the machine `name` does next. `check` has to be newer than the last change of this machine's claim.
+pub fn next_step(name: &str, check: &StopCheck) -> TurnStep {
+    let mut others = check.upgrades.clone();
+    let has_claimed = others.remove(name).is_some();
+    let silent = check.unknown.iter().map(|other| format!("{other} does not answer"));
+    let why = if check.can_stop {
+        silent.collect::<Vec<_>>().join("; ")
+    } else {
+        check.reasons.join("; ")
+    };
+    if check.needs_more_members {
+        TurnStep::GiveUp(
+            "the cluster has fewer than three members, so it cannot serve meanwhile".to_owned(),
+        )
+    } else if let Some((other, stage)) =
+        others.iter().find(|(_, stage)| **stage == UpgradeStage::Failed)
+    {
+        TurnStep::GiveUp(stage.describe(other))
+    } else if !check.can_stop || !check.unknown.is_empty() || !others.is_empty() {
+        cov_mark::hit!(upgrade_waits_for_the_others);
+        // Of machines that ask at the same time, only the one with the first name keeps its claim.
+        let yields =
+            |(other, stage): (&String, _)| stage == &UpgradeStage::Asking && other.as_str() > name;
+        TurnStep::Wait { keeps_claim: !others.is_empty() && others.iter().all(yields), why }
+    } else if has_claimed {
+        TurnStep::Go
+    } else {
+        TurnStep::Claim
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use UpgradeStage::{Asking, Failed, Rebooting};
+
+    fn step_of_n2(claims: &[(&str, UpgradeStage)], unknown: &[&str]) -> TurnStep {
+        let upgrades = claims.iter().map(|(name, stage)| ((*name).to_owned(), *stage)).collect();
+        let unknown = unknown.iter().map(|name| (*name).to_owned()).collect();
+        next_step("n2", &StopCheck { can_stop: true, upgrades, unknown, ..StopCheck::default() })
+    }
+
+    #[test]
+    fn a_machine_goes_only_when_all_have_answered_after_its_claim() {
+        cov_mark::check!(upgrade_waits_for_the_others);
+        let keeps = |next| match next {
+            TurnStep::Wait { keeps_claim, .. } => keeps_claim,
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(step_of_n2(&[], &[]), TurnStep::Claim);
+        assert_eq!(step_of_n2(&[("n2", Asking)], &[]), TurnStep::Go);
+        assert!(!keeps(step_of_n2(&[("n2", Asking)], &["n5"])), "n5 may be rebooting");
+        assert!(!keeps(step_of_n2(&[("n1", Asking), ("n2", Asking)], &[])));
+        assert!(keeps(step_of_n2(&[("n2", Asking), ("n3", Asking)], &[])));
+        assert!(!keeps(step_of_n2(&[("n2", Asking), ("n3", Rebooting)], &[])));
+        assert!(matches!(step_of_n2(&[("n3", Failed)], &[]), TurnStep::GiveUp(_)));
     }
 }

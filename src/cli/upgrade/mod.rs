@@ -1,7 +1,11 @@
-//! `litefs-py upgrade`: upgrades this machine's system while the other machines serve.
+//! `litefs-py upgrade`: upgrades this machine's operating system, one machine of the cluster at a time.
+//!
+//! While a machine has its turn, it keeps an [`UpgradeClaim`] with the stage of the upgrade in its node's data
+//! directory, and the other machines wait. The claim outlives a reboot and a failure. [`run`] reads it, and decides
+//! whether to begin an upgrade, to finish one after its reboot, or to end a failed one. The steps themselves are in
+//! [`Machine`].
 
 mod machine;
-mod turns;
 
 use std::ffi::OsString;
 use std::fs::{File, TryLockError};
@@ -12,11 +16,14 @@ use std::time::Duration;
 use crate::config_file::load_config;
 use crate::output::print;
 use crate::target::Target;
-use crate::{CONFIG_PATH, Exit, Failure, arguments, file_failure};
+use crate::{CONFIG_PATH, Exit, Failure, file_failure};
 use litefs_py_base::engine::UpgradeStage;
 use litefs_py_base::upgrade::UpgradeClaim;
+use litefs_py_config::parse_duration;
 use machine::Machine;
 
+/// The default upgrade script on Debian and Ubuntu.
+///
 /// It first completes an interrupted run of dpkg, and keeps the configuration files that the administrator has changed.
 /// `apt-get update` does not wait for the lock that apt's daily job may hold, so it is repeated.
 const APT: &str = "\
@@ -27,13 +34,14 @@ const APT: &str = "\
     apt-get dist-upgrade --yes -o DPkg::Lock::Timeout=600 \
         -o Dpkg::Options::=--force-confdef -o Dpkg::Options::=--force-confold";
 
+/// The arguments of `litefs-py upgrade`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Reboot after the command. The next machine begins when this one serves again.
     #[arg(long)]
     reboot: bool,
     /// Give up when one step takes longer, such as the upgrade of another machine. The command itself has no limit.
-    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = arguments::duration)]
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_duration)]
     timeout: Duration,
     /// Run no command, but end an upgrade of this machine that has failed or was interrupted.
     #[arg(long, conflicts_with_all = ["reboot", "command"])]
@@ -50,6 +58,7 @@ pub struct Args {
     command: Vec<OsString>,
 }
 
+/// Returns the command that the user has given, or else the default for this system.
 fn command(given: &[OsString]) -> Result<Command, Failure> {
     let words: Vec<OsString> = if !given.is_empty() {
         given.to_vec()
@@ -78,7 +87,8 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     };
     match lock.try_lock() {
         Ok(()) => {}
-        // The upgrade itself may start the service.
+        // The upgrade command may itself start the service that passes `--after-reboot`, while the first process has
+        // the lock.
         Err(TryLockError::WouldBlock) if args.after_reboot => return Ok(()),
         Err(TryLockError::WouldBlock) => {
             return Err(Failure::new(
@@ -91,28 +101,30 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     let machine = Machine {
         name: config.node.name,
         data_dir: config.data_dir,
-        target: Target::of(&litefs_py_guard::normalize(&args.config)),
+        target: Target::for_config(&litefs_py_guard::normalize(&args.config)),
         timeout: args.timeout,
     };
     let held =
-        UpgradeClaim::read(&machine.data_dir).map_err(|error| machine.turn_failure(&error))?;
+        UpgradeClaim::read(&machine.data_dir).map_err(|error| machine.claim_failure(&error))?;
+    // An interrupted command that was only asking for its turn has changed nothing, so its claim is dropped.
     if held.as_ref().is_some_and(|claim| claim.stage == UpgradeStage::Asking) {
-        machine.release()?;
+        machine.remove_claim()?;
     }
     match held.filter(|claim| claim.stage != UpgradeStage::Asking) {
         None if args.finish || args.after_reboot => {
             print("this machine has no unfinished upgrade\n")
         }
-        // The service succeeds, because a failed unit would also fail the next `nixos-rebuild switch`.
+        // The machine went down in the middle of the upgrade, or that had failed already. The service still succeeds,
+        // because a failed unit would also fail the next `nixos-rebuild switch`.
         Some(claim) if args.after_reboot && claim.stage != UpgradeStage::Rebooting => {
-            machine.record(&claim, UpgradeStage::Failed)?;
+            machine.store_claim(&claim, UpgradeStage::Failed)?;
             print(&(UpgradeStage::Failed.describe(&machine.name) + "\n"))
         }
         Some(claim) if args.after_reboot => {
-            machine.holding(&claim, || machine.finish(&claim, "is upgraded"))
+            machine.during_turn(&claim, || machine.finish(&claim, "is upgraded"))
         }
-        // The operator accepts the machine as it is, also without a guard that it had.
-        Some(claim) if args.finish => machine.holding(&claim, || {
+        // The operator accepts the machine as it is, even if an application that could run here before no longer can.
+        Some(claim) if args.finish => machine.during_turn(&claim, || {
             machine.finish(
                 &UpgradeClaim { applications: Vec::new(), ..claim.clone() },
                 "has given up its turn",
