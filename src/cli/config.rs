@@ -257,7 +257,7 @@ fn receiver_at(url: String) -> Result<Value, Failure> {
     if let Some(why) = url.error() {
         return Err(usage(&why));
     }
-    let Some(format) = url.parse().ok().as_ref().and_then(Format::of) else {
+    let Some(format) = url.parse().ok().as_ref().and_then(Format::from_url) else {
         let keys = Format::ALL.map(Format::key).join(", ");
         return Err(usage(&format!(
             "say which format the receiver takes, as in '[{{ntfy: URL}}]'; the formats are {keys}"

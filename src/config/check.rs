@@ -1,4 +1,11 @@
-//! Checks values of the configuration that types alone cannot check.
+//! Checks what the types of the configuration cannot: the ranges of values, and whether settings fit together.
+//!
+//! [`Config::check`] runs whenever a configuration file is loaded, and on each change of a running node's settings. It
+//! collects all problems, so that the user can correct them at once. Each message names the key, and most say what to
+//! write instead.
+//!
+//! The *mount* is the FUSE file system with the databases, and the *mesh* is the connections between the nodes. The
+//! *engine* is the part that replicates: the built-in one, or LiteFS.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -9,31 +16,32 @@ use super::settings::engine_of;
 use super::{BackupTarget, Config, EngineKind, Format, UrlError, flat};
 use litefs_py_base::member_address::{check_address, is_label};
 
-/// The largest transaction that is sent in the log itself. It must fit into one message between
-/// nodes.
+/// The limit of `raft.staged_above`, the size up to which a transaction is sent in the Raft log itself. Such a
+/// transaction must fit into one message between nodes.
 const STAGED_ABOVE_MAX: u64 = 8 << 20;
 
-/// With a smaller limit, the log would be purged all the time.
+/// The smallest `raft.log_purge_bytes`. With less, the log would be purged all the time.
 const LOG_PURGE_MIN: u64 = 1 << 20;
 
-/// A request for the write lock blocks other threads, so it must not wait longer.
+/// The limit of `write.lock_wait`. A request for the write lock blocks the process's other threads, so it must not wait
+/// longer.
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// The longest timeout of a commit. Who wants to wait longer sets none.
+/// The longest timeout of a commit. To wait longer, the user sets `never`.
 const COMMIT_TIMEOUT_MAX: Duration = Duration::from_mins(5);
 
 const BACKUP_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 const BACKUP_KEEP_MIN: Duration = Duration::from_hours(1);
 
-/// Each revision of the backup's catalog lists the kept states.
+/// The most daily, weekly or monthly restore points, because each revision of the backup's index lists all of them.
 const KEPT_STATES_MAX: u16 = 1000;
 
-/// A shorter lease would be lost in every pause of the machine. LiteFS itself works in steps of a
-/// second.
+/// The shortest lease of LiteFS's primary. A shorter one would be lost in every pause of the machine, and LiteFS itself
+/// works in steps of a second.
 pub const LITEFS_TTL_MIN: Duration = Duration::from_secs(1);
 
-/// After a primary fails, nobody can write for this long.
+/// The longest lease of LiteFS's primary. After a primary fails, nobody can write until its lease has run out.
 pub const LITEFS_TTL_MAX: Duration = Duration::from_mins(1);
 
 impl Config {
@@ -52,11 +60,11 @@ impl Config {
         check_backup(self, &mut problems);
         check_webhooks(self, &mut problems);
         check_notify(self, &mut problems);
-        problems.unless(
+        problems.require(
             self.mesh.listen.port() != 0 && self.api.listen.port() != 0,
             "mesh.listen and api.listen need a port other than 0",
         );
-        problems.unless(
+        problems.require(
             self.mesh.listen.port() != self.api.listen.port()
                 || (self.mesh.listen.ip() != self.api.listen.ip()
                     && !self.mesh.listen.ip().is_unspecified()
@@ -68,10 +76,12 @@ impl Config {
     }
 }
 
+/// The problems that the checks have found so far.
 struct Problems(Vec<Problem>);
 
 impl Problems {
-    fn unless(&mut self, fulfilled: bool, message: impl Into<String>) {
+    /// Adds the message as a problem, unless the condition is fulfilled.
+    fn require(&mut self, fulfilled: bool, message: impl Into<String>) {
         if !fulfilled {
             self.add(message);
         }
@@ -82,42 +92,47 @@ impl Problems {
     }
 }
 
+/// Checks that the names of the cluster and the nodes are valid DNS labels.
 fn check_names(config: &Config, problems: &mut Problems) {
     const RULE: &str = "use lower-case letters, digits and hyphens, at most 63";
-    problems.unless(
+    problems.require(
         is_label(&config.cluster),
         format!("cluster: {:?} is not a valid name: {RULE}", config.cluster),
     );
-    problems.unless(
+    problems.require(
         is_label(&config.node.name),
         format!("node.name: {:?} is not a valid name: {RULE}", config.node.name),
     );
     for member in &config.members {
-        problems.unless(
+        problems.require(
             is_label(&member.name),
             format!("members: {:?} is not a valid name: {RULE}", member.name),
         );
     }
 }
 
+/// Checks that this node is among the members, and that their ids, names and addresses are valid and unique.
 fn check_members(config: &Config, problems: &mut Problems) {
-    let me = &config.node;
-    problems.unless(
-        config.members.iter().any(|member| member.id == me.id && member.name == me.name),
-        format!("members: no member has this node's id {} and name {:?}; add it", me.id, me.name),
+    let node = &config.node;
+    problems.require(
+        config.members.iter().any(|member| member.id == node.id && member.name == node.name),
+        format!(
+            "members: no member has this node's id {} and name {:?}; add it",
+            node.id, node.name
+        ),
     );
     let mut ids = BTreeSet::new();
     let mut names = BTreeSet::new();
     let mut addresses = BTreeSet::new();
     for member in &config.members {
-        problems.unless(member.id > 0, "members: an id is 0; they begin at 1");
+        problems.require(member.id > 0, "members: an id is 0; they begin at 1");
         problems
-            .unless(ids.insert(member.id), format!("members: the id {} appears twice", member.id));
-        problems.unless(
+            .require(ids.insert(member.id), format!("members: the id {} appears twice", member.id));
+        problems.require(
             names.insert(&member.name),
             format!("members: the name {:?} appears twice", member.name),
         );
-        problems.unless(
+        problems.require(
             addresses.insert(&member.address),
             format!("members: the address {:?} appears twice", member.address),
         );
@@ -127,6 +142,7 @@ fn check_members(config: &Config, problems: &mut Problems) {
     }
 }
 
+/// Checks that the node's own files have absolute paths outside the mount, which the node itself has to serve.
 fn check_paths(config: &Config, problems: &mut Problems) {
     let tls = &config.mesh.tls;
     let mut paths: Vec<(&str, &Path)> = vec![
@@ -147,46 +163,48 @@ fn check_paths(config: &Config, problems: &mut Problems) {
     paths.extend(config.secret_urls().filter_map(|(key, url)| Some((key, url.file()?))));
     let mount = config.mount.path.as_path();
     problems
-        .unless(mount.is_absolute(), format!("mount.path: {} is not absolute", mount.display()));
-    problems.unless(mount.parent().is_some(), "mount.path: the root directory cannot be the mount");
-    problems.unless(
+        .require(mount.is_absolute(), format!("mount.path: {} is not absolute", mount.display()));
+    problems
+        .require(mount.parent().is_some(), "mount.path: the root directory cannot be the mount");
+    problems.require(
         !mount.starts_with(&config.data_dir),
         "mount.path: the mount cannot be inside data_dir",
     );
     for (key, path) in paths {
         let shown = path.display();
-        problems.unless(path.is_absolute(), format!("{key}: {shown} is not absolute"));
-        problems.unless(!path.starts_with(mount), format!("{key}: {shown} is inside the mount"));
-        problems.unless(
+        problems.require(path.is_absolute(), format!("{key}: {shown} is not absolute"));
+        problems.require(!path.starts_with(mount), format!("{key}: {shown} is inside the mount"));
+        problems.require(
             !path.components().any(|part| part == std::path::Component::ParentDir),
             format!("{key}: {shown} has a \"..\" in it; write it out"),
         );
     }
 }
 
+/// Checks the backup's targets (the buckets or directories that it is written to), its interval and its retention.
 fn check_backup(config: &Config, problems: &mut Problems) {
     let backup = &config.backup;
     for (at, BackupTarget { url, .. }) in backup.targets.iter().enumerate() {
         let is_same =
             |other: &BackupTarget| other.url.trim_end_matches('/') == url.trim_end_matches('/');
-        problems.unless(
+        problems.require(
             !backup.targets.iter().take(at).any(is_same),
             format!("backup.targets: {url} is named twice"),
         );
-        problems.unless(
+        problems.require(
             !url.starts_with("s3://") || !url.contains('@'),
             "backup.targets: a URL is shown in logs and metrics; put credentials into the file that `credentials` names",
         );
         let path = url.strip_prefix("file://").map(Path::new);
         let is_bucket = url.strip_prefix("s3://").is_some_and(|rest| !rest.is_empty());
-        problems.unless(
+        problems.require(
             is_bucket || path.is_some_and(Path::is_absolute),
             format!(
                 "backup.targets: {url:?} is not a valid target: write file:// and the path of a directory, such as \
                  file:///mnt/backup, or s3://BUCKET/PREFIX"
             ),
         );
-        problems.unless(
+        problems.require(
             path.is_none_or(|path| {
                 !path.starts_with(&config.mount.path) && !path.starts_with(&config.data_dir)
             }),
@@ -194,9 +212,9 @@ fn check_backup(config: &Config, problems: &mut Problems) {
         );
     }
     problems
-        .unless(backup.interval >= BACKUP_INTERVAL_MIN, "backup.interval must be at least 100ms");
-    problems.unless(backup.keep >= BACKUP_KEEP_MIN, "backup.keep must be at least 1h");
-    problems.unless(
+        .require(backup.interval >= BACKUP_INTERVAL_MIN, "backup.interval must be at least 100ms");
+    problems.require(backup.keep >= BACKUP_KEEP_MIN, "backup.keep must be at least 1h");
+    problems.require(
         backup.keep_daily.max(backup.keep_weekly).max(backup.keep_monthly) <= KEPT_STATES_MAX,
         format!(
             "backup.keep_daily, keep_weekly and keep_monthly must each be at most {KEPT_STATES_MAX}"
@@ -204,6 +222,7 @@ fn check_backup(config: &Config, problems: &mut Problems) {
     );
 }
 
+/// Checks that the URLs to which events are posted are valid and unique, and contain no password.
 fn check_webhooks(config: &Config, problems: &mut Problems) {
     let mut urls = BTreeSet::new();
     for url in config.webhooks.iter().map(|webhook| &webhook.url) {
@@ -214,18 +233,18 @@ fn check_webhooks(config: &Config, problems: &mut Problems) {
             continue;
         }
         let shown = super::without_tokens(url);
-        problems.unless(
+        problems.require(
             matches!(uri.scheme_str(), Some("http" | "https"))
                 && uri.host().is_some_and(|host| !host.is_empty()),
             format!(
                 "webhooks: {shown:?} is not a URL: write http://HOST/PATH or https://HOST/PATH"
             ),
         );
-        problems.unless(urls.insert(url), format!("webhooks: {shown} is named twice"));
+        problems.require(urls.insert(url), format!("webhooks: {shown} is named twice"));
     }
 }
 
-/// No message shows a URL.
+/// Checks the receivers of alerts, and the heartbeat's URL. These URLs are secrets, so no message shows one.
 fn check_notify(config: &Config, problems: &mut Problems) {
     let mut ids = BTreeSet::new();
     for receiver in &config.notify {
@@ -234,8 +253,8 @@ fn check_notify(config: &Config, problems: &mut Problems) {
             problems.add(format!("notify: each receiver needs exactly one of {keys} and command"));
             continue;
         };
-        problems.unless(ids.insert(channel.id()), format!("notify: {channel} is named twice"));
-        problems.unless(
+        problems.require(ids.insert(channel.id()), format!("notify: {channel} is named twice"));
+        problems.require(
             receiver
                 .command
                 .as_ref()
@@ -243,13 +262,13 @@ fn check_notify(config: &Config, problems: &mut Problems) {
             "notify: a command begins with the absolute path of its program",
         );
     }
-    // A URL that would be misread is refused when it is set or used. Here it would keep the node from starting.
+    // An ambiguous URL is refused only when it is set or used, because here it would keep the node from starting.
     for (key, why) in config.url_errors().filter(|(_, why)| *why == UrlError::NotHttp) {
         problems.add(format!("{key}: {why}; the absolute path of a file with the URL works too"));
     }
 }
 
-/// Checks that the settings of the other engine have their defaults.
+/// Checks that the settings which only the other engine uses have their defaults.
 fn check_engine(config: &Config, problems: &mut Problems) {
     let values = |config: &Config| flat(&serde_json::to_value(config).unwrap_or_default());
     let defaults = values(&Config::new("", 0, Vec::new()));
@@ -271,29 +290,29 @@ fn check_litefs(config: &Config, problems: &mut Problems) {
         return;
     }
     let litefs = &config.litefs;
-    problems.unless(
+    problems.require(
         (LITEFS_TTL_MIN..=LITEFS_TTL_MAX).contains(&litefs.ttl),
         "litefs.ttl must be from 1s to 1m",
     );
-    problems.unless(
+    problems.require(
         !litefs.reconnect_delay.is_zero() && litefs.reconnect_delay <= litefs.ttl,
         "litefs.reconnect_delay must be more than 0 and at most litefs.ttl",
     );
-    problems.unless(
+    problems.require(
         !litefs.retention.is_zero() && !litefs.retention_monitor_interval.is_zero(),
         "litefs.retention and litefs.retention_monitor_interval must be more than 0",
     );
-    problems.unless(
+    problems.require(
         litefs.port != 0
             && litefs.port != config.mesh.listen.port()
             && litefs.port != config.api.listen.port(),
         "litefs.port must be a port other than 0 and those of mesh.listen and api.listen",
     );
-    problems.unless(
+    problems.require(
         litefs.exec.first().is_none_or(|program| !program.is_empty()),
         "litefs.exec: the first element must name the program",
     );
-    problems.unless(
+    problems.require(
         litefs.before_exec.iter().all(|it| it.command.first().is_some_and(|it| !it.is_empty())),
         "litefs.before_exec: the first element of each command must name the program",
     );
@@ -302,47 +321,48 @@ fn check_litefs(config: &Config, problems: &mut Problems) {
     for (key, path) in parts {
         let Some(path) = path else { continue };
         let shown = path.display();
-        problems.unless(path.is_absolute(), format!("{key}: {shown} is not absolute"));
-        problems.unless(
+        problems.require(path.is_absolute(), format!("{key}: {shown} is not absolute"));
+        problems.require(
             !path.starts_with(&config.mount.path),
             format!("{key}: {shown} is inside the mount"),
         );
     }
 }
 
+/// Checks the timers and sizes of Raft, and the timeouts of writes.
 fn check_times(config: &Config, problems: &mut Problems) {
     let raft = &config.raft;
     let write = &config.write;
     problems
-        .unless(raft.heartbeat >= Duration::from_millis(1), "raft.heartbeat must be at least 1ms");
-    problems.unless(
+        .require(raft.heartbeat >= Duration::from_millis(1), "raft.heartbeat must be at least 1ms");
+    problems.require(
         raft.election_timeout_min >= raft.heartbeat.saturating_mul(2),
         "raft.election_timeout_min must be at least twice raft.heartbeat, or nodes start elections while the leader is alive",
     );
-    problems.unless(
+    problems.require(
         raft.election_timeout_max > raft.election_timeout_min,
         "raft.election_timeout_max must be more than raft.election_timeout_min, or all nodes start elections at once",
     );
-    problems.unless(
+    problems.require(
         raft.election_timeout_max <= Duration::from_mins(1),
         "raft.election_timeout_max must be at most 60s",
     );
-    problems.unless(
+    problems.require(
         raft.log_purge_bytes >= LOG_PURGE_MIN && raft.log_purge_bytes >= raft.staged_above,
         "raft.log_purge_bytes must be at least 1MiB and at least raft.staged_above",
     );
     problems
-        .unless(raft.staged_above <= STAGED_ABOVE_MAX, "raft.staged_above must be at most 8MiB");
-    problems.unless(write.lock_wait <= LOCK_WAIT_MAX, "write.lock_wait must be at most 1s");
-    problems.unless(
+        .require(raft.staged_above <= STAGED_ABOVE_MAX, "raft.staged_above must be at most 8MiB");
+    problems.require(write.lock_wait <= LOCK_WAIT_MAX, "write.lock_wait must be at most 1s");
+    problems.require(
         write.commit_timeout.is_none_or(|it| it >= raft.election_timeout_max.saturating_mul(2)),
         "write.commit_timeout must be at least twice raft.election_timeout_max, or commits time out during a failover",
     );
-    problems.unless(
+    problems.require(
         write.commit_timeout.is_none_or(|it| it <= COMMIT_TIMEOUT_MAX),
         "write.commit_timeout must be at most 5m, or never",
     );
-    problems.unless(
+    problems.require(
         write.unlink_timeout > Duration::ZERO
             && write.unlink_timeout <= write.commit_timeout.unwrap_or(COMMIT_TIMEOUT_MAX),
         "write.unlink_timeout must be more than 0 and at most write.commit_timeout or 5m",

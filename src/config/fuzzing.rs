@@ -1,10 +1,12 @@
-//! Fuzzing of the configuration: parses any text.
+//! The fuzz target for the configuration.
 
 #![allow(clippy::missing_panics_doc)] // a panic is what is looked for
 
 use super::units::{parse_size, show_size};
 use super::{example, parse, parse_duration, show, show_duration};
 
+/// Parses any input as a configuration, a duration and a size, and panics unless each that is valid survives a round
+/// trip.
 pub fn text(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     if let Ok(config) = parse(text)
@@ -20,6 +22,7 @@ pub fn text(bytes: &[u8]) {
     }
 }
 
+/// Returns the initial corpus.
 pub fn texts() -> Vec<Vec<u8>> {
     let shown = show(&example()).unwrap_or_default().into_bytes();
     vec![shown, b"15s".to_vec(), b"256 MiB".to_vec()]

@@ -1,9 +1,14 @@
-//! The configuration file: its types, how it is parsed and checked, and its manual.
+//! The node's configuration file, `/etc/litefs-py/config.yml`: its types, how it is parsed and checked, and its manual.
 //!
-//! An unknown key is an error, which names the key, the line and the nearest known key. [`parse`]
-//! takes the text of a file and always checks it.
+//! [`Config`] declares each setting once. Its doc comments become the reference page ([`manual()`]) and the JSON
+//! [`schema`], and its attributes say which settings can change while the node runs. [`parse()`] reads the text of a
+//! file, and always checks it. An unknown key is an error, which names the key, the line and the nearest known key.
 //!
-//! Every time that a node waits has an upper limit (bounded-answer), except for the wait for a verdict.
+//! [`Overlay`] has the changes of `litefs-py config set`, which take precedence over the file. [`Receiver`] and
+//! [`SecretUrl`] say who gets alerts, and [`shared_digests`] lets the nodes compare the settings that have to be equal.
+//!
+//! Every wait that can be configured has an upper limit, so that no request hangs forever (the promise
+//! `bounded-answer`). The exception is a commit's wait for a quorum.
 #![forbid(unsafe_code)]
 
 mod check;

@@ -1,4 +1,8 @@
-//! Generates docs/reference/configuration.md from the doc comments of the types.
+//! Generates the reference page of the configuration, docs/reference/configuration.md.
+//!
+//! schemars turns [`Config`] into a JSON schema, in which the doc comments of the fields are the descriptions.
+//! [`manual`] walks that schema, and writes a Markdown table for each section of the file. `litefs-py config docs`
+//! prints the page, and a test fails if the stored one differs.
 
 use std::fmt::Write as _;
 
@@ -7,7 +11,7 @@ use serde_json::Value;
 use super::units::{DURATION_PATTERN, MODE_PATTERN, SIZE_PATTERN, TIMEOUT_PATTERN};
 use super::{Config, Member, live_keys, show};
 
-/// The sections of the file in their order; the empty name is the top.
+/// The sections of the file in the order of the page, except for [`LAST_SECTION`]. The empty name is the top level.
 const SECTIONS: [&str; 15] = [
     "",
     "node",
@@ -28,7 +32,7 @@ const SECTIONS: [&str; 15] = [
 
 const LAST_SECTION: &str = "log";
 
-/// The JSON schema of the configuration file.
+/// Returns the JSON schema of the configuration file.
 #[must_use]
 pub fn schema() -> Value {
     let settings = schemars::generate::SchemaSettings::draft2020_12().with(|settings| {
@@ -37,7 +41,7 @@ pub fn schema() -> Value {
     settings.into_generator().into_root_schema_for::<Config>().to_value()
 }
 
-/// A configuration of a three-node cluster with every default.
+/// Returns the configuration of the first node of a three-node cluster, with every default.
 #[must_use]
 pub fn example() -> Config {
     let members = (1..=3)
@@ -46,7 +50,7 @@ pub fn example() -> Config {
     Config { bootstrap: true, ..Config::new("app", 1, members) }
 }
 
-/// The manual page, in Markdown.
+/// Returns the reference page, in Markdown.
 #[must_use]
 pub fn manual() -> String {
     let schema = schema();
@@ -76,7 +80,8 @@ pub fn manual() -> String {
     page
 }
 
-/// The schema of a section: `mesh.tls` is the property `tls` of the property `mesh`.
+/// Returns the schema of a section, or for a list that of its items. `mesh.tls` is the property `tls` of the property
+/// `mesh`.
 fn find<'a>(schema: &'a Value, name: &str) -> Option<&'a Value> {
     let mut here = schema;
     for part in name.split('.').filter(|part| !part.is_empty()) {
@@ -86,6 +91,7 @@ fn find<'a>(schema: &'a Value, name: &str) -> Option<&'a Value> {
     Some(here)
 }
 
+/// Appends the heading and the table of the section `name` to the page.
 fn section(page: &mut String, schema: &Value, name: &str) {
     let Some(here) = find(schema, name) else { return };
     let title = if name.is_empty() { "The file" } else { name };
@@ -113,11 +119,14 @@ fn section(page: &mut String, schema: &Value, name: &str) {
     }
 }
 
+/// Returns the description of a setting as one line.
 fn description(schema: &Value) -> String {
     let text = schema.get("description").and_then(Value::as_str).unwrap_or_default();
     text.replace('\n', " ")
 }
 
+/// Returns the name of a setting's type for the reader. Durations, sizes and modes are strings that their patterns
+/// identify.
 fn type_of(schema: &Value) -> &str {
     let pattern = schema.get("pattern").and_then(Value::as_str);
     let named = match schema.get("type") {
@@ -139,7 +148,7 @@ fn type_of(schema: &Value) -> &str {
     }
 }
 
-/// The values of an enumeration with their meanings.
+/// Lists the values of an enumeration with their meanings. It is empty for any other type.
 fn choices(schema: &Value) -> String {
     let mut text = String::new();
     for choice in schema.get("oneOf").and_then(Value::as_array).into_iter().flatten() {

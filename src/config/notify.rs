@@ -1,4 +1,9 @@
-//! The settings that say who is told of problems.
+//! The setting `notify`: the receivers to which the nodes send a message when the cluster has a problem.
+//!
+//! A [`Receiver`] is one entry of that list as the user writes it, with one key that names a service or a command.
+//! [`Receiver::channel`] reduces it to a [`Channel`], which is what the sending code uses. The doc comments of
+//! `Receiver` are part of the users' reference. Whoever knows such a URL can post messages, so it is a [`SecretUrl`],
+//! which is never printed in full.
 
 use std::fmt;
 use std::time::Duration;
@@ -51,7 +56,7 @@ const fn default_after() -> Duration {
     Duration::from_secs(30)
 }
 
-/// The format of the requests that a URL takes.
+/// The service behind a receiver's URL, which decides the format of the requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
     Ntfy,
@@ -67,8 +72,9 @@ pub enum Format {
 const MATTERMOST_ID_BYTES: usize = 26;
 
 impl Format {
-    /// The format of the service that has URLs like this one.
-    pub fn of(url: &Uri) -> Option<Self> {
+    /// Guesses the format from the shape of a URL, so that `litefs-py config set notify URL` needs no key. Returns
+    /// `None` if the URL is not typical of any service.
+    pub fn from_url(url: &Uri) -> Option<Self> {
         let host = url.host()?;
         let path: Vec<_> = url.path().split('/').filter(|part| !part.is_empty()).collect();
         let is_number = |text: &str| text.parse::<u64>().is_ok();
@@ -85,7 +91,7 @@ impl Format {
         })
     }
 
-    /// Its key in a [`Receiver`].
+    /// Returns the key of this format in a [`Receiver`].
     pub fn key(self) -> &'static str {
         match self {
             Self::Ntfy => "ntfy",
@@ -109,7 +115,7 @@ impl Format {
     ];
 }
 
-/// The way on which a message goes.
+/// How a message reaches a receiver: as an HTTP request to a URL, or on the standard input of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Channel<'a> {
     Url(Format, &'a SecretUrl),
@@ -117,11 +123,12 @@ pub enum Channel<'a> {
 }
 
 impl Receiver {
-    /// Returns `None` unless it has exactly one.
+    /// Returns the receiver's channel, or `None` unless it has exactly one URL or command.
     pub fn channel(&self) -> Option<Channel<'_>> {
         let urls = Format::ALL.into_iter().filter_map(|it| Some(Channel::Url(it, self.url(it)?)));
         let mut given = urls.chain(self.command.as_deref().map(Channel::Command));
-        given.next().filter(|_| given.next().is_none())
+        let first = given.next()?;
+        if given.next().is_none() { Some(first) } else { None }
     }
 
     fn url(&self, format: Format) -> Option<&SecretUrl> {
@@ -136,6 +143,7 @@ impl Receiver {
         }
     }
 
+    /// Returns all URLs that are set. A valid receiver has at most one.
     pub fn urls(&self) -> impl Iterator<Item = &SecretUrl> {
         Format::ALL.into_iter().filter_map(|format| self.url(format))
     }
@@ -145,7 +153,8 @@ impl Receiver {
         [ntfy, slack, mattermost, discord, telegram, gotify, json].into_iter().flatten()
     }
 
-    /// Whether a node of cluster version 5 would refuse its key.
+    /// Returns whether the receiver uses a key that nodes of cluster version 5 would refuse. The cluster version is the
+    /// level of the protocol that all members understand.
     pub fn needs_version_6(&self) -> bool {
         [&self.mattermost, &self.discord, &self.telegram, &self.gotify]
             .iter()
@@ -154,7 +163,7 @@ impl Receiver {
 }
 
 impl Channel<'_> {
-    /// Tells it from other channels, also on other nodes and after a restart.
+    /// Returns a hash that identifies the channel, and is the same on other nodes and after a restart.
     pub fn id(self) -> String {
         let text = match self {
             Self::Url(_, url) => url.0.clone(),
@@ -164,7 +173,7 @@ impl Channel<'_> {
     }
 }
 
-/// Shows no secret.
+/// Shows no secret: only the host of a URL or the program of a command, with a few digits of a hash.
 impl fmt::Display for Channel<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -196,7 +205,7 @@ mod tests {
             ("https://example.org/api/webhooks/deploy/a", None),
             ("https://example.org/message", None),
         ] {
-            assert_eq!(Format::of(&Uri::from_static(url)), format, "{url}");
+            assert_eq!(Format::from_url(&Uri::from_static(url)), format, "{url}");
         }
     }
 

@@ -1,9 +1,17 @@
-//! Changes to settings while a node runs.
+//! Changes to the settings of a running node, by `litefs-py config set` or `PATCH /config`.
 //!
-//! A change is a JSON merge patch (RFC 7396) of the configuration, such as `{"write": {"lock_wait":
-//! "20ms"}}`. The value null undoes an earlier change. If any part of a patch is invalid, nothing
-//! changes. The configuration file is never written. The changes are stored separately, by the
-//! names of their keys.
+//! The configuration file is never written. The node stores the changes separately, as an [`Overlay`], and runs with
+//! the file's content plus that overlay. Only *live* settings can be changed in this way, because the others are read
+//! only at the start.
+//!
+//! A change is a JSON merge patch (RFC 7396) of the configuration, such as `{"write": {"lock_wait": "20ms"}}`. The
+//! value null undoes an earlier change. If any part of a patch is invalid, nothing changes.
+//!
+//! # Rules
+//!
+//! - **Only the file can name a command.** A receiver of `notify`, the setting for alerts, may be a command. A change
+//!   can keep a command that the node's configuration file has, but cannot add one. Without this, whoever has a token
+//!   of the API runs programs as root on all machines.
 
 use std::collections::BTreeMap;
 
@@ -48,6 +56,7 @@ pub enum ChangeError {
         .0.join(", ")
     )]
     NeedsRestart(Vec<String>),
+    /// The change cannot go to all nodes before all of them are upgraded.
     #[error("{0}. Until then, --local changes one node")]
     UpgradeUnfinished(litefs_py_base::UpgradeUnfinished),
     /// The cluster has no quorum. The text says whether the change may still take effect.
@@ -81,7 +90,8 @@ impl ConfigView {
 }
 
 impl Overlay {
-    /// Applies these changes to the configuration file's content.
+    /// Returns the configuration that results from applying these changes to `file`, the content of the configuration
+    /// file.
     ///
     /// # Errors
     /// A change is no longer valid, because another version made it or the file has changed.
@@ -95,7 +105,7 @@ impl Overlay {
                 Err(why) => problems.push(why.to_string()),
             }
         }
-        // Rule 178: the node runs the command, usually as root, and a change needs only the socket or a token.
+        // The node runs such a command, usually as root, and a change needs only the socket or a token.
         let is_in_file =
             |command| file.notify.iter().any(|own| own.command.as_ref() == Some(command));
         if !config.notify.iter().filter_map(|receiver| receiver.command.as_ref()).all(is_in_file) {
@@ -119,39 +129,40 @@ impl Overlay {
             let why = "the body must be an object, such as {\"log\": {\"level\": \"debug\"}}";
             return Err(ChangeError::Invalid(vec![why.to_owned()]));
         };
+        // An ambiguous URL is refused only if this patch sets it, so that a stored one does not block other changes.
         let is_given = |key: &str| patch.get(key).is_some_and(|value| !value.is_null());
-        let mut leaves = Leaves::default();
-        leaves.collect("", patch, &known);
+        let mut given = PatchValues::default();
+        given.collect("", patch, &known);
         let mut overlay = self.clone();
-        let mut restart = Vec::new();
-        for (key, value) in leaves.values {
+        let mut needs_restart = Vec::new();
+        for (key, value) in given.values {
             if value.is_null() {
                 overlay.0.remove(&key);
                 continue;
             }
             match set(&running, &key, value.clone()) {
-                Err(why) => leaves.problems.push(why.to_string()),
+                Err(why) => given.problems.push(why.to_string()),
                 Ok(_) if is_live(&key) => _ = overlay.0.insert(key, value),
                 // A client may send back the whole configuration. Equal values are no change.
                 Ok(same) if same == running => {}
-                Ok(_) => restart.push(key),
+                Ok(_) => needs_restart.push(key),
             }
         }
-        if !leaves.problems.is_empty() {
-            return Err(ChangeError::Invalid(leaves.problems));
+        if !given.problems.is_empty() {
+            return Err(ChangeError::Invalid(given.problems));
         }
         let config = overlay.over(file)?;
         if let Some((key, why)) = config.url_errors().find(|(key, _)| is_given(key)) {
             return Err(ChangeError::Invalid(vec![format!("{key}: {why}")]));
         }
-        if restart.is_empty() {
+        if needs_restart.is_empty() {
             Ok((overlay, config))
         } else {
-            Err(ChangeError::NeedsRestart(restart))
+            Err(ChangeError::NeedsRestart(needs_restart))
         }
     }
 
-    /// The configuration for the API.
+    /// Returns the configuration as the API shows it.
     ///
     /// # Errors
     /// A path of the configuration is not UTF-8.
@@ -164,13 +175,14 @@ impl Overlay {
         })
     }
 
+    /// Returns whether the setting with this dotted key has been changed.
     #[must_use]
     pub fn has(&self, key: &str) -> bool {
         self.0.contains_key(key)
     }
 }
 
-/// The values of a configuration by key. A list is one value.
+/// Flattens a configuration in JSON to its values by their dotted keys. A list is one value.
 #[must_use]
 pub fn flat(tree: &Value) -> BTreeMap<String, Value> {
     fn walk(into: &mut BTreeMap<String, Value>, name: &str, value: &Value) {
@@ -188,10 +200,12 @@ pub fn flat(tree: &Value) -> BTreeMap<String, Value> {
     values
 }
 
+/// Returns the dotted key of `key` within the section `name`, which is empty for the top level.
 pub(super) fn join(name: &str, key: &str) -> String {
     if name.is_empty() { key.to_owned() } else { format!("{name}.{key}") }
 }
 
+/// Converts a configuration to a JSON object.
 fn tree(config: &Config) -> Result<Map<String, Value>, SettingError> {
     match serde_json::to_value(config) {
         Ok(Value::Object(tree)) => Ok(tree),
@@ -200,14 +214,16 @@ fn tree(config: &Config) -> Result<Map<String, Value>, SettingError> {
     }
 }
 
-/// The settings in a patch, and the problems with its keys.
+/// The single settings in a patch by their dotted keys, and the problems with its keys.
 #[derive(Default)]
-struct Leaves {
+struct PatchValues {
     values: Vec<(String, Value)>,
     problems: Vec<String>,
 }
 
-impl Leaves {
+impl PatchValues {
+    /// Walks the section `name` of a patch beside `known`, the same section of the configuration. A null for a whole
+    /// section counts as a null for each of its keys.
     fn collect(&mut self, name: &str, patch: &Map<String, Value>, known: &Map<String, Value>) {
         for (key, value) in patch {
             let full = join(name, key);
@@ -240,7 +256,8 @@ impl Leaves {
     }
 }
 
-/// Sets one value in a configuration, and parses the result like a file.
+/// Returns a copy of the configuration with one value set. It goes through YAML and the parser of files, so that a
+/// value has the same syntax and the same errors as in a file.
 fn set(config: &Config, key: &str, value: Value) -> Result<Config, SettingError> {
     let mut tree = tree(config)?;
     let mut here = &mut tree;
@@ -355,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn rule_178_a_change_cannot_make_the_node_run_a_command() {
+    fn a_change_cannot_make_the_node_run_a_command() {
         cov_mark::check!(changed_command_is_refused);
         let run = |argument: &str| json!({"notify": [{"command": ["/bin/echo", argument]}]});
         assert_eq!(invalid(&run("a")), "notify: only the configuration file can name a command");

@@ -1,4 +1,8 @@
-//! Parses and checks a configuration, and writes one.
+//! Converts between the YAML text of a configuration file and [`Config`].
+//!
+//! Most of this file is about the errors, which an operator has to be able to act on. It rewords the parser's messages,
+//! suggests the nearest key for a misspelled one, and points out invisible characters that came with pasted text. Other
+//! crates use [`parse_yaml`] to get the same messages for their own YAML files.
 
 use std::fmt;
 
@@ -15,10 +19,10 @@ const MAX_LEN: usize = 1 << 20;
 #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))]
 pub struct ConfigError(pub Vec<Problem>);
 
-/// One problem.
+/// One problem of a configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
-    /// Line and column, from 1, if the text itself is invalid.
+    /// The line and the column, counted from 1. It is `None` if the problem has no single place in the text.
     pub at: Option<(u64, u64)>,
     pub message: String,
 }
@@ -53,7 +57,8 @@ pub fn parse_value(text: &str) -> Result<Value, ConfigError> {
     parse_yaml(text)
 }
 
-fn one(at: Option<(u64, u64)>, message: String) -> ConfigError {
+/// Returns an error with a single problem.
+fn single_problem(at: Option<(u64, u64)>, message: String) -> ConfigError {
     ConfigError(vec![Problem { at, message }])
 }
 
@@ -62,14 +67,20 @@ fn one(at: Option<(u64, u64)>, message: String) -> ConfigError {
 /// The parser is compiled anew for each type in each crate that calls this. So call it in one function for each type.
 pub fn parse_yaml<T: DeserializeOwned>(text: &str) -> Result<T, ConfigError> {
     if text.len() > MAX_LEN {
-        return Err(one(None, format!("the configuration is longer than {MAX_LEN} bytes")));
+        return Err(single_problem(
+            None,
+            format!("the configuration is longer than {MAX_LEN} bytes"),
+        ));
     }
     let options = serde_saphyr::options! { with_snippet: false };
     serde_saphyr::from_str_with_options(text, options).map_err(|error| {
         let at = error.location().filter(|at| at.line() > 0);
         let line = at.and_then(|at| text.lines().nth(usize::try_from(at.line()).ok()? - 1));
-        let pasted = line.and_then(pasted).map(str::to_owned);
-        one(at.map(|at| (at.line(), at.column())), pasted.unwrap_or_else(|| explain(&error)))
+        let pasted = line.and_then(explain_pasted).map(str::to_owned);
+        single_problem(
+            at.map(|at| (at.line(), at.column())),
+            pasted.unwrap_or_else(|| explain(&error)),
+        )
     })
 }
 
@@ -79,12 +90,12 @@ pub fn parse_documents(text: &str) -> Result<Vec<Value>, ConfigError> {
     let budget = serde_saphyr::budget! { enforce_alias_anchor_ratio: false };
     let options = serde_saphyr::options! { with_snippet: false, budget: budget };
     serde_saphyr::from_str_multiple_with_options::<Value, Vec<_>>(text, options)
-        .map_err(|error| one(None, error.to_string()))
+        .map_err(|error| single_problem(None, error.to_string()))
 }
 
-/// Finds characters that were copied from editors, web pages or chats, and that users do not
-/// notice.
-fn pasted(line: &str) -> Option<&'static str> {
+/// Returns an explanation if the line has characters that were copied from an editor, a web page or a chat, and that
+/// users do not notice.
+fn explain_pasted(line: &str) -> Option<&'static str> {
     let code = line.split(" #").next().unwrap_or(line);
     let indent = code.len() - code.trim_start().len();
     if line.trim_start().starts_with("```") {
@@ -102,7 +113,7 @@ fn pasted(line: &str) -> Option<&'static str> {
     }
 }
 
-/// Writes a configuration with every key, as [`parse`] reads it.
+/// Formats a configuration as YAML with every key, which [`parse`] can read again.
 ///
 /// # Errors
 /// When a path is not UTF-8.
@@ -110,14 +121,14 @@ pub fn show(config: &Config) -> Result<String, serde_saphyr::ser::Error> {
     serde_saphyr::to_string(config)
 }
 
-/// Writes only required keys and those that differ from the defaults, as a user would write them.
+/// Formats only the required keys and those that differ from the defaults, as a user would write them.
 ///
 /// # Errors
 /// When a path is not UTF-8.
 pub fn show_changed(config: &Config) -> Result<String, ShowError> {
     let defaults = Config::new("", 0, Vec::new());
     let mut changed = serde_json::to_value(config)?;
-    without(&mut changed, &serde_json::to_value(&defaults)?);
+    remove_equal(&mut changed, &serde_json::to_value(&defaults)?);
     Ok(serde_saphyr::to_string(&changed)?)
 }
 
@@ -130,20 +141,20 @@ pub enum ShowError {
     Yaml(#[from] serde_saphyr::ser::Error),
 }
 
-/// Removes values that are equal in both.
-fn without(value: &mut Value, same: &Value) {
+/// Removes from `value` the keys that have the same value in `same`, and the sections that this leaves empty.
+fn remove_equal(value: &mut Value, same: &Value) {
     let Some(keys) = value.as_object_mut() else { return };
     let Some(others) = same.as_object() else { return };
     keys.retain(|key, value| {
         let other = others.get(key);
         if let Some(other) = other {
-            without(value, other);
+            remove_equal(value, other);
         }
         Some(&*value) != other && value.as_object().is_none_or(|left| !left.is_empty())
     });
 }
 
-/// The message without line and column, which are shown separately.
+/// Rewords an error of the parser for the user. The line and the column are left out, because they are shown separately.
 fn explain(error: &serde_saphyr::Error) -> String {
     use serde_saphyr::Error as E;
     match error {
@@ -179,6 +190,8 @@ fn explain(error: &serde_saphyr::Error) -> String {
     }
 }
 
+/// Returns the message for an unknown key or value, as `what` says. It suggests a known one, or lists them all after
+/// `label`.
 fn unknown(what: &str, name: &str, known: &[&str], label: &str) -> String {
     match nearest(name, known) {
         Some(near) => format!("unknown {what} {name:?}; did you mean {near:?}?"),
@@ -186,13 +199,13 @@ fn unknown(what: &str, name: &str, known: &[&str], label: &str) -> String {
     }
 }
 
-/// The most similar known name, if at most a third of it differs.
+/// Returns the most similar known name, if no more than about a third of it differs.
 pub(super) fn nearest<'a>(name: &str, known: &[&'a str]) -> Option<&'a str> {
     // A much longer name is similar to none, and comparing it would take long.
     if name.len() > 64 {
         return None;
     }
-    // In this distance, swapping two neighbours counts as one change.
+    // In this edit distance, swapping two neighbouring characters counts as one change.
     let (distance, near) = known.iter().map(|key| (strsim::osa_distance(name, key), *key)).min()?;
     (distance <= 1 + name.chars().count().max(near.len()) / 3).then_some(near)
 }

@@ -1,4 +1,9 @@
-//! The URL of a receiver or of the heartbeat.
+//! [`SecretUrl`], the type of the settings whose URL is itself a secret: the receivers of alerts (`notify`), and the
+//! outside monitor that is called while all is well (`heartbeat`).
+//!
+//! Its `Display` and `Debug` show only the host, so that no log or message leaks it. It also refuses a URL that a
+//! parser would read differently than its author meant, because the request would then carry a part of the secret to
+//! the wrong place.
 
 use std::fmt;
 use std::path::Path;
@@ -32,17 +37,22 @@ pub enum UrlError {
 }
 
 impl SecretUrl {
+    /// Returns the path, if this names a file that holds the URL.
     pub fn file(&self) -> Option<&Path> {
         self.0.starts_with('/').then(|| Path::new(&self.0))
     }
 
+    /// Parses the URL.
+    ///
     /// # Errors
     /// It is the path of a file, no HTTP URL, or one that may mean something else than its author thinks.
     pub fn parse(&self) -> Result<Uri, UrlError> {
         let uri: Uri = self.0.parse().map_err(|_| UrlError::NotHttp)?;
-        let authority = uri.authority().filter(|authority| !authority.host().is_empty());
-        let authority = authority.filter(|_| matches!(uri.scheme_str(), Some("http" | "https")));
-        let authority = authority.ok_or(UrlError::NotHttp)?;
+        let is_http = matches!(uri.scheme_str(), Some("http" | "https"));
+        let authority = match uri.authority() {
+            Some(authority) if is_http && !authority.host().is_empty() => authority,
+            _ => return Err(UrlError::NotHttp),
+        };
         // In `http://me:a/b@host`, the host is `me`, the port is `a`, and the path has the rest.
         let has_wrong_port =
             authority.port().is_none() && !authority.as_str().ends_with(authority.host());
@@ -55,9 +65,9 @@ impl SecretUrl {
         Ok(uri)
     }
 
-    /// What is wrong with a URL that is given in place. The content of a file is checked when it is read.
+    /// Returns what is wrong with a URL that is given in place. The content of a file is checked only when it is read.
     pub fn error(&self) -> Option<UrlError> {
-        self.parse().err().filter(|_| self.file().is_none())
+        if self.file().is_some() { None } else { self.parse().err() }
     }
 }
 

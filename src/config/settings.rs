@@ -1,4 +1,5 @@
-//! What the declaration of each setting says besides its type: whether it is live, shared or bound to an engine.
+//! Looks up three properties of each setting in the JSON schema: whether it is live, shared, or bound to one
+//! replication engine.
 //!
 //! A field of `types.rs` says so with `#[schemars(extend(…))]`, and a section says it for all its keys.
 //!
@@ -17,6 +18,7 @@ use serde_json::Value;
 use super::overlay::join;
 use super::{EngineKind, schema};
 
+/// The properties of one setting.
 #[derive(Debug, Clone, Copy, Default)]
 struct Setting {
     is_live: bool,
@@ -31,6 +33,7 @@ static SETTINGS: LazyLock<BTreeMap<String, Setting>> = LazyLock::new(|| {
     all
 });
 
+/// Adds the settings at and below `key`. Each inherits the properties of its `section`.
 fn collect(all: &mut BTreeMap<String, Setting>, key: &str, schema: &Value, section: Setting) {
     let setting = Setting {
         is_live: section.is_live || schema["x-live"] == true,
@@ -47,7 +50,7 @@ fn collect(all: &mut BTreeMap<String, Setting>, key: &str, schema: &Value, secti
     }
 }
 
-/// The keys that can be changed while the node runs, in alphabetical order.
+/// Returns the keys that can be changed while the node runs, in alphabetical order.
 pub fn live_keys() -> impl Iterator<Item = &'static str> {
     SETTINGS.iter().filter(|(_, setting)| setting.is_live).map(|(key, _)| key.as_str())
 }
@@ -56,13 +59,13 @@ pub(super) fn is_live(key: &str) -> bool {
     SETTINGS.get(key).is_some_and(|setting| setting.is_live)
 }
 
-/// Whether the leader acts on this setting or section for the whole cluster. Only a whole section can be shared.
+/// Returns whether a change of this setting or section goes to all nodes. Only a whole section can be shared.
 pub fn is_shared(key: &str) -> bool {
     let top = key.split('.').next();
     SETTINGS.iter().any(|(known, setting)| setting.is_shared && known.split('.').next() == top)
 }
 
-/// The only engine that uses this setting. Returns `None` if both do.
+/// Returns the only engine that uses this setting, or `None` if both do.
 pub(super) fn engine_of(key: &str) -> Option<EngineKind> {
     SETTINGS.get(key)?.engine
 }

@@ -1,4 +1,5 @@
-//! The settings that have to be equal on all nodes, and those that must not be shown to everybody.
+//! Helpers for settings that leave the node: digests with which the nodes compare them, patches, and the hiding of
+//! secrets.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,7 @@ use litefs_py_base::hex;
 /// A part of a URL's path that is at least this long is taken for a token.
 const TOKEN_BYTES_MIN: usize = 16;
 
-/// A digest of each setting that has to be equal on all nodes. The paths of secrets may differ.
+/// Returns a digest of each setting that has to be equal on all nodes. The paths of secrets may differ.
 pub fn shared_digests(config: &Config) -> BTreeMap<String, String> {
     let backup = &config.backup;
     let targets = backup.targets.iter().map(|one| json!([one.url, one.key_file.is_some()]));
@@ -40,13 +41,13 @@ pub fn shared_digests(config: &Config) -> BTreeMap<String, String> {
     values.map(digest).into()
 }
 
-/// The JSON merge patch that sets one key.
+/// Returns the JSON merge patch that sets one dotted key.
 pub fn patch_of(key: &str, value: Value) -> Value {
     key.rsplit('.').fold(value, |value, key| json!({ key: value }))
 }
 
-/// The URL of a webhook without what may be a token: the values of its query, and long parts of its path. Four digits of
-/// a hash tell URLs apart that differ only there.
+/// Returns the URL of a webhook without what may be a token: the values of its query, and long parts of its path. Four
+/// digits of a hash tell URLs apart that differ only there.
 pub fn without_tokens(url: &str) -> String {
     let (address, query) = url.split_once('?').unwrap_or((url, ""));
     let parts = address.split('/').enumerate();
@@ -61,7 +62,7 @@ pub fn without_tokens(url: &str) -> String {
     if shown == url { shown } else { format!("{shown}#{}", hex(&Sha256::digest(url)[..2])) }
 }
 
-/// Hides the secrets in the URLs among these settings, which are those at the top of a configuration.
+/// Hides the secrets in URLs and commands. `settings` are the keys and values at the top level of a configuration.
 pub fn hide_tokens<'a>(settings: impl IntoIterator<Item = (&'a String, &'a mut Value)>) {
     for (key, value) in settings {
         match (key.as_str(), value) {

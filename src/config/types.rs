@@ -1,4 +1,17 @@
-//! The settings of the configuration file. docs/reference/configuration.md is generated from the doc comments.
+//! The settings of the node's configuration file, and their defaults. [`Config`] is the whole file, and each
+//! `…Settings` type is one of its sections.
+//!
+//! The doc comments of the types and fields are written for users, because docs/reference/configuration.md and the JSON
+//! schema are generated from them. Three keywords in `#[schemars(extend(…))]` describe a setting, or all settings of a
+//! section:
+//!
+//! - `x-live`: it can be changed while the node runs.
+//! - `x-shared`: such a change goes to all nodes.
+//! - `x-engine`: only that *engine* uses it. The engine is the part that replicates, either the built-in one or LiteFS.
+//!
+//! The *mount* is the FUSE file system in which applications find the databases, and the *mesh* is the TLS connections
+//! between the nodes. A *drill* is an automatic test restore of the backup. Checks that span several settings are in
+//! [`Config::check`].
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -399,19 +412,21 @@ pub struct BackupTarget {
 }
 
 impl BackupSettings {
-    /// The greatest age that a state can have, other than a named one.
+    /// Returns the greatest age that a restorable state can have, other than a named restore point.
     pub fn reach(&self) -> Duration {
         let kept = [(self.keep_daily, 1), (self.keep_weekly, 7), (self.keep_monthly, 31)];
         let ages = kept.map(|(count, days)| Duration::from_hours(u64::from(count) * days * 24));
         ages.into_iter().fold(self.keep, Duration::max)
     }
 
+    /// Returns whether a pattern of `exclude` keeps this database out of the backup.
     pub fn excludes(&self, database: &DatabaseName) -> bool {
         self.exclude.iter().any(|pattern| fits(pattern, database.as_str()))
     }
 }
 
 impl BackupTarget {
+    /// Returns the target at this URL, without credentials or a key.
     pub fn at(url: &str) -> Self {
         Self { url: url.to_owned(), credentials: None, key_file: None }
     }
@@ -496,29 +511,29 @@ const fn default_scrub_interval() -> Duration {
 }
 
 impl Config {
-    /// Whether the mount holds directories and ordinary files.
+    /// Returns whether the mount holds directories and ordinary files, besides databases.
     pub fn has_files(&self) -> bool {
         self.engine == EngineKind::Embedded
     }
 
-    /// The address at which the other members reach this node. It is empty if `members` does not list the node.
+    /// Returns the address at which the other members reach this node. It is empty if `members` does not list the node.
     pub fn own_address(&self) -> &str {
         let own = self.members.iter().find(|member| member.id == self.node.id);
         own.map_or("", |own| &own.address)
     }
 
-    /// The URLs of `notify` and `heartbeat`, each with the name of its setting.
+    /// Returns the URLs of `notify` and `heartbeat`, each with the name of its setting.
     pub fn secret_urls(&self) -> impl Iterator<Item = (&'static str, &SecretUrl)> {
         let receivers = self.notify.iter().flat_map(Receiver::urls).map(|url| ("notify", url));
         receivers.chain(self.heartbeat.iter().map(|url| ("heartbeat", url)))
     }
 
-    /// Those of them that cannot be used.
+    /// Returns the error of each of the [`Self::secret_urls`] that cannot be used, with the name of its setting.
     pub fn url_errors(&self) -> impl Iterator<Item = (&'static str, UrlError)> {
         self.secret_urls().filter_map(|(key, url)| Some((key, url.error()?)))
     }
 
-    /// A configuration with every default, for the member `id` of `members`.
+    /// Returns a configuration with every default, for the member `id` of `members`.
     #[must_use]
     pub fn new(cluster: &str, id: u64, members: Vec<Member>) -> Self {
         let name = members.iter().find(|member| member.id == id).map(|member| member.name.clone());
@@ -546,7 +561,7 @@ impl Config {
         }
     }
 
-    /// Where LiteFS keeps its data.
+    /// Returns the directory in which LiteFS keeps its data.
     #[must_use]
     pub fn litefs_dir(&self) -> PathBuf {
         self.litefs.data_dir.clone().unwrap_or_else(|| self.data_dir.join("litefs"))

@@ -1,6 +1,9 @@
-//! Durations, sizes and file modes in the configuration, such as `50ms`, `64MiB` and `0660`.
+//! Parses and formats the values with units in the configuration: durations (`50ms`), sizes (`64MiB`) and file modes
+//! (`0660`). It also parses the addresses to listen on.
 //!
-//! A duration needs a unit, so that nobody has to guess.
+//! A duration needs a unit, so that nobody has to guess. Numbers are read as exact fractions, so a formatted value
+//! parses to the same value again. The modules [`duration`], [`timeout`] and [`size`] connect these functions to serde,
+//! and the types [`DurationText`], [`TimeoutText`] and [`SizeText`] stand for such fields in the JSON schema.
 
 use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
@@ -9,9 +12,11 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, de};
 
+/// The units in which a duration is formatted, largest first, with their microseconds.
 const DURATION_UNITS: [(&str, u64); 5] =
     [("h", 3_600_000_000), ("m", 60_000_000), ("s", 1_000_000), ("ms", 1_000), ("us", 1)];
 
+/// The units in which a size is formatted, largest first, with their bytes.
 const SIZE_UNITS: [(&str, u64); 5] =
     [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
 
@@ -26,7 +31,7 @@ const DURATION_WORDS: [(&[&str], u64); 7] = [
     (&["w", "week", "weeks"], 604_800_000_000),
 ];
 
-/// Patterns for the JSON schema. Its own format `duration` would require `PT10S` (JSON Schema
+/// The patterns of these values in the JSON schema. Its own format `duration` would require `PT10S` (JSON Schema
 /// Validation 7.3.1).
 pub const DURATION_PATTERN: &str = "^([0-9]+([.][0-9]+)? ?(us|ms|s|secs?|seconds?|m|mins?|minutes?|h|hrs?|hours?|d|days?|w|weeks?) ?)+$";
 pub(super) const TIMEOUT_PATTERN: &str = "^(never|([0-9]+([.][0-9]+)? ?(us|ms|s|secs?|seconds?|m|mins?|minutes?|h|hrs?|hours?|d|days?|w|weeks?) ?)+)$";
@@ -48,14 +53,14 @@ pub enum UnitError {
     TooLarge(String),
 }
 
-/// A decimal number, as a fraction.
+/// A decimal number, as the fraction `digits / divisor`.
 struct Number {
     digits: u128,
     divisor: u128,
 }
 
 impl Number {
-    /// Reads the number and the unit at the beginning of a text, and returns the rest, too.
+    /// Splits a text into the number and the unit at its beginning, and the rest.
     fn split(text: &str) -> Option<(Self, &str, &str)> {
         let end_of = |text: &str, is_part: fn(char) -> bool| {
             text.find(|c| !is_part(c)).unwrap_or(text.len())
@@ -72,6 +77,7 @@ impl Number {
         Some((Self { digits, divisor }, unit, rest.trim_start()))
     }
 
+    /// Multiplies by a unit's factor, and rounds down. Returns `None` on overflow.
     fn times(&self, factor: u64) -> Option<u64> {
         u64::try_from(self.digits.checked_mul(factor.into())? / self.divisor).ok()
     }
@@ -133,6 +139,7 @@ pub fn show_size(bytes: u64) -> String {
     if bytes == 0 { "0B".to_owned() } else { show(bytes, &SIZE_UNITS) }
 }
 
+/// Formats a number in the first of the units that divides it.
 fn show(number: u64, units: &[(&str, u64)]) -> String {
     let mut text = String::new();
     if let Some((name, factor)) = units.iter().find(|(_, factor)| number.is_multiple_of(*factor)) {
@@ -182,14 +189,14 @@ impl JsonSchema for Mode {
     }
 }
 
-/// For `#[serde(deserialize_with)]`: an address and a port of this machine, or what is missing
-/// there.
+/// For `#[serde(deserialize_with)]`: parses an IP address and a port to listen on.
 pub(super) fn listen<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SocketAddr, D::Error> {
     let text = String::deserialize(deserializer)?;
-    text.trim().parse().map_err(|_| de::Error::custom(no_listener(text.trim())))
+    text.trim().parse().map_err(|_| de::Error::custom(explain_listen_error(text.trim())))
 }
 
-fn no_listener(text: &str) -> String {
+/// Returns the error for an invalid address to listen on, which says what it lacks.
+fn explain_listen_error(text: &str) -> String {
     let why = match text.rsplit_once(':') {
         _ if text.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() => {
             "the port is missing".to_owned()
@@ -368,7 +375,7 @@ mod tests {
             ("localhost:8008", "localhost is a name"),
             ("8008", "write IP:port"),
         ] {
-            assert!(no_listener(text).contains(why), "{}", no_listener(text));
+            assert!(explain_listen_error(text).contains(why), "{}", explain_listen_error(text));
         }
     }
 

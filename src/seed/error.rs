@@ -1,11 +1,12 @@
-//! Why a seed cannot be made or used.
+//! The error type of this crate.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::files::SEED_BYTES_MAX;
+use crate::seed::SEED_BYTES_MAX;
 use litefs_py_base::report::size;
 
+/// Why a seed cannot be made or used.
 #[derive(Debug, thiserror::Error)]
 pub enum SeedError {
     #[error("cannot {what} {}: {source}", path.display())]
@@ -28,11 +29,13 @@ pub enum SeedError {
     Input(String),
 }
 
+/// Returns a function that turns an I/O error into that of the action `what` on `path`.
 pub fn failed(what: &'static str, path: &Path) -> impl Fn(io::Error) -> SeedError {
     let path = path.to_owned();
     move |source| SeedError::File { what, path: path.clone(), source }
 }
 
+/// Returns the error for a seed whose content is invalid.
 pub fn damaged(why: impl std::fmt::Display) -> SeedError {
     SeedError::Damaged(why.to_string())
 }

@@ -1,5 +1,19 @@
-//! What the machines of a seed ask each other, and what a blank machine does with the answers. Each connection has one
-//! question and one answer, in JSON.
+//! The protocol with which machines agree on who founds a cluster, before any cluster exists.
+//!
+//! All machines have the same *seed*, a secret that lists them and gives them a shared TLS identity. Each runs
+//! [`serve`] on the port below that of its node. A *blank* machine, one without a node's configuration or data, asks
+//! all others for their [`State`], and [`next_step`] decides from the answers whether it founds the cluster, joins it,
+//! or waits. To join, it asks a member for a join token. Each connection carries one [`Request`] and one answer, in
+//! JSON.
+//!
+//! If the cluster replicates with LiteFS, only its primary can write. A member that has to migrate the schema asks for
+//! that role in the same way.
+//!
+//! # Rules
+//!
+//! - **Found only among blank machines.** Only the first machine of a seed founds the cluster, and only if every other
+//!   machine has just answered that it is blank. A machine stops being blank before it asks for a join token. Without
+//!   this, a reinstalled machine founds a second cluster while the members are down.
 
 use std::io;
 use std::time::Duration;
@@ -14,42 +28,46 @@ use tokio::time::{sleep, timeout};
 use crate::seed::Machine;
 use litefs_py_mesh::{Connection, SharedTls};
 
-/// The limit for the handshake, and for a question that needs nothing but the machine's own files.
+/// The timeout for the handshake, and for a request that needs nothing but the machine's own files.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// An invitation or a handover may have to wait for the cluster.
+/// The timeout for a join token or a handover, which may have to wait for the cluster.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(30);
 const CONNECTIONS_MAX: usize = 256;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// What one machine asks of another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-enum Question {
-    /// To the machine of this name.
+enum Request {
+    /// Asks for the state of the machine of this name, which has to be the one that answers.
     State(String),
-    /// From the blank machine of this name.
+    /// Asks for a join token for the blank machine of this name.
     Invite(String),
-    /// From the member of this name, which wants to become LiteFS's primary.
+    /// Asks LiteFS's primary to pass its role to the member of this name.
     HandOver(String),
 }
 
+/// How far a machine has come in joining the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum State {
     /// It has neither a configuration nor the data of a node.
     Blank,
     /// It is founding or joining the cluster.
     Entering,
+    /// It has the configuration of a node of the cluster. That node need not be running.
     Member,
 }
 
-/// The answering side. Each error is a sentence for the user of the machine that has asked.
+/// The machine that answers. Each error is a sentence for the user of the machine that has asked.
 pub trait Host {
+    /// Returns this machine's name in the seed.
     fn name(&self) -> &str;
 
     fn state(&self) -> Result<State, String>;
 
-    /// Returns a join token for this machine.
+    /// Returns a join token for the machine `name`.
     fn invite(&self, name: &str) -> impl Future<Output = Result<String, String>>;
 
-    /// Makes that member LiteFS's primary, if this one is the primary and can spare the role.
+    /// Makes the member `name` LiteFS's primary, if this one is the primary and can spare the role.
     fn hand_over(&self, name: &str) -> impl Future<Output = Result<(), String>>;
 }
 
@@ -62,7 +80,7 @@ async fn receive<T: DeserializeOwned>(connection: &mut Connection) -> io::Result
     Ok(serde_json::from_slice(&frame.ok_or(io::ErrorKind::UnexpectedEof)?)?)
 }
 
-/// Answers the other machines until it is dropped.
+/// Answers the other machines until the future is dropped.
 pub async fn serve(listener: TcpListener, tls: &SharedTls, host: &impl Host) {
     let mut open = FuturesUnordered::new();
     loop {
@@ -71,35 +89,37 @@ pub async fn serve(listener: TcpListener, tls: &SharedTls, host: &impl Host) {
                 Ok((stream, _)) => open.push(timeout(CLUSTER_TIMEOUT, answer(stream, tls, host))),
                 Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
             },
-            // The machine that has asked reports a failure, and asks again.
+            // A failure is ignored here. The machine that has asked reports it, and asks again.
             Some(_) = open.next() => {}
         }
     }
 }
 
+/// Accepts one connection, and answers its request.
 async fn answer(stream: TcpStream, tls: &SharedTls, host: &impl Host) -> io::Result<()> {
     let mut connection = timeout(CONNECT_TIMEOUT, tls.accept(stream)).await??;
     match receive(&mut connection).await? {
-        Question::State(name) => {
-            // One machine must not answer for two.
+        Request::State(name) => {
+            // If two entries of the seed lead to this machine, it must not answer for both.
             let other = || Err(format!("{} has its address", host.name()));
             send(&mut connection, &if name == host.name() { host.state() } else { other() }).await
         }
-        Question::Invite(name) => send(&mut connection, &host.invite(&name).await).await,
-        Question::HandOver(name) => send(&mut connection, &host.hand_over(&name).await).await,
+        Request::Invite(name) => send(&mut connection, &host.invite(&name).await).await,
+        Request::HandOver(name) => send(&mut connection, &host.hand_over(&name).await).await,
     }?;
     connection.sender.close().await.map_err(io::Error::other)
 }
 
+/// Sends one request, and returns its answer. The error is the other machine's refusal, or says why it has not answered.
 async fn ask<T: DeserializeOwned>(
     tls: &SharedTls,
     machine: &Machine,
-    question: Question,
-    time: Duration,
+    request: Request,
+    time_limit: Duration,
 ) -> Result<T, String> {
-    let answer = timeout(time, async {
+    let answer = timeout(time_limit, async {
         let mut connection = tls.connect(&machine.exchange_address()).await?;
-        send(&mut connection, &question).await?;
+        send(&mut connection, &request).await?;
         receive::<Result<T, String>>(&mut connection).await
     });
     match answer.await.map_err(io::Error::from).flatten() {
@@ -118,7 +138,7 @@ pub async fn ask_for_invitation(
     member: &Machine,
     own_name: &str,
 ) -> Result<String, String> {
-    ask(tls, member, Question::Invite(own_name.to_owned()), CLUSTER_TIMEOUT).await
+    ask(tls, member, Request::Invite(own_name.to_owned()), CLUSTER_TIMEOUT).await
 }
 
 /// Asks LiteFS's primary for its role.
@@ -127,33 +147,36 @@ pub async fn ask_for_handover(
     primary: &Machine,
     own_name: &str,
 ) -> Result<(), String> {
-    ask(tls, primary, Question::HandOver(own_name.to_owned()), CLUSTER_TIMEOUT).await
+    ask(tls, primary, Request::HandOver(own_name.to_owned()), CLUSTER_TIMEOUT).await
 }
 
+/// Machines, each with its state or the reason why that is unknown.
 pub type States<'a> = Vec<(&'a Machine, Result<State, String>)>;
 
-/// Asks all these machines at once.
+/// Asks all these machines for their states at once.
 pub async fn ask_for_states<'a>(
     tls: &SharedTls,
     machines: impl Iterator<Item = &'a Machine>,
 ) -> States<'a> {
     let one = async |machine: &'a Machine| {
-        (machine, ask(tls, machine, Question::State(machine.name.clone()), CONNECT_TIMEOUT).await)
+        (machine, ask(tls, machine, Request::State(machine.name.clone()), CONNECT_TIMEOUT).await)
     };
     join_all(machines.map(one)).await
 }
 
+/// What a blank machine does next.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Step<'a> {
+    /// It founds the cluster.
     Found,
-    /// Through one of these members.
+    /// It joins through one of these members.
     Join(Vec<&'a Machine>),
+    /// It asks again later. The text says what it waits for.
     Wait(String),
 }
 
-/// What a blank machine does. `others` has the state of every other machine of the seed.
-///
-/// Rule 83: it founds the cluster only if all of them are blank, or it might found a second one while the members are down.
+/// Decides what the blank machine `own` does. `founder` is the seed's first machine, and `others` has the state of every
+/// machine but `own`. One that has not answered does not count as blank, because it may be a member that is down.
 pub fn next_step<'a>(own: &Machine, founder: &Machine, others: &States<'a>) -> Step<'a> {
     let members = others.iter().filter(|(_, state)| *state == Ok(State::Member));
     let members: Vec<_> = members.map(|(machine, _)| *machine).collect();

@@ -1,5 +1,6 @@
 //! Writes a disk image with a few files in its root directory, as ISO 9660 (ECMA-119). Linux reads it from a CD drive and
 //! from a USB stick, and shows the names in lower case and without `;1` (`isofs_name_translate` in fs/isofs/dir.c).
+//! The numbers in the comments are sections of that standard.
 
 const SECTOR_BYTES: usize = 2048;
 
@@ -12,12 +13,12 @@ const ROOT_SECTOR: usize = 20;
 /// The kernel reads ahead, which fails near the end of a CD. xorriso adds the same padding.
 const PADDING_BYTES: usize = 300 << 10;
 
-/// A number in both byte orders (7.3.3).
+/// Encodes a number in both byte orders (7.3.3).
 fn both_u32(value: usize) -> Vec<u8> {
     [(value as u32).to_le_bytes(), (value as u32).to_be_bytes()].concat()
 }
 
-/// 7.2.3.
+/// Encodes a 16-bit number in both byte orders (7.2.3).
 fn both_u16(value: usize) -> Vec<u8> {
     [(value as u16).to_le_bytes(), (value as u16).to_be_bytes()].concat()
 }
@@ -26,8 +27,8 @@ fn both_u16(value: usize) -> Vec<u8> {
 const FILE: u8 = 0;
 const DIRECTORY: u8 = 2;
 
-/// A directory record (9.1), dated 1 January 1970.
-fn record(name: &[u8], sector: usize, bytes: usize, flags: u8) -> Vec<u8> {
+/// Encodes a directory record (9.1), dated 1 January 1970.
+fn directory_record(name: &[u8], sector: usize, bytes: usize, flags: u8) -> Vec<u8> {
     let mut record =
         [&[0, 0], &both_u32(sector)[..], &both_u32(bytes), &[70, 1, 1, 0, 0, 0, 0]].concat();
     record.extend([flags, 0, 0]);
@@ -37,15 +38,21 @@ fn record(name: &[u8], sector: usize, bytes: usize, flags: u8) -> Vec<u8> {
     record
 }
 
-/// The names have to be sorted, and their records have to fit into one sector.
+/// Returns the image with these files, each a name and its content. The names have to be sorted, and their records have
+/// to fit into one sector.
 pub fn image(label: &str, files: &[(&str, &[u8])]) -> Vec<u8> {
     let mut image = vec![0; (ROOT_SECTOR + 1) * SECTOR_BYTES];
-    let root = |name| record(&[name], ROOT_SECTOR, SECTOR_BYTES, DIRECTORY);
+    let root = |name| directory_record(&[name], ROOT_SECTOR, SECTOR_BYTES, DIRECTORY);
     let mut directory = [root(0), root(1)].concat();
     for (name, content) in files {
         let name =
             format!("{}{};1", name.to_ascii_uppercase(), if name.contains('.') { "" } else { "." });
-        directory.extend(record(name.as_bytes(), image.len() / SECTOR_BYTES, content.len(), FILE));
+        directory.extend(directory_record(
+            name.as_bytes(),
+            image.len() / SECTOR_BYTES,
+            content.len(),
+            FILE,
+        ));
         image.extend(*content);
         image.resize(image.len().next_multiple_of(SECTOR_BYTES), 0);
     }

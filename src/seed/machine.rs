@@ -14,7 +14,7 @@ use litefs_py_base::durable;
 /// systemd-networkd takes the first file that matches a card. The number is below that of cloud-init's files.
 const NETWORK_FILE: &str = "05-litefs-py-seed.network";
 
-/// The MAC addresses of this machine's network cards.
+/// Returns the MAC addresses of this machine's network cards.
 fn own_macs() -> Vec<String> {
     let cards = fs::read_dir("/sys/class/net").into_iter().flatten().flatten();
     let macs = cards.filter_map(|card| fs::read_to_string(card.path().join("address")).ok());
@@ -23,17 +23,19 @@ fn own_macs() -> Vec<String> {
         .collect()
 }
 
-/// The entry with the MAC address of one of this machine's cards, or else with one of its addresses.
+/// Returns the seed's entry with the MAC address of one of this machine's cards, or else with one of its IP addresses.
 pub fn identify(seed: &Seed) -> Result<&Machine, SeedError> {
     choose(&seed.machines, &own_macs(), |host| UdpSocket::bind((host, 0)).is_ok())
 }
 
+/// Implements [`identify`] for a machine with the cards `macs`. `is_own` says whether it has an address.
 pub(crate) fn choose<'a>(
     machines: &'a [Machine],
     macs: &[String],
     is_own: impl Fn(&str) -> bool,
 ) -> Result<&'a Machine, SeedError> {
-    // DHCP may have given this machine the address that another one is going to take.
+    // The MAC address counts first, because DHCP may have given this machine the address that another one is going to
+    // take.
     let mut found: Vec<_> = machines
         .iter()
         .filter(|it| it.mac.as_ref().is_some_and(|mac| macs.contains(mac)))
@@ -54,7 +56,7 @@ pub(crate) fn choose<'a>(
     }
 }
 
-/// Adds the seed's keys to those of root. `root` is the root directory of the machine.
+/// Adds the seed's SSH keys to those of the user root. `root` is the root directory of the machine.
 pub fn authorize_keys(seed: &Seed, root: &Path) -> Result<(), SeedError> {
     let directory = root.join("root/.ssh");
     let name = "authorized_keys";
@@ -100,7 +102,8 @@ pub fn configure(seed: &Seed, machine: &Machine, root: &Path) -> Result<bool, Se
     write(&root.join("etc/systemd/network"), NETWORK_FILE, &text).map(|()| true)
 }
 
-/// A file that is unchanged keeps its time, so that systemd-networkd leaves the card alone.
+/// Writes a file, unless it has this text already. It then keeps its time, so that systemd-networkd leaves the card
+/// alone.
 fn write(directory: &Path, name: &str, text: &str) -> Result<(), SeedError> {
     if fs::read_to_string(directory.join(name)).is_ok_and(|present| present == text) {
         return Ok(());

@@ -1,4 +1,5 @@
-//! The files that carry a seed to the machines.
+//! Writes the files that carry a seed to the machines: the seed itself, user data for cloud-init, and a disk image with
+//! both.
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt;
@@ -8,10 +9,14 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
 use crate::error::{SeedError, failed};
-pub use crate::files::{IMAGE_FILE, SEED_FILE, USER_DATA_FILE};
 use crate::iso;
 use crate::seed::Seed;
 use litefs_py_base::durable;
+
+/// The names of the three files that [`write()`] makes: the seed itself, its form for cloud-init, and the disk image.
+pub const SEED_FILE: &str = "litefs-py.seed";
+pub const USER_DATA_FILE: &str = "user-data";
+pub const IMAGE_FILE: &str = "seed.iso";
 
 /// Where litefs-py-seed.service expects the seed.
 pub const SEED_PATH: &str = "/etc/litefs-py/seed";
@@ -19,10 +24,12 @@ pub const SEED_PATH: &str = "/etc/litefs-py/seed";
 /// cloud-init's source `NoCloud` reads a file system with this label.
 const LABEL: &str = "CIDATA";
 
-/// Without it, cloud-init writes a network of its own, which hides the image's and has another DHCP identity.
+/// Without this, cloud-init writes a network configuration of its own, which hides the image's and has another DHCP
+/// identity.
 const NETWORK_CONFIG: &str = "config: disabled\n";
 
-/// A string of YAML in ASCII. cloud-init rejects a whole file for one control character, also from U+0080 on.
+/// Quotes a text as a YAML string in ASCII. cloud-init rejects a whole file for one control character, also from U+0080
+/// on.
 fn quoted(text: &str) -> String {
     let escaped = text.chars().map(|character| match character {
         '"' | '\\' => format!("\\{character}"),
@@ -32,6 +39,7 @@ fn quoted(text: &str) -> String {
     format!("\"{}\"", escaped.collect::<String>())
 }
 
+/// Returns the user data with which cloud-init installs the SSH keys, and writes the `encoded` seed to [`SEED_PATH`].
 fn user_data(seed: &Seed, encoded: &str) -> String {
     let keys: String = seed.ssh_keys.iter().map(|key| ["\n  - ", &quoted(key)].concat()).collect();
     let keys = if keys.is_empty() { keys } else { format!("ssh_authorized_keys:{keys}\n") };

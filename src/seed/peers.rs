@@ -1,20 +1,65 @@
-//! Makes the seed of machines that share only a list of peers and a secret.
+//! Makes a seed without a file, for the containers of `litefs-py serve`.
+//!
+//! A [`Seed`] is what machines without data need to form a cluster: the list of the machines, their settings, and a TLS
+//! identity with which they authenticate each other. Containers get only a list of peers and a shared [`Secret`].
+//! [`Seed::from_peers`] derives the identity from that secret, so that each container makes the same seed by itself.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU32;
+
+use ring::pbkdf2;
 
 use crate::description::host;
 use crate::error::SeedError;
-use crate::secret::Secret;
 use crate::seed::{Machine, Seed};
 use litefs_py_base::member_address::check_member;
+use litefs_py_base::text;
 use litefs_py_config::{self as config, Config};
 use litefs_py_mesh::SharedIdentity;
+
+const CHARACTERS_MIN: usize = 32;
+/// A random secret almost never has fewer different characters: of 32 hexadecimal digits, about one in thirty million
+/// does.
+const DIFFERENT_CHARACTERS_MIN: usize = 8;
+/// The iterations of PBKDF2. Whoever reaches a machine's port sees a signature by the key, and can test guesses against
+/// it offline, so each guess has to be slow.
+const ITERATIONS: NonZeroU32 = NonZeroU32::new(600_000).unwrap();
+
+/// The secret that the containers of a cluster share. It does not implement `Debug`, so that no message shows it.
+pub struct Secret(String);
+
+impl Secret {
+    /// Accepts a secret unless it is plainly not random. No check can prove that it is.
+    pub fn new(bytes: &[u8]) -> Result<Self, SeedError> {
+        let refuse = |why: &str| {
+            SeedError::Input(format!("the secret {why}; make one with: openssl rand -hex 32"))
+        };
+        let text = text::key(bytes).map_err(|_| refuse("is not one line of ASCII"))?;
+        if text.len() < CHARACTERS_MIN {
+            return Err(refuse(&format!("has fewer than {CHARACTERS_MIN} characters")));
+        }
+        let all = text.as_bytes();
+        let is_periodic = (1..=all.len() / 2).any(|period| all.starts_with(&all[period..]));
+        if is_periodic || all.iter().collect::<BTreeSet<_>>().len() < DIFFERENT_CHARACTERS_MIN {
+            return Err(refuse("repeats itself"));
+        }
+        Ok(Self(text))
+    }
+
+    /// Derives a key from the secret.
+    pub(crate) fn key(&self, salt: &str) -> [u8; 32] {
+        let mut key = [0; 32];
+        let algorithm = pbkdf2::PBKDF2_HMAC_SHA256;
+        pbkdf2::derive(algorithm, ITERATIONS, salt.as_bytes(), self.0.as_bytes(), &mut key);
+        key
+    }
+}
 
 fn input(why: impl std::fmt::Display) -> SeedError {
     SeedError::Input(why.to_string())
 }
 
-/// `peer` is `NAME=HOST`, or a name that is also the host.
+/// Parses a peer, which is `NAME=HOST`, or a name that is also the host.
 fn machine(peer: &str, port: u16) -> Result<Machine, SeedError> {
     let wrong = |why: &dyn std::fmt::Display| input(format!("the peer {peer:?}: {why}"));
     let (name, address) = peer.split_once('=').unwrap_or((peer, peer));
@@ -27,7 +72,8 @@ fn machine(peer: &str, port: u16) -> Result<Machine, SeedError> {
     }
 }
 
-/// They are sorted by name, so that the order of a list does not decide who founds the cluster.
+/// Parses all peers, and sorts them by name. The first one founds the cluster, so the order of a list must not decide
+/// that.
 fn machines(peers: &[String], port: u16) -> Result<Vec<Machine>, SeedError> {
     let mut machines: Vec<Machine> = Vec::new();
     for peer in peers {
@@ -49,8 +95,9 @@ fn machines(peers: &[String], port: u16) -> Result<Vec<Machine>, SeedError> {
 }
 
 impl Seed {
-    /// The seeds that several machines make of the same secret accept each other. They never expire.
-    pub fn of_peers(
+    /// Makes the seed of these peers. The seeds that several machines make of the same secret accept each other, and
+    /// never expire.
+    pub fn from_peers(
         cluster: &str,
         peers: &[String],
         secret: &Secret,
@@ -58,7 +105,8 @@ impl Seed {
     ) -> Result<Self, SeedError> {
         check_member(cluster, "host:1").map_err(|why| input(format!("the cluster: {why}")))?;
         let machines = machines(peers, settings.mesh.listen.port())?;
-        // Rule 83: machines whose lists disagree on the founder do not answer each other, or two could found at once.
+        // The founder's name is part of the salt, so machines whose lists disagree on it do not answer each other.
+        // Otherwise two of them could found a cluster at once.
         let key = secret.key(&format!("litefs-py seed {cluster} {}", machines[0].name));
         Ok(Self {
             cluster: cluster.to_owned(),

@@ -1,4 +1,7 @@
-//! Carries the directory of a Compose project in a seed.
+//! Stores the directory of a Docker Compose project in a seed, the one file from which blank machines form a cluster.
+//!
+//! [`Project::read`] copies the directory into memory when `litefs-py seed` makes the seed, in which it is serialized
+//! as JSON. [`Project::write`] recreates it on a machine, with the same modes and owners.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, Permissions};
@@ -11,7 +14,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use crate::error::{SeedError, failed};
-use crate::files::{IMAGE_FILE, SEED_FILE, USER_DATA_FILE};
+use crate::media::{IMAGE_FILE, SEED_FILE, USER_DATA_FILE};
 use litefs_py_base::report::size;
 use litefs_py_guard::remove_directory;
 
@@ -37,12 +40,13 @@ impl<'de> Deserialize<'de> for Content {
     }
 }
 
+/// A file or a directory of a project.
 #[derive(Clone, Serialize, Deserialize)]
 struct Entry {
     mode: u32,
     /// The ids of the user and the group are kept, because a container may have to write there.
     owner: (u32, u32),
-    /// A directory has none.
+    /// The content of a file, or `None` for a directory.
     content: Option<Content>,
 }
 
@@ -61,13 +65,14 @@ impl Entry {
     }
 }
 
-/// By the paths within the project. A directory sorts before what it contains.
+/// The entries of a project by their relative paths, which begin with `.`. A directory sorts before what it contains.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Project(BTreeMap<PathBuf, Entry>);
 
 impl Project {
-    /// Follows symbolic links. It leaves out `.git`, earlier seeds and the `excluded` paths, which have to be canonical, and takes
-    /// its size from `room_bytes`.
+    /// Reads the directory `root`, and follows symbolic links. It leaves out `.git`, the files of earlier seeds, and
+    /// the `excluded` paths, which have to be canonical. It subtracts the size from `room_bytes`, and fails if that is
+    /// used up.
     pub fn read(
         root: &Path,
         excluded: &[PathBuf],
@@ -78,10 +83,10 @@ impl Project {
         while let Some(within) = waiting.pop() {
             let path: PathBuf = root.join(&within).components().collect();
             let unreadable = failed("read", &path);
-            let is_medium =
+            let has_name_of_seed =
                 [SEED_FILE, USER_DATA_FILE, IMAGE_FILE].iter().any(|it| path.ends_with(it));
             if within.ends_with(".git")
-                || (is_medium && path.with_file_name(SEED_FILE).exists())
+                || (has_name_of_seed && path.with_file_name(SEED_FILE).exists())
                 || excluded.contains(&path.canonicalize().map_err(&unreadable)?)
             {
                 continue;
@@ -115,11 +120,12 @@ impl Project {
         Ok(Self(entries))
     }
 
+    /// Returns whether the project has an entry at this relative path.
     pub fn contains(&self, within: &Path) -> bool {
         self.0.contains_key(&Path::new(".").join(within))
     }
 
-    /// The files, and the directories that have files.
+    /// Returns the names at the top of the project: its files, and the directories that contain files.
     pub fn top_names(&self) -> Vec<String> {
         let files = self.0.iter().filter(|(_, entry)| entry.content.is_some());
         let tops =
@@ -129,7 +135,7 @@ impl Project {
         names
     }
 
-    /// Replaces the directory `root`. Only its owner can enter a parent that this creates.
+    /// Replaces the directory `root` with the project. If this has to create a parent, only its owner can enter that.
     pub fn write(&self, root: &Path) -> Result<(), SeedError> {
         remove_directory(root).map_err(failed("remove", root))?;
         for (within, entry) in &self.0 {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 use crate::exchange::{self, Host, State, Step};
-use crate::files::SEED_BYTES_MAX;
+use crate::seed::SEED_BYTES_MAX;
 use crate::{Machine, Seed, SeedError, description, machine, warnings};
 use litefs_py_config::EngineKind;
 use litefs_py_mesh::SharedIdentity;
@@ -361,7 +361,7 @@ fn a_blank_machine_gets_its_keys_its_name_and_its_network() {
     }
 }
 
-/// Rule 83: otherwise a reinstalled machine founds a second cluster while the members are down.
+/// Otherwise a reinstalled machine would found a second cluster while the members are down.
 #[test]
 fn only_the_first_machine_founds_and_only_if_all_others_are_blank() {
     cov_mark::check!(silent_machine_is_not_blank);
@@ -399,7 +399,7 @@ impl Host for Member {
     }
 }
 
-/// authenticated-access.
+/// A machine with another seed, a forged identity or an expired seed gets neither a state nor a token.
 #[tokio::test]
 async fn only_a_machine_with_the_same_valid_seed_gets_an_answer() {
     let create = |validity| SharedIdentity::create(validity).unwrap();

@@ -1,7 +1,8 @@
-//! Finds what a description may say, but what is probably not what its author wants.
+//! Finds what is valid in a seed, but probably not what its author wants.
 
 use crate::seed::{Machine, Seed};
 
+/// Returns a sentence for each such finding.
 pub fn warnings(seed: &Seed) -> Vec<String> {
     let mut warnings = Vec::new();
     if seed.machines.len() < 3 && seed.witness.is_none() {

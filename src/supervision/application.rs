@@ -1,4 +1,9 @@
-//! Migrates on one node at a time, and then starts the application.
+//! Runs an application beside a node: first its schema migration, on one node of the cluster at a time, and then the
+//! application.
+//!
+//! `litefs-py serve` and the setting `litefs.exec` use this, where every node starts the same application.
+//! [`Application`] runs the commands as child processes. The caller supplies the cluster-wide lock as a [`Turn`], and
+//! its own type `C` for a command.
 
 use std::time::Duration;
 
@@ -6,12 +11,12 @@ use rustix::process::Signal;
 
 use crate::child::{Child, Program, StartError};
 
-/// What keeps the migrations of several nodes apart, and lets this node write.
+/// A node's turn to migrate: a lock that keeps the migrations of several nodes apart, and lets this node write.
 pub trait Turn {
     /// Waits until it is this node's turn, and the node shows what earlier migrations have committed.
     fn take(&mut self) -> impl Future<Output = ()>;
 
-    /// Whether the node has lost its turn. A migration that has failed then is repeated.
+    /// Returns whether the node has lost its turn. A migration that has failed meanwhile is then repeated.
     fn is_lost(&mut self) -> impl Future<Output = bool>;
 
     /// Ends the turn, after a migration with this exit code.
@@ -22,6 +27,7 @@ pub trait Turn {
 pub struct Migration<'a, C> {
     /// A command that only reads, and succeeds if there is nothing to migrate. It needs no turn.
     pub check: Option<&'a C>,
+    /// The commands that migrate, which run in this order.
     pub commands: Vec<&'a C>,
 }
 
@@ -32,21 +38,24 @@ pub enum Outcome {
     Exited(i32),
 }
 
-/// An application beside a node, which has at most one process at a time: a command of the migration, or its own.
+/// Runs the commands of an application, at most one at a time.
 ///
-/// The caller may drop [`Self::run`] at any moment. It then calls [`Self::stop`], before it gives up the turn.
+/// The caller may drop the future of [`Self::run`] at any moment, which leaves the process running. It then has to call
+/// [`Self::stop`] before it gives up the turn.
 pub struct Application<P> {
+    /// Builds the process for a name and a command.
     program: P,
+    /// The latest process, which may have ended.
     child: Option<Child>,
 }
 
 impl<P> Application<P> {
-    /// `program` makes the program of a command, with the given name.
+    /// `program` builds the process for a command. Its first argument is the name of that process in messages.
     pub fn new(program: P) -> Self {
         Self { program, child: None }
     }
 
-    /// Runs the migration, and then `command`. Without one, it returns only if the migration fails.
+    /// Runs the migration, and then `command`. Without a command, it returns only if the migration fails.
     pub async fn run<C>(
         &mut self,
         migration: Option<Migration<'_, C>>,

@@ -1,4 +1,10 @@
-//! Starts a child process that dies with this one, signals it, and waits for it.
+//! Starts child processes that die with this one, signals them, and waits for them.
+//!
+//! [`child_command`] builds a command that the kernel kills when its parent ends. A [`Program`] gives it a name, and
+//! starting that yields a [`Child`], a handle through which any number of tasks can signal the process and wait for it.
+//!
+//! The first process of a container also inherits the orphans of its descendants. [`reap_orphans`] and [`kill_orphans`]
+//! deal with those, and leave the processes alone that belong to a `Child`.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -34,14 +40,16 @@ pub struct StartError {
 }
 
 impl StartError {
-    /// Makes the error of the program with this name.
+    /// Returns a function that turns an I/O error into the error of the program with this name.
+    // RENAME of -> for_program
     pub fn of(name: &str) -> impl Fn(io::Error) -> Self {
         move |source| Self { name: name.to_owned(), source }
     }
 }
 
-/// A command that runs `words`, and that the kernel kills when the thread that has started it ends. It goes through this
-/// program's subcommand `dev-child`, because no safe code can run between fork and exec.
+/// Returns a command that runs `words`, and that the kernel kills when the thread that has started it ends. It goes
+/// through this executable's hidden subcommand `dev-child`, which sets the parent-death signal, because no safe code
+/// can run between fork and exec.
 pub fn child_command(words: impl IntoIterator<Item = impl AsRef<OsStr>>) -> io::Result<Command> {
     child_command_inheriting(0, words)
 }
@@ -57,7 +65,7 @@ pub fn child_command_inheriting(
     Ok(command)
 }
 
-/// The exit code of a process, or 128 plus the number of the signal that has ended it, as in a shell.
+/// Returns the exit code of a process, or 128 plus the number of the signal that has ended it, as in a shell.
 pub fn exit_code(status: ExitStatus) -> i32 {
     status.code().or(status.signal().map(|signal| 128 + signal)).unwrap_or(1)
 }
@@ -77,21 +85,22 @@ pub struct Program {
 }
 
 impl Program {
-    /// `name` stands for it in messages, such as "the node". `command` usually comes from [`child_command`].
+    /// `name` stands for the program in messages, such as "the node". `command` usually comes from [`child_command`].
     pub fn new(name: impl Into<String>, command: Command) -> Self {
         Self { name: name.into(), command, recipients: Recipients::Process }
     }
 
-    /// Gives it a process group of its own, all of which gets its signals.
+    /// Gives the child a process group of its own. Its signals then go to that whole group.
     #[must_use]
     pub fn with_own_group(mut self) -> Self {
         self.command.process_group(0);
         Self { recipients: Recipients::ProcessGroup, ..self }
     }
 
-    /// Starts it. The calling thread has to outlive the child.
+    /// Starts the process, and a task that waits for it. The calling thread has to outlive the child.
     pub fn start(self) -> Result<Child, StartError> {
         let Self { name, command, recipients } = self;
+        // The lock is held across the spawn, so that `reap_orphans` cannot reap the child before it is registered.
         let mut children = CHILDREN.lock();
         let process = match tokio::process::Command::from(command).kill_on_drop(true).spawn() {
             Ok(process) => process,
@@ -131,7 +140,9 @@ impl fmt::Display for ChildExit {
 pub struct Child {
     name: String,
     pid: u32,
+    /// Passes signals to the task that owns the process.
     signals: mpsc::UnboundedSender<Signal>,
+    /// Receives the exit status from that task.
     exit: watch::Receiver<Option<ChildExit>>,
 }
 
@@ -144,17 +155,17 @@ impl Child {
         self.pid
     }
 
-    /// How it has ended, or `None` while it runs.
+    /// Returns how the child has ended, or `None` while it runs.
     pub fn exit(&self) -> Option<ChildExit> {
         *self.exit.borrow()
     }
 
-    /// Sends a signal, unless it has ended.
+    /// Sends a signal, unless the child has ended.
     pub fn signal(&self, signal: Signal) {
         let _ = self.signals.send(signal);
     }
 
-    /// Waits until it has ended.
+    /// Waits until the child has ended.
     pub async fn wait(&self) -> ChildExit {
         match self.exit.clone().wait_for(Option::is_some).await.ok().and_then(|exit| *exit) {
             Some(exit) => exit,
@@ -169,13 +180,15 @@ impl Child {
         if tokio::time::timeout(timeout, self.wait()).await.is_err() {
             tracing::warn!("{} has not stopped within {timeout:?}; killing it", self.name);
             self.signal(Signal::KILL);
-            // A killed process may still wait in the kernel for a mount, which only the caller can end.
+            // The wait is limited, because a killed process may still hang in the kernel on a FUSE mount, which only
+            // the caller can end.
             let _ = tokio::time::timeout(Duration::from_secs(1), self.wait()).await;
         }
     }
 }
 
-/// Waits for the process. Only this function signals it, so that no signal goes to a process id that has been reused.
+/// Waits for the process, and meanwhile sends it the `wanted` signals. Only this function signals it, so that no signal
+/// goes to a process id that has been reused.
 async fn forward_signals(
     mut process: tokio::process::Child,
     recipients: Recipients,
@@ -187,7 +200,7 @@ async fn forward_signals(
             status = process.wait() => return ChildExit(status.unwrap_or(ExitStatus::from_raw(1 << 8))),
             Some(signal) = wanted.recv() => {
                 if let Some(pid) = process.id().and_then(|pid| Pid::from_raw(pid.cast_signed())) {
-                    // It fails if the process is ending already.
+                    // Signalling fails only if the process is ending already.
                     let _ = match recipients {
                         Recipients::Process => kill_process(pid, signal),
                         Recipients::ProcessGroup => kill_process_group(pid, signal),
@@ -208,7 +221,7 @@ pub async fn reap_orphans() -> Infallible {
             let children = CHILDREN.lock();
             let others = pids().filter(|pid| !children.contains(pid));
             for pid in others.filter_map(|pid| Pid::from_raw(pid.cast_signed())) {
-                // It fails for a process that has another parent.
+                // This fails for a process that has another parent.
                 let _ = waitpid(Some(pid), WaitOptions::NOHANG);
             }
         }
@@ -216,8 +229,8 @@ pub async fn reap_orphans() -> Infallible {
     std::future::pending().await
 }
 
-/// Kills the orphans that this process has inherited, and their descendants. It spares those that run this program, such as
-/// the guard that stops LiteFS after the death of a node.
+/// Kills the orphans that this process has inherited, and their descendants. It spares those that run this same
+/// executable, such as the helper that stops LiteFS after the death of a node.
 pub async fn kill_orphans() {
     let program = |process: &str| {
         let file = std::fs::metadata(format!("/proc/{process}/exe")).ok()?;
@@ -234,7 +247,7 @@ pub async fn kill_orphans() {
             return;
         }
         for pid in orphans.into_iter().filter_map(|pid| Pid::from_raw(pid.cast_signed())) {
-            // It fails if the process is ending already.
+            // Signalling fails only if the process is ending already.
             let _ = kill_process(pid, Signal::KILL);
         }
         tokio::time::sleep(Duration::from_millis(50)).await;

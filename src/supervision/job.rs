@@ -1,4 +1,9 @@
-//! Repeats background work, and reports the work that keeps failing.
+//! Repeats background work with pauses and retries, and reports the work that keeps failing.
+//!
+//! Each periodic loop of a node or a command owns a [`Job`], so that all log and back off in the same way. The job can
+//! run the loop as a future ([`Job::repeat`], [`Job::retry`]) or on a thread ([`Job::spawn_thread`]). A loop that also
+//! waits for events runs by itself, and calls [`Job::record`]. All jobs of the process are registered, so that the node
+//! can report [`failing_jobs`] as problems.
 
 use std::convert::Infallible;
 use std::fmt::Display;
@@ -12,15 +17,18 @@ use tokio::time::sleep;
 
 use litefs_py_base::Backoff;
 
-/// A job keeps failing after this many failures in a row.
+/// A job counts as failing from this many failures in a row.
 const FAILURES_MIN: u32 = 2;
 
 /// A job on a thread rests for this many times as long as it has worked, so that it leaves the processor to others.
 const REST_FACTOR: u32 = 10;
+/// The limit of that rest after a failure.
 const REST_AFTER_FAILURE_MAX: Duration = Duration::from_mins(1);
 
+/// The jobs of this process. An entry is dead once its job has been dropped.
 static JOBS: Mutex<Vec<Weak<Status>>> = Mutex::new(Vec::new());
 
+/// The part of a job that [`failing_jobs`] reads.
 #[derive(Debug)]
 struct Status {
     name: String,
@@ -49,7 +57,8 @@ pub struct Job {
 }
 
 impl Job {
-    /// `name` says what the job does, such as "renewing the certificate". It pauses for `period` after each attempt.
+    /// Creates and registers a job that pauses for `period` after each attempt. `name` says what it does, such as
+    /// "renewing the certificate".
     pub fn new(name: impl Into<String>, period: Duration) -> Self {
         let status = Arc::new(Status { name: name.into(), failures: Mutex::default() });
         let mut jobs = JOBS.lock();
@@ -58,20 +67,21 @@ impl Job {
         Self { status, period, period_max: period, retry_delays: Backoff::new(period, period) }
     }
 
-    /// After failures, the pause doubles from `min` up to `max`.
+    /// Sets the pause after a failure, which begins at `min` and doubles with each further failure up to `max`.
     #[must_use]
     pub fn with_retry_delays(self, min: Duration, max: Duration) -> Self {
         Self { retry_delays: Backoff::new(min, max), ..self }
     }
 
-    /// On a thread, the pause grows up to `period_max` with the time that the work takes. It is that long after a failure.
+    /// Lets the pause of a job on a thread grow with the time that its work takes, up to `period_max`. That is also the
+    /// pause after a failure.
     #[must_use]
     pub fn with_period_max(self, period_max: Duration) -> Self {
         Self { period_max, ..self }.with_retry_delays(period_max, period_max)
     }
 
-    /// Records the outcome of an attempt, and returns the pause before the next one. It is for work whose pause ends early at
-    /// some event.
+    /// Records the outcome of an attempt, and returns the pause before the next one. A caller uses this directly if an
+    /// event can end its pause early.
     pub fn record<T, E: Display>(&mut self, outcome: &Result<T, E>) -> Duration {
         let Status { name, failures } = &*self.status;
         let mut failures = failures.lock();
@@ -141,7 +151,7 @@ impl Job {
     }
 }
 
-/// A sentence for each job of this process that keeps failing.
+/// Returns a sentence for each job of this process that keeps failing.
 pub fn failing_jobs() -> Vec<String> {
     let describe = |job: Arc<Status>| {
         let Failures { count, last_error } = &*job.failures.lock();

@@ -12,7 +12,7 @@ use litefs_py_base::Backoff;
 /// The delay before a restart doubles up to this, until a child has run for as long.
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(5);
 
-/// What the owner of a [`Service`] asks of it, with the signal that the present child gets.
+/// What the owner of a [`Service`] asks of it. Each order has the signal that ends the present child.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Order {
     Stop(Signal),
@@ -27,6 +27,7 @@ pub struct Service<P> {
     pub final_code: Option<i32>,
     /// The delay before a child that has ended by itself is started again (`RestartSec`).
     pub restart_delay: Duration,
+    /// The channel on which the owner stops or restarts the service.
     pub orders: mpsc::UnboundedReceiver<Order>,
 }
 

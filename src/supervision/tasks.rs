@@ -20,10 +20,12 @@ pub struct Tasks {
 }
 
 impl Tasks {
+    /// Spawns a task that ends at the stop. A panic in it is reported to the process's watcher of panics.
     pub fn spawn<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) {
         self.tracker.spawn(self.stop.clone().run_until_cancelled_owned(panics::watch_task(task)));
     }
 
+    /// Marks the node as stopping. The tasks keep running.
     pub fn announce_stop(&self) {
         self.stop_announced.cancel();
     }

@@ -94,7 +94,7 @@ impl Setup {
             health.map_err(|error: BadUrl| Failure::new(Exit::Usage, error.to_string()))?;
         let secret = secret(args.secret_file.as_deref(), &user)?;
         let Settings { config, engine } = settings(args, &user)?;
-        let seed = Seed::of_peers(&args.cluster, &args.peers, &secret, &config)?;
+        let seed = Seed::from_peers(&args.cluster, &args.peers, &secret, &config)?;
         let name = args.name.clone().unwrap_or_else(host_name);
         let machine =
             seed.machines.iter().find(|it| it.name == name).cloned().ok_or_else(|| {

@@ -1,7 +1,14 @@
-//! Reads the file in which the user describes a cluster, and makes a seed of it. Each mistake is reported with its line.
+//! Reads the *description*, the YAML file in which the user describes a cluster, and makes a [`Seed`] of it.
+//!
+//! A seed is the one secret file from which blank machines form that cluster and start its applications. Nobody watches
+//! those machines, so every mistake that can be found is found here, while `litefs-py seed` runs. [`read`] parses the
+//! text into a [`Description`], whose values keep their locations. [`Reader`] then checks each section, collects all
+//! problems with their lines, and takes in the files that the description names: credentials, keys and Compose
+//! projects.
+//!
+//! [`application`] parses one application, [`settings`] the node settings, and [`values`] checks single values.
 
 mod application;
-mod location;
 mod settings;
 mod values;
 
@@ -19,7 +26,7 @@ use crate::application::Application;
 use crate::error::failed;
 use crate::project::{Content, PROJECTS_BYTES_MAX};
 use crate::seed::{Machine, SECRETS_DIRECTORY, Seed, Witness, in_order_of_starting};
-use application::Described;
+use application::DescribedApplication;
 use litefs_py_applications::definition::Claims;
 use litefs_py_backup::Target;
 use litefs_py_base::applications::APPLICATIONS_MAX;
@@ -31,19 +38,29 @@ use litefs_py_config::{
 use litefs_py_guard::OptionsError;
 use litefs_py_mesh::SharedIdentity;
 use litefs_py_witness::{PORT_DEFAULT, Token};
-use location::{LineAndColumn, location_of};
-pub use settings::Settings;
 use settings::placeholder;
-pub(crate) use values::host;
 use values::{check_gateway, default_profile, mac_address, ssh_key, validity};
 
+pub use settings::Settings;
+pub(crate) use values::host;
+
+/// How long a seed is valid if the description has no `expires`.
 const VALIDITY_DEFAULT: Duration = Duration::from_hours(7 * 24);
 
-/// Checks an application's options, which only the command line knows.
+/// The caller's check of an application's options, which gets its name and the nodes' configuration.
 pub type CheckApplication<'a> = &'a dyn Fn(&str, &Application, &Config) -> Result<(), OptionsError>;
 
+/// Where a value stands in the text of the description, counted from 1.
+type LineAndColumn = (u64, u64);
+
+fn location_of<T>(value: &Spanned<T>) -> LineAndColumn {
+    (value.referenced.line(), value.referenced.column())
+}
+
+/// An optional list whose elements keep their locations.
 type List<T> = Option<Vec<Spanned<T>>>;
 
+/// The keys of the description.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Description {
@@ -58,7 +75,7 @@ struct Description {
     backup: Option<Spanned<BackupTarget>>,
     notify: Option<Spanned<Vec<Receiver>>>,
     heartbeat: Option<Spanned<SecretUrl>>,
-    applications: Option<BTreeMap<String, Spanned<Described>>>,
+    applications: Option<BTreeMap<String, Spanned<DescribedApplication>>>,
     settings: Option<Spanned<Settings>>,
 }
 
@@ -70,6 +87,7 @@ struct DescribedMachine {
     mac: Option<Spanned<String>>,
 }
 
+/// A running witness, the tie-breaker that lets either of two nodes continue alone.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct DescribedWitness {
@@ -77,7 +95,15 @@ struct DescribedWitness {
     token: Spanned<String>,
 }
 
-/// `path` is the description's own file, which becomes no part of a project.
+/// An address that is in use, so that no application may take it as its floating address.
+struct TakenAddress {
+    host: String,
+    /// The name of the machine or the application that has it, or "the gateway".
+    owner: String,
+}
+
+/// Makes a seed from the `text` of a description, or returns all its problems in the order of their lines. `path` is the
+/// description's own file. Relative paths start from its directory, and it is left out of the Compose projects.
 pub fn read(text: &str, path: &Path, check: CheckApplication<'_>) -> Result<Seed, ConfigError> {
     let description: Description =
         config::parse_yaml(text).map_err(|error| with_example(text, error))?;
@@ -94,7 +120,8 @@ pub fn read(text: &str, path: &Path, check: CheckApplication<'_>) -> Result<Seed
     }
 }
 
-/// The parser says only that it expects a list or a section, which does not show how to write the machines.
+/// Adds an example to the error if `machines` has the wrong shape. The parser says only that it expects a list or a
+/// section, which does not show how to write them.
 fn with_example(text: &str, mut error: ConfigError) -> ConfigError {
     let whole = config::parse_value(text).unwrap_or_default();
     let is_listed =
@@ -107,14 +134,14 @@ fn with_example(text: &str, mut error: ConfigError) -> ConfigError {
     error
 }
 
-/// Where a path of the description is. `base` is the description's directory.
+/// Resolves a path in the description. It may begin with `~`, or be relative to `base`, the description's directory.
 fn locate(base: &Path, given: &Path) -> PathBuf {
     let in_home =
         given.strip_prefix("~").ok().and_then(|rest| Some(std::env::home_dir()?.join(rest)));
     in_home.unwrap_or_else(|| base.join(given)).components().collect()
 }
 
-/// Fails if the machines could not add this target to `config`, or could not use it.
+/// Fails if the machines could not add this backup target to `config`, or could not use it.
 fn check_target(target: &BackupTarget, config: &Config) -> Result<(), String> {
     let mut with_target = config.clone();
     with_target.backup.targets.push(BackupTarget::at(&target.url));
@@ -134,7 +161,8 @@ fn check_target(target: &BackupTarget, config: &Config) -> Result<(), String> {
     Ok(())
 }
 
-/// Every user of a machine may read its configuration, so each URL of `notify` and `heartbeat` gets a file. Returns those.
+/// Replaces each URL of `notify` and `heartbeat` with the path of a private file, and returns those files by name. The
+/// URLs are secrets, and every user of a machine may read its configuration.
 fn move_urls_to_files(config: &mut Config) -> BTreeMap<String, Content> {
     let receivers = (1..).zip(config.notify.iter_mut().flat_map(Receiver::urls_mut));
     let urls = receivers.map(|(number, url)| (format!("notify-{number}"), url));
@@ -146,9 +174,11 @@ fn move_urls_to_files(config: &mut Config) -> BTreeMap<String, Content> {
     urls.filter(|(_, url)| url.file().is_none()).map(to_file).collect()
 }
 
+/// Builds a seed from a description. It goes on after a problem, so that the user learns of all of them at once.
 struct Reader {
-    /// What the description's paths are relative to.
+    /// The directory to which the description's paths are relative.
     base: PathBuf,
+    /// The canonical paths that must not be copied with a Compose project: the description and the backup's secrets.
     excluded: Vec<PathBuf>,
     problems: Vec<Problem>,
 }
@@ -158,11 +188,12 @@ impl Reader {
         self.problems.push(Problem { at, message: why.to_string() });
     }
 
+    /// Like [`Self::accept`], for a value with a location.
     fn check<T>(&mut self, at: LineAndColumn, result: Result<T, impl Display>) -> Option<T> {
         self.accept(Some(at), result)
     }
 
-    /// Returns `None` after it has reported the error.
+    /// Returns the value of a result, or reports its error and returns `None`.
     fn accept<T>(
         &mut self,
         at: Option<LineAndColumn>,
@@ -177,8 +208,10 @@ impl Reader {
         }
     }
 
+    /// Checks all sections, and assembles the seed. The result is usable only if no problem was reported.
     fn seed(&mut self, described: Description, check: CheckApplication<'_>) -> Option<Seed> {
         let cluster = described.cluster.value.clone();
+        // A cluster's name follows the rules for a member's. The address is a valid dummy.
         self.check(location_of(&described.cluster), check_member(&cluster, "host:1"));
         let validity =
             described.expires.and_then(|it| self.check(location_of(&it), validity(&it.value)));
@@ -187,26 +220,28 @@ impl Reader {
         let backup = described.backup.map(|backup| self.backup(backup, &mut config));
         let mut secrets = backup.unwrap_or_default();
         if let Some(given) = described.notify {
-            self.extend(&mut config, location_of(&given), |config| {
+            self.apply_change(&mut config, location_of(&given), |config| {
                 config.notify.extend(given.value);
             });
         }
         if let Some(given) = described.heartbeat {
-            self.extend(&mut config, location_of(&given), |config| {
+            self.apply_change(&mut config, location_of(&given), |config| {
                 config.heartbeat = Some(given.value);
             });
         }
         secrets.extend(move_urls_to_files(&mut config));
         let machines = self.machines(&described.machines, config.mesh.listen.port());
-        let mut taken: Vec<_> =
-            machines.iter().map(|one| (one.host.clone(), one.name.clone())).collect();
+        let address_of =
+            |one: &Machine| TakenAddress { host: one.host.clone(), owner: one.name.clone() };
+        let mut taken: Vec<_> = machines.iter().map(address_of).collect();
         if let Some(gateway) = &described.gateway {
             self.check(location_of(gateway), check_gateway(gateway.value, &machines));
-            taken.push((gateway.value.to_string(), "the gateway".to_owned()));
+            let host = gateway.value.to_string();
+            taken.push(TakenAddress { host, owner: "the gateway".to_owned() });
         }
         let network = described.gateway.iter().chain(described.dns.iter().flatten()).next();
-        if let Some(first) =
-            network.filter(|_| described.machines.value.iter().all(|it| it.mac.is_none()))
+        if let Some(first) = network
+            && described.machines.value.iter().all(|it| it.mac.is_none())
         {
             self.report(
                 Some(location_of(first)),
@@ -218,7 +253,8 @@ impl Reader {
             ssh_keys.filter_map(|key| self.check(location_of(key), ssh_key(&key.value))).collect();
         let applications = self.applications(
             described.applications.unwrap_or_default(),
-            (&machines, taken),
+            &machines,
+            taken,
             &config,
             check,
         );
@@ -241,6 +277,7 @@ impl Reader {
         })
     }
 
+    /// Checks the witness's address, whose port may be left out, and its token.
     fn witness(
         &mut self,
         DescribedWitness { address, token }: DescribedWitness,
@@ -256,6 +293,8 @@ impl Reader {
         Witness { address: address.value, token: token.value }
     }
 
+    /// Returns the configuration that all nodes begin with. After a problem it returns the defaults, so that the checks
+    /// go on.
     fn settings(&mut self, given: Option<Spanned<Settings>>, engine: Option<EngineKind>) -> Config {
         let at = given.as_ref().map(location_of);
         match given.map_or_default(|it| it.value).with_engine(engine) {
@@ -267,8 +306,13 @@ impl Reader {
         }
     }
 
-    /// Makes a change of the configuration, unless it is invalid.
-    fn extend(&mut self, config: &mut Config, at: LineAndColumn, change: impl FnOnce(&mut Config)) {
+    /// Applies `change` to the configuration. If the result is invalid, it reports that at `at`, and keeps the old one.
+    fn apply_change(
+        &mut self,
+        config: &mut Config,
+        at: LineAndColumn,
+        change: impl FnOnce(&mut Config),
+    ) {
         let mut changed = config.clone();
         change(&mut changed);
         if self.check(at, changed.check()).is_none() {
@@ -281,7 +325,8 @@ impl Reader {
         }
     }
 
-    /// Adds the target to the configuration, and returns the files that it names there.
+    /// Adds the backup target to the configuration. Returns the content of its credentials and its key by their file
+    /// names, and makes the target name the paths that those files will have on the machines.
     fn backup(
         &mut self,
         given: Spanned<BackupTarget>,
@@ -313,9 +358,10 @@ impl Reader {
         secrets
     }
 
+    /// Checks the machines, whose names, addresses and MAC addresses have to be unique. `port` is where the nodes listen.
     fn machines(&mut self, all: &Spanned<Vec<DescribedMachine>>, port: u16) -> Vec<Machine> {
         if all.value.len() < 2 {
-            // Rule 83: a machine that has no other to ask would found a second cluster when it is reinstalled.
+            // A machine that has no other one to ask would found a second cluster when it is reinstalled.
             self.report(
                 Some(location_of(all)),
                 "list at least two machines, and three or a witness to survive the loss of one",
@@ -326,9 +372,9 @@ impl Reader {
             self.check(location_of(name), check_member(&name.value, "host:1"));
             let (host, prefix) =
                 self.check(location_of(address), host(&address.value)).unwrap_or_default();
-            let card =
+            let parsed_mac =
                 mac.as_ref().and_then(|mac| self.check(location_of(mac), mac_address(&mac.value)));
-            if card.is_some() && prefix.is_none() && !host.is_empty() {
+            if parsed_mac.is_some() && prefix.is_none() && !host.is_empty() {
                 let why = "with mac, give an IP address and the length of its prefix, such as 192.168.1.11/24";
                 self.report(Some(location_of(address)), why);
             } else if mac.is_none() && prefix.is_some() {
@@ -336,28 +382,43 @@ impl Reader {
                 self.report(Some(location_of(address)), why);
             }
             for other in &machines {
-                let repeats = [
-                    (other.name == name.value).then_some(name),
-                    (other.host == host && !host.is_empty()).then_some(address),
-                    mac.as_ref().filter(|_| card.is_some() && other.mac == card),
-                ];
-                for value in repeats.into_iter().flatten() {
-                    self.report(
-                        Some(location_of(value)),
-                        format!("{:?} belongs to an earlier machine", value.value),
-                    );
+                let mut report_repeat = |value: &Spanned<String>| {
+                    let why = format!("{:?} belongs to an earlier machine", value.value);
+                    self.report(Some(location_of(value)), why);
+                };
+                if other.name == name.value {
+                    report_repeat(name);
+                }
+                if other.host == host && !host.is_empty() {
+                    report_repeat(address);
+                }
+                if let Some(mac) = mac
+                    && parsed_mac.is_some()
+                    && other.mac == parsed_mac
+                {
+                    report_repeat(mac);
                 }
             }
-            machines.push(Machine { name: name.value.clone(), host, port, prefix, mac: card });
+            machines.push(Machine {
+                name: name.value.clone(),
+                host,
+                port,
+                prefix,
+                mac: parsed_mac,
+            });
         }
         machines
     }
 
-    /// `taken` has the addresses that are in use, each with its owner.
+    /// Checks the applications, each by itself and against the others, and reads their Compose projects.
+    ///
+    /// An application's `address` is a floating IP address that moves with it. `with` names the applications that must
+    /// run on the same machine, and start before it.
     fn applications(
         &mut self,
-        all: BTreeMap<String, Spanned<Described>>,
-        (machines, mut taken): (&[Machine], Vec<(String, String)>),
+        all: BTreeMap<String, Spanned<DescribedApplication>>,
+        machines: &[Machine],
+        mut taken: Vec<TakenAddress>,
         config: &Config,
         check: CheckApplication<'_>,
     ) -> BTreeMap<String, Application> {
@@ -371,24 +432,24 @@ impl Reader {
             return applications;
         }
         let mut room_bytes = PROJECTS_BYTES_MAX;
-        let wholes: BTreeMap<_, _> =
+        let entry_locations: BTreeMap<_, _> =
             all.iter().map(|(name, described)| (name.clone(), location_of(described))).collect();
         for (name, described) in all {
-            let whole = location_of(&described);
-            let Described { mut application, locations, mistakes } = described.value;
-            for (location, why) in mistakes {
+            let entry_location = location_of(&described);
+            let DescribedApplication { mut application, locations, value_errors } = described.value;
+            for (location, why) in value_errors {
                 self.report(Some(location), why);
             }
-            let at = |key: &str| locations.get(key).copied().unwrap_or(whole);
+            let at = |key: &str| locations.get(key).copied().unwrap_or(entry_location);
             if config.engine != EngineKind::Embedded {
-                self.report(Some(whole), "applications need the embedded engine");
+                self.report(Some(entry_location), "applications need the embedded engine");
             }
             if let Err(error) = check(&name, &application, config) {
                 let location = error.options.iter().find_map(|option| locations.get(*option));
-                self.report(Some(location.copied().unwrap_or(whole)), &error);
+                self.report(Some(location.copied().unwrap_or(entry_location)), &error);
             }
             if let Some(other) =
-                application.options.with.iter().find(|it| !wholes.contains_key(*it))
+                application.options.with.iter().find(|it| !entry_locations.contains_key(*it))
             {
                 self.report(Some(at("with")), format!("there is no application {other:?}"));
             }
@@ -401,13 +462,15 @@ impl Reader {
                 self.report(Some(at("prefer")), format!("there is no machine {node:?}"));
             }
             if let Some(floating) = application.options.address.map(|it| it.ip.to_string()) {
-                if let Some((_, owner)) = taken.iter().find(|(host, _)| *host == floating) {
+                if let Some(TakenAddress { owner, .. }) =
+                    taken.iter().find(|it| it.host == floating)
+                {
                     self.report(
                         Some(at("address")),
                         format!("{owner} has this address; choose a free one"),
                     );
                 }
-                taken.push((floating, name.clone()));
+                taken.push(TakenAddress { host: floating, owner: name.clone() });
             }
             let project = application.read_project(
                 |path| locate(&self.base, path),
@@ -416,19 +479,23 @@ impl Reader {
                 &mut room_bytes,
             );
             self.check(at("compose"), project);
-            for (other, its) in &applications {
-                if let Some(claim) = application.claims.collision(&its.claims, &Claims::default()) {
-                    self.report(Some(whole), format!("{other} has {claim}"));
+            // Two applications must not need the same resource of a machine, such as a port.
+            for (other, earlier) in &applications {
+                if let Some(claim) =
+                    application.claims.collision(&earlier.claims, &Claims::default())
+                {
+                    self.report(Some(entry_location), format!("{other} has {claim}"));
                 }
             }
             applications.insert(name, application);
         }
+        // An application that is missing from the order waits for itself through a circle of `with`.
         let ordered = in_order_of_starting(&applications);
-        if let Some((name, whole)) =
-            wholes.iter().find(|(name, _)| ordered.iter().all(|(it, _)| it != name))
+        if let Some((name, entry_location)) =
+            entry_locations.iter().find(|(name, _)| ordered.iter().all(|(it, _)| it != name))
         {
             self.report(
-                Some(*whole),
+                Some(*entry_location),
                 format!("{name} cannot start, because applications name each other under with"),
             );
         }

@@ -1,4 +1,8 @@
-//! The section `settings` of a description.
+//! Deserializes the settings for all nodes: the section `settings` of a description, or the file of `serve --settings`.
+//!
+//! They are written as in `config.yml`, but without the keys that identify one node. [`WithIdentity`] supplies
+//! placeholders for those while the text is parsed, so that the ordinary [`Config`] can be used, and each mistake keeps
+//! its line.
 
 use std::fmt;
 
@@ -9,12 +13,12 @@ use serde_json::{Value, json};
 
 use litefs_py_config::{Config, ConfigError, EngineKind, Member, Problem};
 
-/// A configuration with every default, whose identity each machine replaces.
+/// Returns a configuration with every default. Each machine replaces its identity.
 pub fn placeholder() -> Config {
     Config::new("seed", 1, vec![Member { id: 1, name: "seed".into(), address: "seed:1".into() }])
 }
 
-/// A configuration without the keys of a node's identity. It is read in place, so that its mistakes have their lines.
+/// A configuration whose identity is a placeholder.
 pub struct Settings {
     pub config: Config,
     /// The engine, if the user has named one.
@@ -70,12 +74,15 @@ impl<'de> Visitor<'de> for SettingsVisitor {
     }
 }
 
+/// The keys that identify a node, which the user must not give.
 const IDENTITY_KEYS: [&str; 4] = ["cluster", "node", "members", "bootstrap"];
 
 /// Yields the values of [`IDENTITY_KEYS`] from the last to the first, and then what the user has given.
 struct WithIdentity<A> {
+    /// The placeholder values that have not been yielded yet.
     identity: Vec<Value>,
     given: A,
+    /// Whether the user has given the key `engine`.
     has_engine: bool,
 }
 

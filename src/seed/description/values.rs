@@ -15,17 +15,17 @@ use litefs_py_guard::address_bits;
 
 const VALIDITY_MAX: Duration = Duration::from_hours(366 * 24);
 
+/// Parses `expires`, the time for which the seed is valid.
 pub fn validity(text: &str) -> Result<Duration, String> {
     let validity = parse_duration(text).map_err(|error| error.to_string())?;
-    let fits = (Duration::from_secs(1)..=VALIDITY_MAX).contains(&validity);
-    if fits {
+    if (Duration::from_secs(1)..=VALIDITY_MAX).contains(&validity) {
         Ok(validity)
     } else {
         Err("a seed expires after at least 1s and at most 366d".into())
     }
 }
 
-/// The host, and the length of its prefix.
+/// Parses a machine's address. Returns the IP address or DNS name, and the length of the network prefix if one is given.
 pub fn host(text: &str) -> Result<(String, Option<u8>), String> {
     let (host, prefix) =
         text.split_once('/').map_or((text, None), |(host, bits)| (host, Some(bits)));
@@ -56,6 +56,8 @@ pub fn host(text: &str) -> Result<(String, Option<u8>), String> {
     }
 }
 
+/// Fails if the gateway is outside the network of a machine whose network the seed sets. A link-local one is always
+/// valid.
 pub fn check_gateway(gateway: IpAddr, machines: &[Machine]) -> Result<(), String> {
     let is_link_local = matches!(gateway, IpAddr::V6(ip) if ip.is_unicast_link_local());
     let outside = machines.iter().find(|it| !is_link_local && it.is_outside_network(gateway));
@@ -63,7 +65,7 @@ pub fn check_gateway(gateway: IpAddr, machines: &[Machine]) -> Result<(), String
     Err(format!("{gateway} is not in the network of {}", machine.name))
 }
 
-/// Also takes the form that Windows prints, with hyphens.
+/// Returns a MAC address in lower case with colons. It also takes the form with hyphens, which Windows prints.
 pub fn mac_address(text: &str) -> Result<String, String> {
     let parts: Vec<_> = text.split([':', '-']).collect();
     let is_byte = |part: &&str| part.len() == 2 && part.bytes().all(|it| it.is_ascii_hexdigit());
@@ -73,7 +75,8 @@ pub fn mac_address(text: &str) -> Result<String, String> {
     Err(format!("{text:?} is not a MAC address, such as 52:54:00:12:34:56"))
 }
 
-/// A line of `authorized_keys`. The key begins with its own type, and consists of fields with lengths (RFC 4253, 6.6).
+/// Checks a line of `authorized_keys`, and returns it with plain spaces. A whole key begins with its own type, and
+/// consists of fields with lengths (RFC 4253, 6.6).
 pub fn ssh_key(text: &str) -> Result<String, &'static str> {
     let is_key = |kind: &str, encoded: &str| {
         let bytes = STANDARD.decode(encoded).ok()?;
@@ -87,7 +90,7 @@ pub fn ssh_key(text: &str) -> Result<String, &'static str> {
         }
         Some(fields.len() > 1 && fields[0] == kind.as_bytes())
     };
-    // It replaces no-break spaces, which sshd does not know. One word of options may stand before the key.
+    // Splitting also removes no-break spaces, which sshd does not know. One word of options may stand before the key.
     let words: Vec<_> = text.split_whitespace().collect();
     let start = words.windows(2).position(|it| is_key(it[0], it[1]) == Some(true));
     let is_options = |word: &str| word.contains(['=', '-']) || word == "restrict";
