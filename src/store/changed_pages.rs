@@ -1,10 +1,19 @@
-//! Tracks which pages of a database change, so that it can be copied incrementally.
+//! Lets the daemon copy a database, for the backup or for another node, while transactions keep changing it.
+//!
+//! - A [`PageWatch`] collects the numbers of the pages that transactions write, so that the next copy can be
+//!   incremental.
+//! - [`OldPages`] saves the previous content of overwritten pages for a reader that holds no lock on the database, so
+//!   that it keeps seeing the state in which it began.
+//!
+//! Each database has one [`PageWatches`], through which the code that applies transactions finds both.
 
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
-use super::old_pages::OldPages;
 use litefs_py_base::Checksum;
 
 /// A set of page numbers, with one bit for each page.
@@ -23,6 +32,7 @@ impl PageSet {
         }
     }
 
+    /// Adds all pages of `other`.
     pub fn add(&mut self, other: &Self) {
         if self.0.len() < other.0.len() {
             self.0.resize(other.0.len(), 0);
@@ -39,7 +49,7 @@ impl PageSet {
     }
 }
 
-/// Collects the pages of every transaction, until it is dropped.
+/// Collects the numbers of the pages that transactions write, until it is dropped.
 pub struct PageWatch(Arc<Mutex<PageSet>>);
 
 impl PageWatch {
@@ -54,7 +64,7 @@ impl PageWatch {
     }
 }
 
-/// The watches and readers of one database.
+/// The page watches and the lock-free readers of one database. Their owners unregister them by dropping them.
 #[derive(Default)]
 pub struct PageWatches {
     sets: Vec<Weak<Mutex<PageSet>>>,
@@ -72,6 +82,7 @@ impl PageWatches {
         self.readers.iter().filter_map(Weak::upgrade).collect()
     }
 
+    /// Registers a new, empty watch.
     pub(super) fn begin(&mut self) -> PageWatch {
         let set = Arc::new(Mutex::default());
         self.sets.retain(|set| set.strong_count() > 0);
@@ -79,6 +90,7 @@ impl PageWatches {
         PageWatch(set)
     }
 
+    /// Adds the pages of a transaction to every watch.
     pub(super) fn note(&mut self, pages: &[(u32, Checksum)]) {
         self.sets.retain(|watch| {
             let Some(set) = watch.upgrade() else { return false };
@@ -88,6 +100,48 @@ impl PageWatches {
             }
             true
         });
+    }
+}
+
+/// The most bytes to save for one reader. If more are overwritten, it finds a wrong checksum and starts again.
+const BYTES_MAX: u64 = 64 << 20;
+
+/// The pages that transactions have overwritten in the database file since one lock-free reader began.
+pub struct OldPages {
+    page_size: u64,
+    /// The size of the database that the reader sees, in pages.
+    pages: u64,
+    /// The old content, by page number.
+    saved: Mutex<BTreeMap<u64, Vec<u8>>>,
+}
+
+impl OldPages {
+    pub fn new(page_size: u32, pages: u32) -> Self {
+        Self { page_size: page_size.max(1).into(), pages: pages.into(), saved: Mutex::default() }
+    }
+
+    /// Saves the pages in this range. Call it before `len` bytes at `offset` are overwritten or truncated.
+    pub fn save(&self, file: &File, offset: u64, len: u64) {
+        let mut saved = self.saved.lock();
+        let end = offset.saturating_add(len).div_ceil(self.page_size).min(self.pages);
+        for pgno in offset / self.page_size + 1..=end {
+            if saved.len() as u64 * self.page_size >= BYTES_MAX {
+                return;
+            }
+            saved.entry(pgno).or_insert_with(|| {
+                let mut page = vec![0; self.page_size as usize];
+                // A failed read must not fail the commit. The reader will find a wrong checksum.
+                let _ = file.read_exact_at(&mut page, (pgno - 1) * self.page_size);
+                page
+            });
+        }
+    }
+
+    /// Replaces `page`, which was just read from the file, by its old content if a transaction has overwritten it.
+    pub fn restore(&self, pgno: u32, page: &mut Vec<u8>) {
+        if let Some(old) = self.saved.lock().get(&pgno.into()) {
+            page.clone_from(old);
+        }
     }
 }
 

@@ -1,13 +1,14 @@
-//! The checksums of a large database's pages, kept in a file, so that a start need not read all pages.
+//! Stores the page checksums of a large database in the file `sums`, so that a start need not read all pages.
 //!
-//! Each transaction updates the file `sums` together with the table in memory. The file is synced before the record,
-//! like the database itself. So after a crash or a power loss it has the right checksum of every page as of the record,
-//! and replaying the log supplies the later ones. Otherwise the total is wrong at the end of recovery, and all pages
-//! are read ([`finish_recovery`]).
+//! Each transaction updates the file together with the [`ChecksumTable`] in memory. Like the database itself, the file
+//! is synced before the metadata file declares a transaction durable. So after a crash or a power loss it has the right
+//! checksum of every page as of that transaction, and replaying the Raft log supplies the later ones. Otherwise the
+//! total is wrong at the end of recovery, and all pages are read ([`finish_recovery`]).
+//!
+//! A page that the disk has damaged meanwhile is found when an application reads it, or by the next scrub (the periodic
+//! check of all pages).
 //!
 //! [`finish_recovery`]: super::History::finish_recovery
-//!
-//! A page that the disk has damaged meanwhile is found when an application reads it, or by the next scrub.
 
 use std::fs::File;
 use std::io;
@@ -22,7 +23,7 @@ use super::files::bytes::remove_if_there;
 pub const PAGES_MIN: u32 = 8192;
 
 const MAGIC: [u8; 8] = *b"lfpy-sum";
-/// The magic number, the format's version, and the page size.
+/// The length of the header: the magic number, the format's version, and the page size. Eight bytes per page follow.
 const HEADER: usize = 16;
 const VERSION: u32 = 1;
 
@@ -33,7 +34,7 @@ const NAME: &str = "sums";
 pub enum ChecksumFile {
     #[default]
     Missing,
-    /// Nobody uses the database.
+    /// The file exists, but is closed because nobody uses the database.
     Closed,
     Open(File),
 }
@@ -51,9 +52,9 @@ pub fn load(directory: &Path, page_size: u32, pages: u32) -> Option<ChecksumTabl
     let sums = bytes.strip_prefix(header(page_size).as_slice())?;
     let (sums, _) = sums.as_chunks::<8>();
     let mut sums: Vec<u64> = sums.iter().map(|sum| u64::from_le_bytes(*sum)).collect();
-    // Replaying the log supplies the checksums that are missing.
+    // Replaying the Raft log supplies the checksums that are missing.
     sums.resize(pages as usize, 0);
-    Some(ChecksumTable::of(page_size, sums))
+    Some(ChecksumTable::from_sums(page_size, sums))
 }
 
 fn write_all(path: &Path, table: &ChecksumTable) -> io::Result<File> {
@@ -78,7 +79,8 @@ fn write_changed(file: &File, preview: &Preview) -> io::Result<()> {
 }
 
 impl ChecksumFile {
-    /// Writes the checksums that a transaction changed. `table` already includes the transaction.
+    /// Writes the checksums that a transaction changed, or all of them after a new page size. `table` already includes
+    /// the transaction.
     ///
     /// # Errors
     /// The file system reports an error. The file is then removed.
@@ -87,15 +89,17 @@ impl ChecksumFile {
         directory: &dyn Fn() -> PathBuf,
         table: &ChecksumTable,
         preview: &Preview,
-        is_resized: bool,
+        has_new_page_size: bool,
     ) -> io::Result<()> {
         let is_small = table.pages() < PAGES_MIN;
         let path = || directory().join(NAME);
         let file = match std::mem::take(self) {
             Self::Missing if is_small => return Ok(()),
             _ if is_small => return remove_if_there(&path()),
-            Self::Open(file) if !is_resized => Ok(file),
-            Self::Closed if !is_resized => File::options().read(true).write(true).open(path()),
+            Self::Open(file) if !has_new_page_size => Ok(file),
+            Self::Closed if !has_new_page_size => {
+                File::options().read(true).write(true).open(path())
+            }
             _ => write_all(&path(), table),
         };
         match file.and_then(|file| write_changed(&file, preview).map(|()| file)) {
@@ -108,7 +112,7 @@ impl ChecksumFile {
         Ok(())
     }
 
-    /// The file that must be synced before the record says that the database is durable.
+    /// Returns the file that must be synced before the metadata file says that the database is durable.
     pub fn to_sync(&self) -> io::Result<Option<File>> {
         match self {
             Self::Open(file) => file.try_clone().map(Some),

@@ -1,8 +1,14 @@
-//! The checksum of every page of a database, and their total.
+//! Keeps the checksum of every page of a database, and from them the checksum of the whole database.
 //!
-//! The total is the XOR of all page checksums, so a transaction changes it by the pages that it
-//! writes. That makes it cheap to compute the position to which a transaction leads before anything
-//! is written ([`Preview`]).
+//! Nodes compare *positions* to know that they have the same bytes. A position is a transaction number together with
+//! the database checksum, which the LTX format defines as the XOR of all page checksums. So a transaction changes it
+//! only by the pages that it writes, and its new position can be computed cheaply before anything is written:
+//!
+//! 1. [`PageChanges`] collects the checksums of the transaction's pages.
+//! 2. [`ChecksumTable::preview`] computes where they lead, as a [`Preview`].
+//! 3. [`ChecksumTable::adopt`] applies the preview once the transaction is committed.
+//!
+//! The *lock page* is SQLite's lock-byte page, which has no content and counts in no checksum.
 
 use std::fs::File;
 use std::io;
@@ -14,8 +20,7 @@ use litefs_py_logic::ltx::{lock_page, page_checksum};
 /// Bytes that are read at once when a whole file is scanned.
 const SCAN_BYTES: usize = 1 << 20;
 
-/// The page checksums, 8 bytes each, and their XOR (LTX spec: the database checksum). The lock page
-/// has the checksum 0.
+/// The checksums of all pages of a database, 8 bytes each, and their XOR. The lock page has the checksum 0.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ChecksumTable {
     page_size: u32,
@@ -25,10 +30,10 @@ pub struct ChecksumTable {
 
 /// The checksums of the pages that a transaction writes, and the size of the database after it.
 #[derive(Debug, Clone)]
-pub struct Changes {
+pub struct PageChanges {
     page_size: u32,
     pages: u32,
-    /// Sorted by page number.
+    /// The number and the checksum of each page, sorted by number.
     sums: Vec<(u32, Checksum)>,
 }
 
@@ -45,8 +50,8 @@ pub enum ChangeError {
     LockPage(u32),
 }
 
-impl Changes {
-    /// `page_size`: in bytes. `pages`: size of the database after the transaction.
+impl PageChanges {
+    /// Begins an empty set, for a transaction after which the database has `pages` pages of `page_size` bytes.
     pub fn new(page_size: u32, pages: u32) -> Self {
         Self { page_size, pages, sums: Vec::new() }
     }
@@ -93,13 +98,13 @@ impl Changes {
 /// The position to which a transaction leads, computed before anything is written.
 #[derive(Debug, Clone)]
 pub struct Preview {
-    /// The position before it.
+    /// The position before the transaction.
     pub base: Position,
-    /// The position after it.
+    /// The position after the transaction.
     pub position: Position,
-    /// In bytes.
+    /// The page size in bytes.
     pub page_size: u32,
-    /// Size of the database after it.
+    /// The size of the database after the transaction, in pages.
     pub pages: u32,
     /// The changed checksums, sorted by page number.
     sums: Vec<(u32, Checksum)>,
@@ -114,7 +119,7 @@ impl Preview {
 
 impl ChecksumTable {
     /// Makes a table from page checksums that are already known.
-    pub(super) fn of(page_size: u32, sums: Vec<u64>) -> Self {
+    pub(super) fn from_sums(page_size: u32, sums: Vec<u64>) -> Self {
         let total = sums.iter().fold(Checksum(0), |total, sum| total.toggle(Checksum(*sum)));
         Self { page_size, sums, total }
     }
@@ -142,7 +147,7 @@ impl ChecksumTable {
     /// Computes the checksums of a file with `pages` pages of `page_size` bytes. Pages that are
     /// missing at the end count as zeros.
     pub fn scan(file: &File, page_size: u32, pages: u32) -> io::Result<Self> {
-        let mut changes = Changes::new(page_size, pages);
+        let mut changes = PageChanges::new(page_size, pages);
         let lock = lock_page(page_size);
         let size = page_size as usize;
         let mut buffer = vec![0; (size * pages as usize).min(SCAN_BYTES).max(size)];
@@ -165,36 +170,37 @@ impl ChecksumTable {
         Ok(table)
     }
 
-    /// Computes where `changes` lead from `base`. New pages that the transaction does not write are
-    /// zeros, and count like all others. If the page size changes, the old content does not count.
-    pub fn preview(&self, changes: &Changes, base: Position, txid: Txid) -> Preview {
-        let Changes { page_size, pages, .. } = *changes;
-        let old = if page_size == self.page_size { self.pages() } else { 0 };
+    /// Computes the position to which `changes` lead from `base`, as transaction `txid`. New pages that the transaction
+    /// does not write are zeros, and count like all others. If the page size changes, the old content does not count.
+    pub fn preview(&self, changes: &PageChanges, base: Position, txid: Txid) -> Preview {
+        let PageChanges { page_size, pages, .. } = *changes;
+        let old_pages = if page_size == self.page_size { self.pages() } else { 0 };
         let lock = lock_page(page_size);
         let mut sums = Vec::with_capacity(changes.sums.len());
         let mut zeros = Vec::new();
-        let mut next_new = old.saturating_add(1);
-        let mut fill = |sums: &mut Vec<(u32, Checksum)>, from: u32, to: u32| {
+        let mut next_new = old_pages.saturating_add(1);
+        let mut add_zero_pages = |sums: &mut Vec<(u32, Checksum)>, from: u32, to: u32| {
             for pgno in (from..to).filter(|pgno| *pgno != lock) {
                 zeros.resize(page_size as usize, 0);
                 sums.push((pgno, page_checksum(pgno, &zeros)));
             }
         };
         for &(pgno, sum) in &changes.sums {
-            if pgno > old {
-                fill(&mut sums, next_new, pgno);
+            if pgno > old_pages {
+                add_zero_pages(&mut sums, next_new, pgno);
                 next_new = pgno.saturating_add(1);
             }
             sums.push((pgno, sum));
         }
-        fill(&mut sums, next_new, pages.saturating_add(1));
+        add_zero_pages(&mut sums, next_new, pages.saturating_add(1));
 
-        let mut total = if old == 0 { Checksum(0) } else { self.total };
-        for gone in self.sums.iter().take(old as usize).skip(pages as usize) {
-            total = total.toggle(Checksum(*gone));
+        // XOR takes the truncated and the overwritten pages out of the total, and puts the new ones in.
+        let mut total = if old_pages == 0 { Checksum(0) } else { self.total };
+        for truncated in self.sums.iter().take(old_pages as usize).skip(pages as usize) {
+            total = total.toggle(Checksum(*truncated));
         }
         for &(pgno, sum) in &sums {
-            if pgno <= old {
+            if pgno <= old_pages {
                 total = total.toggle(self.get(pgno));
             }
             total = total.toggle(sum);
@@ -219,6 +225,7 @@ impl ChecksumTable {
         self.total = preview.position.checksum;
     }
 
+    /// Returns the checksum of a page, or 0 if there is no such page.
     pub(super) fn get(&self, pgno: u32) -> Checksum {
         let at = (pgno as usize).checked_sub(1);
         Checksum(at.and_then(|at| self.sums.get(at)).copied().unwrap_or(0))
@@ -249,7 +256,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(128))]
 
-        /// one-history: after any transactions, the table equals a new scan of the bytes.
+        /// After any transactions, the table equals a new scan of the bytes, so a position identifies them
+        /// (one-history).
         #[test]
         fn the_table_equals_a_fresh_scan(transactions in transactions()) {
             let mut image: Vec<u8> = Vec::new();
@@ -258,7 +266,7 @@ mod tests {
                 let mut pages: Vec<_> = pages.into_iter().filter(|(p, _)| *p <= size).collect();
                 pages.sort_unstable();
                 pages.dedup_by_key(|(pgno, _)| *pgno);
-                let mut changes = Changes::new(512, size);
+                let mut changes = PageChanges::new(512, size);
                 image.resize(size as usize * 512, 0);
                 for (pgno, fill) in pages {
                     let bytes = [fill; 512];
@@ -285,7 +293,7 @@ mod tests {
         let page_size = 0x1000_0000;
         assert_eq!(lock_page(page_size), 5);
         let mut table = ChecksumTable::default();
-        let mut changes = Changes::new(page_size, 5);
+        let mut changes = PageChanges::new(page_size, 5);
         assert_eq!(changes.page(5, &[]), Err(ChangeError::Length { pgno: 5, len: 0, page_size }),);
         changes.sums.extend((1..=4).map(|pgno| (pgno, Checksum(Checksum::FLAG | 1 << pgno))));
         let preview = table.preview(&changes, Position::EMPTY, Txid(1));
@@ -297,13 +305,13 @@ mod tests {
     #[test]
     fn another_page_size_forgets_the_old_pages() {
         let mut table = ChecksumTable::default();
-        let mut changes = Changes::new(512, 3);
+        let mut changes = PageChanges::new(512, 3);
         for pgno in 1..=3 {
             changes.page(pgno, &[7; 512]).unwrap();
         }
         let preview = table.preview(&changes, Position::EMPTY, Txid(1));
         table.adopt(&preview);
-        let mut changes = Changes::new(1024, 1);
+        let mut changes = PageChanges::new(1024, 1);
         changes.page(1, &[9; 1024]).unwrap();
         let preview = table.preview(&changes, Position::EMPTY, Txid(2));
         table.adopt(&preview);
@@ -313,7 +321,7 @@ mod tests {
 
     #[test]
     fn invalid_pages_are_refused() {
-        let mut changes = Changes::new(512, 3);
+        let mut changes = PageChanges::new(512, 3);
         changes.page(2, &[0; 512]).unwrap();
         assert_eq!(changes.page(2, &[0; 512]), Err(ChangeError::Order(2)));
         assert_eq!(changes.page(4, &[0; 512]), Err(ChangeError::Beyond(4)));

@@ -1,4 +1,15 @@
-//! One database of this node, as the owner of its parts.
+//! [`Database`], through which the other crates reach the files and the state of one replicated SQLite database.
+//!
+//! The FUSE mount serves applications from these files, and committed entries of the Raft log are applied to them. Most
+//! methods here only hand out a part of the database, or forward to one. They use these terms:
+//!
+//! - An *LTX file* holds the changed pages of one transaction.
+//! - A *position* is a transaction number with the checksum of the database after it.
+//! - An *incarnation* is one life of a database name, from its creation to its deletion.
+//! - A *slot* is the numbered directory that holds the files of a database.
+//! - The *metadata file* in it names the last transaction that is durable without the Raft log. A *pinned file* beside
+//!   it holds durable pages that the database file still lacks.
+//! - The WAL's *tail* consists of the *pending commits*, which are in the WAL before the cluster has accepted them.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -13,27 +24,26 @@ use super::apply::rollback_overlay::RollbackOverlay;
 use super::changed_pages::PageWatches;
 use super::checkpoint::durability::Checkpoints;
 use super::checksum_file::{self, ChecksumFile};
-use super::checksums::{Changes, ChecksumTable};
+use super::checksums::{ChecksumTable, PageChanges};
 use super::commit_time::CommitTime;
 use super::error::{StoreError, io_at};
 use super::file_handles::FileHandles;
 use super::files::bytes::file_len;
-use super::files::open_files::{self, Closed, OpenFiles};
+use super::files::open_files::{self, ClosedFiles, OpenFiles};
 use super::history::History;
 use super::journal_choice::JournalChoice;
 use super::live_wal::LiveWal;
 use super::location::Location;
 use super::lock_cache::LockCacheFiles;
+use super::metadata::Record;
 use super::pending_frames::PendingFrames;
 use super::ports::Ports;
-use super::progress::AppliedState;
-use super::read::committed_pages::CommittedPages;
+use super::read::point::CommittedPages;
 use super::read::reader::Readers;
 use super::read::scrub::Scrubber;
-use super::record::Record;
-use super::restart::RestartState;
+use super::restart::{AppliedState, RestartState};
 use super::rollback_journal::RollbackJournal;
-use super::state::{HistoryPoint, State};
+use super::state::{HistoryPoint, HistoryState};
 use litefs_py_base::{DatabaseName, EntryId, Incarnation, JournalMode, Position};
 use litefs_py_logic::sqlite::WalTip;
 
@@ -53,30 +63,31 @@ pub struct Sizes {
 /// One database of this node: its files, the checksum of every page, and the position that it has reached.
 ///
 /// It owns the parts that hold this state, and lends them to short-lived operations such as [`Readers`]. All methods
-/// can be called from any thread. Each part has its lock inside, and knows only parts that stand before it among the
-/// fields. So locks are taken from the last field towards the first.
+/// can be called from any thread. Each part has its own lock, and refers only to parts that are declared before it in
+/// this struct. So locks are taken from the last field towards the first, which rules out deadlocks.
 ///
 /// # Life cycle
 ///
-/// 1. `Store` creates it empty or from a snapshot, or finds it at a start. [`Ports`] gets the lock table and the log's mark
-///    at once, and the kernel's cache when the mount shows the database.
-/// 2. One that was found with commits is *recovering*: the log is replayed into its file, until
-///    [`History::finish_recovery`] has compared the checksum or a snapshot has replaced its content. One that is resumed
-///    with the open files of the previous daemon needs no recovery. Then applications may use it. Its first commit gives
-///    it an incarnation.
+/// 1. `Store` creates it empty or from a snapshot, or finds it at startup. The caller connects its [`Ports`] to the
+///    lock table and the Raft log at once, and to the kernel's cache when the mount shows the database.
+/// 2. A database that was found with commits is *recovering*: the Raft log is replayed into its file, until
+///    [`History::finish_recovery`] has compared the checksum or a snapshot has replaced its content. One that is
+///    resumed with the open files of the previous daemon needs no recovery. Then applications may use it. Its first
+///    commit gives it an incarnation.
 /// 3. Its files open when they are needed, and [`Self::close_files`] closes them while it is idle.
-/// 4. `Store` deletes it or sets it aside. After [`Self::let_go_of_files`], its files are never opened again.
+/// 4. `Store` deletes it, or moves it to the directory `aside`. After [`Self::release_files`], its files are never
+///    opened again.
 ///
 /// # Invariants
 ///
-/// - The database file holds only committed pages. Uncommitted ones are in the overlay, in the WAL beyond its end,
-///   or in the WAL's tail.
+/// - The database file holds only committed pages. Uncommitted ones are in the [`RollbackOverlay`], in the WAL beyond
+///   its end, or in the WAL's tail.
 /// - The visible position is the committed one, or one local transaction behind it. No other transaction is accepted
 ///   until that one is visible.
-/// - The checksums of the pages add up to that of the committed position, except while the log has yet to complete what
-///   a crash left in the file.
-/// - The database file and the pinned file together hold everything that the record names, durably.
-/// - The caller holds byte 120 of the shm when it appends to the WAL, and the database exclusively when it applies a
+/// - The checksums of the pages add up to that of the committed position, except while the Raft log has yet to complete
+///   what a crash left in the file.
+/// - The database file and the pinned file together hold every transaction that the metadata file names, durably.
+/// - The caller holds the WAL write lock when it appends to the WAL, and the database exclusively when it applies a
 ///   transaction to the database file.
 pub struct Database {
     id: u64,
@@ -92,38 +103,38 @@ pub struct Database {
 }
 
 impl Database {
-    /// Reads the database file of a slot and computes its checksums. The files stay closed until
-    /// they are needed.
+    /// Opens the database in the slot `id` at the state that `metadata` names, and loads or computes its checksums. The
+    /// files stay closed until they are needed. `generation` is the number in the name of its first wal-index.
     pub(super) fn open(
         id: u64,
         directory: &Path,
         generation: u64,
-        record: Record,
+        metadata: Record,
     ) -> Result<Self, StoreError> {
-        Self::open_at(id, directory, generation, record, None)
+        Self::open_at(id, directory, generation, metadata, None)
     }
 
-    /// Like [`Self::open`]. `applied` is set if the file is ahead of the record, and says how far.
+    /// Like [`Self::open`]. `applied` is set if the previous daemon closed the file at a later state than `metadata`.
     pub(super) fn open_at(
         id: u64,
         directory: &Path,
         generation: u64,
-        record: Record,
+        metadata: Record,
         applied: Option<AppliedState>,
     ) -> Result<Self, StoreError> {
         let recorded = HistoryPoint {
-            entry: record.applied,
-            position: record.position,
-            pages: record.pages,
+            entry: metadata.applied,
+            position: metadata.position,
+            pages: metadata.pages,
             tip: None,
         };
         let (incarnation, page_size, head) = match applied {
             Some(progress) => (progress.incarnation, progress.page_size, progress.head),
-            None => (record.incarnation, record.page_size, recorded),
+            None => (metadata.incarnation, metadata.page_size, recorded),
         };
         let at = directory.join("database");
         let main = open_files::open(&at)?;
-        // Pages beyond that size belong to transactions that the log will replay.
+        // Pages beyond that size belong to transactions that the Raft log will replay.
         let len = u64::from(page_size) * u64::from(head.pages);
         if file_len(&main, &at)? > len {
             main.set_len(len).map_err(io_at("truncating", &at))?;
@@ -136,10 +147,10 @@ impl Database {
                 .map_err(io_at("computing the checksums of", &at))?,
         };
         let mode = open_files::journal_mode(&main).map_err(io_at("reading", &at))?;
-        let closed = Closed { mode, len: file_len(&main, &at)? };
+        let closed = ClosedFiles { mode, len: file_len(&main, &at)? };
         let sums = if checksums_from_file { ChecksumFile::Closed } else { ChecksumFile::Missing };
-        let location = Location::new(record.name.clone(), directory);
-        let state = State {
+        let location = Location::new(metadata.name.clone(), directory);
+        let state = HistoryState {
             table,
             sums,
             checksums_from_file,
@@ -150,12 +161,12 @@ impl Database {
             withdrawn_group: None,
             recovering: incarnation.is_some(),
             watches: PageWatches::default(),
-            record,
+            metadata,
         };
         Ok(Self::new(id, FileHandles::closed(location, closed, generation), state))
     }
 
-    pub(super) fn new(id: u64, handles: FileHandles, state: State) -> Self {
+    pub(super) fn new(id: u64, handles: FileHandles, state: HistoryState) -> Self {
         let location = Arc::clone(handles.location());
         let handles = Arc::new(handles);
         let journal = RollbackJournal::new(location.clone());
@@ -180,7 +191,7 @@ impl Database {
         }
     }
 
-    /// Its files, open or closed.
+    /// The database file, the WAL and the wal-index, whether they are open or closed.
     pub fn handles(&self) -> &FileHandles {
         &self.handles
     }
@@ -190,12 +201,12 @@ impl Database {
         &self.journal
     }
 
-    /// The lock table, the kernel's cache and the log's committed mark.
+    /// The connections to the daemon's lock table, the kernel's cache of the mount, and the Raft log.
     pub fn ports(&self) -> &Ports {
         &self.ports
     }
 
-    /// Its positions and checksums.
+    /// The committed and the visible position, with the page checksums.
     pub fn history(&self) -> &History {
         &self.history
     }
@@ -205,7 +216,7 @@ impl Database {
         &self.choice
     }
 
-    /// What outlives a restart of the daemon.
+    /// The state that is handed to the next daemon when this one restarts.
     pub fn restart_state(&self) -> &RestartState {
         &self.restart
     }
@@ -215,17 +226,17 @@ impl Database {
         &self.overlay
     }
 
-    /// Its checkpoints and its record.
+    /// The part that runs checkpoints and writes the metadata file.
     pub fn checkpoints(&self) -> &Checkpoints {
         &self.checkpoints
     }
 
-    /// Its WAL and wal-index.
+    /// Reads and changes the wal-index.
     pub fn wal(&self) -> LiveWal<'_> {
         LiveWal::new(&self.handles)
     }
 
-    /// The lock caches of programs that use the native library.
+    /// The shared memory in which programs that load the project's native library into SQLite cache their locks.
     pub fn lock_cache_files(&self) -> LockCacheFiles<'_> {
         LockCacheFiles::new(&self.location)
     }
@@ -237,10 +248,10 @@ impl Database {
 
     /// Supports an application that has exclusive use of the WAL.
     pub fn exclusive_use(&self) -> ExclusiveUse<'_> {
-        ExclusiveUse::new(&self.handles, &self.ports, &self.history)
+        ExclusiveUse::new(self)
     }
 
-    /// Its pending commits.
+    /// Reads and undoes the pending commits.
     pub fn tail(&self) -> PendingFrames<'_> {
         PendingFrames::new(&self.handles, &self.history)
     }
@@ -255,27 +266,21 @@ impl Database {
 
     /// Reads the whole database while it is in use.
     pub fn readers(&self) -> Readers<'_> {
-        Readers::new(&self.handles, &self.ports, &self.history, &self.choice, &self.overlay)
+        Readers::new(self)
     }
 
     /// Finds and repairs corrupted pages.
     pub fn scrubber(&self) -> Scrubber<'_> {
-        Scrubber::new(&self.handles, &self.ports, &self.history, &self.choice, &self.overlay)
+        Scrubber::new(self)
     }
 
     /// Replaces the content by a snapshot.
     pub fn snapshot_installer(&self) -> SnapshotInstaller<'_> {
-        SnapshotInstaller::new(
-            &self.handles,
-            &self.ports,
-            &self.history,
-            &self.choice,
-            &self.checkpoints,
-        )
+        SnapshotInstaller::new(self)
     }
 
-    /// The number of its slot. No other database gets it while the daemon runs, so the kernel never shows the pages of
-    /// a deleted database as those of a new one (Rule 17).
+    /// The number of the database's slot. No other database gets it while the daemon runs, so the kernel never shows
+    /// the pages of a deleted database as those of a new one.
     pub fn slot(&self) -> u64 {
         self.id
     }
@@ -289,7 +294,7 @@ impl Database {
         self.location.directory()
     }
 
-    /// `None` until the first commit.
+    /// The incarnation, or `None` until the first commit.
     pub fn incarnation(&self) -> Option<Incarnation> {
         self.history.incarnation()
     }
@@ -305,7 +310,7 @@ impl Database {
         self.history.head()
     }
 
-    /// The log entry of the last committed transaction.
+    /// The Raft log entry of the last committed transaction.
     pub fn applied(&self) -> EntryId {
         self.history.applied()
     }
@@ -320,7 +325,8 @@ impl Database {
         self.history.pages()
     }
 
-    /// The record on disk, which says up to which transaction the database is durable.
+    /// The content of the metadata file, which says up to which transaction the database is durable.
+    // RENAME record -> metadata
     pub fn record(&self) -> Record {
         self.history.record()
     }
@@ -338,9 +344,9 @@ impl Database {
         self.choice.journal_mode()
     }
 
-    /// Appends a transaction to the WAL of a database in WAL mode. New readers see it when this returns, so no read
-    /// after a barrier is stale (Rule 18). The caller holds byte 120, so that no local writer appends at the same time
-    /// (Rule 1). `may_restart` allows restarting the WAL if all of it is in the database file.
+    /// Appends a transaction to the WAL of a database in WAL mode. New readers see it when this returns, so whoever has
+    /// waited for it reads nothing stale. The caller holds the WAL write lock, so that no local writer appends at the
+    /// same time. `may_restart` allows restarting the WAL if all of it is in the database file.
     ///
     /// Needs about 40 bytes of memory for each page of the transaction.
     ///
@@ -353,16 +359,15 @@ impl Database {
         entry: EntryId,
         may_restart: bool,
     ) -> Result<Position, StoreError> {
-        Appender::new(&self.handles, &self.ports, &self.history, &self.choice, &self.checkpoints)
-            .append(ltx, entry, may_restart)
+        Appender::new(self).append(ltx, entry, may_restart)
     }
 
-    /// Writes a transaction into the database file, without syncing it. The caller replays the log,
-    /// or holds the database exclusively: the EXCLUSIVE lock, and byte 120 in WAL mode.
+    /// Writes a transaction into the database file, without syncing it. The caller replays the Raft log,
+    /// or holds the database exclusively: the EXCLUSIVE lock, and the WAL write lock in WAL mode.
     ///
-    /// While the log is replayed, a transaction may be in the file already, and later ones, too. So
+    /// While the Raft log is replayed, a transaction may be in the file already, and later ones, too. So
     /// only positions are compared then. [`History::finish_recovery`] compares the bytes at the
-    /// end, so that a wrong file is never served (Rule 13).
+    /// end, so that a wrong file is never served.
     ///
     /// # Errors
     /// `Diverged`: the transaction builds on another position, or leads to another checksum here
@@ -371,33 +376,38 @@ impl Database {
         self.apply_in_place_with(ltx, entry, &|_, _| Ok(()))
     }
 
-    /// Like [`Self::apply_in_place`]. After an error of `progress`, the file is as after a crash, and must not be read.
+    /// Like [`Self::apply_in_place`], and reports the written bytes to `progress`. If that callback fails, the file is
+    /// half written as after a crash, and must not be read.
     pub fn apply_in_place_with(
         &self,
         ltx: impl Read,
         entry: EntryId,
         progress: crate::Progress<'_>,
     ) -> Result<Position, StoreError> {
-        InPlaceApplier::new(&self.handles, &self.ports, &self.history, &self.choice)
-            .apply_in_place(ltx, entry, progress)
+        InPlaceApplier::new(self).apply_in_place(ltx, entry, progress)
     }
 
     /// The end of the WAL, as the live wal-index has it. A remembered end would be wrong after an application has
-    /// restarted the WAL (Rule 4). `None`: the WAL has no committed frame, and the next writer begins it with a new
-    /// header. The caller holds byte 120.
+    /// restarted the WAL. Returns `None` if the WAL has no committed frame, so that the next writer begins it with a
+    /// new header. The caller holds the WAL write lock.
     pub fn wal_tip(&self) -> Result<Option<WalTip>, StoreError> {
         self.wal().tip()
     }
 
     /// Begins to describe a transaction after which the database has `pages` pages of `page_size`
     /// bytes. Add the changed pages to the result, then pass it to [`History::preview`].
-    pub fn changes(&self, page_size: u32, pages: u32) -> Changes {
-        Changes::new(page_size, pages)
+    pub fn changes(&self, page_size: u32, pages: u32) -> PageChanges {
+        PageChanges::new(page_size, pages)
     }
 
-    /// Reserves disk space for a transaction before it is proposed, so that a full disk cannot fail it once it is
-    /// committed (Rule 7). In WAL mode that is space for `frames` more frames and for their entries in the wal-index,
-    /// otherwise for a database of `pages` pages of `page_size` bytes.
+    /// Reserves disk space for a transaction before it is proposed to the cluster. In WAL mode that is space for
+    /// `frames` more frames and for their entries in the wal-index, otherwise for a database of `pages` pages of
+    /// `page_size` bytes.
+    ///
+    /// # Rules
+    ///
+    /// - **Nothing fails after the commit.** Nothing that can fail happens after the quorum has committed, so disk
+    ///   space is reserved before. Without that, a full disk refuses what the cluster has committed.
     ///
     /// # Errors
     /// Usually the disk is full. The transaction must not be proposed then.
@@ -416,6 +426,7 @@ impl Database {
         Ok(Sizes { database: self.handles.database_len()?, wal, frames, backfilled })
     }
 
+    /// Reads the time of the last commit from the database's directory. Returns `None` if it is missing or damaged.
     pub fn saved_commit_time(&self) -> Option<CommitTime> {
         CommitTime::load(&self.directory())
     }
@@ -430,7 +441,7 @@ impl Database {
     /// Applications of a mount that has ended still map the wal-index, and the kernel still caches their pages. One
     /// that could not release its read lock begins its next transaction without a request to the daemon
     /// (`unixShmLock`). After a checkpoint it would mistake old pages for new ones, because the cache of an ended mount
-    /// cannot be dropped (Rule 16). So the daemon closes their wal-index, and continues with a copy.
+    /// cannot be dropped. So the daemon invalidates their wal-index, and continues with a copy.
     ///
     /// # Errors
     /// `Busy` means that the daemon is writing, so try again. After an I/O error the old wal-index stays in use.
@@ -446,8 +457,8 @@ impl Database {
         old.remove_index()
     }
 
-    /// Closes the files if nobody uses them and the WAL is empty. The caller makes sure that no
-    /// application has one of them open. It then removes the wal-index
+    /// Closes the files if nobody uses them and the WAL is empty, and otherwise returns `None`. The caller makes sure
+    /// that no application has one of them open. It then removes the wal-index of the returned files
     /// ([`OpenFiles::remove_index`]), which can take the disk a while.
     ///
     /// # Errors
@@ -459,14 +470,17 @@ impl Database {
         self.history.close_files()
     }
 
-    /// Call this when the database was deleted or moved away. Its files are closed as soon as their
-    /// last user is done, and are not opened again.
+    /// Gives up the files of a database that was deleted or moved away. They are closed as soon as their last user is
+    /// done, and are not opened again.
+    // RENAME let_go_of_files -> release_files
     pub fn let_go_of_files(&self) {
-        self.handles.let_go();
+        self.handles.release();
         self.journal.close();
     }
 
-    /// The error for a database that is behind the position for which a snapshot of it was skipped.
+    /// Returns the error for a database whose snapshot was skipped as unnecessary, and which is behind that position
+    /// now.
+    // RENAME gone_back -> skipped_snapshot_error
     pub fn gone_back(&self) -> StoreError {
         self.location
             .invalid("it is behind the position that it had when a snapshot of it was skipped")

@@ -14,13 +14,14 @@ const EBADMSG: i32 = 74;
 
 /// What failed, on which database or file, and what to do.
 ///
-/// If the cluster has already committed the transaction, the caller must stop the process rather than go on without it
-/// (Rule 7). The next start recovers.
+/// If the cluster has already committed the transaction, the caller must stop the process rather than go on without it.
+/// The next start recovers.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     #[error("{what} failed on {}: {source}", path.display())]
     Io { what: &'static str, path: PathBuf, source: io::Error },
 
+    /// The metadata file of a database is missing or unusable.
     #[error("the record {} cannot be used: {reason}; set the directory aside and fetch the database again", path.display())]
     Record { path: PathBuf, reason: String },
 
@@ -33,7 +34,7 @@ pub enum StoreError {
     #[error("{name}: the database file has no valid SQLite header: {source}")]
     Header { name: DatabaseName, source: HeaderError },
 
-    /// The transaction belongs to another history (one-history). Nothing of it is visible.
+    /// The transaction or the file does not belong to the cluster's history of this database. Nothing of it is visible.
     #[error(
         "{name}: diverged: {what} is {found}, and must be {expected}; set the database aside and \
          fetch it again"

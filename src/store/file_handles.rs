@@ -1,15 +1,17 @@
 //! Opens the files of a database when they are needed, and closes them when nobody uses them.
 //!
-//! A node can have thousands of databases, most of them idle. An idle database has no open file and
-//! no memory mapping. Its size and journal mode are remembered ([`Closed`]), because they are asked
-//! for most often.
+//! A node can have thousands of databases, most of them idle. An idle database has no open file and no memory mapping.
+//! Its size and journal mode are remembered ([`ClosedFiles`]), because the FUSE mount asks for them most often.
+//!
+//! These are the real files in the node's data directory, which applications see through the mount. Each time they are
+//! opened, the database gets a new wal-index file (the *shm*), whose name has a rising number, the *generation*.
 
 use std::fs::File;
 use std::sync::Arc;
 
 use super::error::{StoreError, io_at};
 use super::files::bytes::{file_len, read_full, reserve_space};
-use super::files::open_files::{self, Closed, OpenFiles};
+use super::files::open_files::{self, ClosedFiles, OpenFiles};
 use super::files::restart_file::RestartValue;
 use super::location::Location;
 use super::waiting::DiskMutex;
@@ -19,40 +21,41 @@ use litefs_py_logic::sqlite::{DatabaseHeader, header, wal_index};
 /// The database file, the WAL and the wal-index of one database, whether they are open or closed.
 pub struct FileHandles {
     location: Arc<Location>,
-    files: DiskMutex<Files>,
+    files: DiskMutex<FileState>,
 }
 
-/// Whether the files of a database are open.
-struct Files {
+/// The open files of a database, or what is remembered of them while they are closed.
+struct FileState {
     open: Option<Arc<OpenFiles>>,
     /// The state of the files when they were last closed.
-    closed: Closed,
-    /// The number in the name of the next wal-index. No number is used twice, because applications may still
-    /// map an earlier wal-index (Rule 3).
+    closed: ClosedFiles,
+    /// The number in the name of the next wal-index. No number is used twice, because applications may still map an
+    /// earlier wal-index, which must therefore never be truncated.
     generation: u64,
-    /// The database was deleted or moved away. Its files are not opened again.
-    gone: bool,
+    /// Whether the database was deleted or moved away. Its files are then not opened again.
+    is_released: bool,
 }
 
 impl FileHandles {
-    /// Files that stay closed until they are needed. Their first wal-index gets the number `generation`.
-    pub(crate) fn closed(location: Location, closed: Closed, generation: u64) -> Self {
-        let files = Files { open: None, closed, generation, gone: false };
+    /// Creates handles whose files stay closed until they are needed. Their first wal-index gets the number
+    /// `generation`.
+    pub(crate) fn closed(location: Location, closed: ClosedFiles, generation: u64) -> Self {
+        let files = FileState { open: None, closed, generation, is_released: false };
         Self { location: Arc::new(location), files: DiskMutex::new(files) }
     }
 
-    /// The files that the previous daemon had open, with the wal-index of this `generation`.
+    /// Creates handles for the files that the previous daemon had open, with the wal-index of this `generation`.
     pub(crate) fn inherited(
         location: Location,
         open: OpenFiles,
         mode: JournalMode,
         generation: u64,
     ) -> Self {
-        let files = Files {
+        let files = FileState {
             open: Some(Arc::new(open)),
-            closed: Closed { mode, len: 0 },
+            closed: ClosedFiles { mode, len: 0 },
             generation: generation + 1,
-            gone: false,
+            is_released: false,
         };
         Self { location: Arc::new(location), files: DiskMutex::new(files) }
     }
@@ -70,7 +73,7 @@ impl FileHandles {
         if let Some(open) = &files.open {
             return Ok(Arc::clone(open));
         }
-        if files.gone {
+        if files.is_released {
             return Err(self.location.invalid("it was deleted"));
         }
         files.generation += 1;
@@ -80,7 +83,7 @@ impl FileHandles {
     }
 
     /// The open files, or what is remembered of them if they are closed.
-    pub(crate) fn files_if_open(&self) -> Result<Arc<OpenFiles>, Closed> {
+    pub(crate) fn files_if_open(&self) -> Result<Arc<OpenFiles>, ClosedFiles> {
         let files = self.files.lock();
         files.open.clone().ok_or(files.closed)
     }
@@ -89,9 +92,9 @@ impl FileHandles {
         self.files.lock().open.is_some()
     }
 
-    /// Whether the files are closed, or can stay open without harm: a wal-index that is mapped
-    /// through the mount is never unmapped, because the kernel writes it back first, and the daemon
-    /// would wait for itself (see `mount`).
+    /// Whether there is nothing left to close: the files are closed, or the WAL is empty and the daemon maps the
+    /// wal-index through its own mount ([`Self::use_shm`]). Such a wal-index is never unmapped, because the kernel
+    /// would write it back first, and the daemon would wait for itself.
     pub fn has_closed_files(&self) -> bool {
         let Ok(files) = self.files_if_open() else { return true };
         if !files.shm.is_through_mount() {
@@ -109,7 +112,8 @@ impl FileHandles {
         }
     }
 
-    /// Bytes of the database file with the frames that are shown in it, or 0 if there are none.
+    /// The size of the database file as the mount shows it when it overlays frames that no checkpoint has copied yet.
+    /// Returns 0 if it overlays none.
     pub fn shown_len(&self) -> u64 {
         self.files_if_open().map_or(0, |files| files.shown_frames().file_bytes())
     }
@@ -130,8 +134,8 @@ impl FileHandles {
         }
     }
 
-    /// Reads the database file. Returns fewer bytes than the buffer has only at the end. The mount
-    /// serves `RollbackOverlay::read` instead.
+    /// Reads the committed content of the database file. Returns fewer bytes than the buffer has only at the end. The
+    /// mount uses `RollbackOverlay::read` instead, which includes a writer's uncommitted pages.
     pub fn read_database(&self, offset: u64, buffer: &mut [u8]) -> Result<usize, StoreError> {
         read_full(&self.files()?.main, offset, buffer)
             .map_err(|e| self.location.io_error("reading", "database", e))
@@ -162,8 +166,8 @@ impl FileHandles {
         }
     }
 
-    /// Maps the shm through the mount from now on. This is needed where the kernel has no FUSE
-    /// passthrough.
+    /// Maps the wal-index from `through_mount`, which is the same file opened through the mount. Where the kernel has
+    /// no FUSE passthrough, that is the only way to share its memory with applications.
     ///
     /// Call it before any application opens the shm, while nobody can write to it, and not from a
     /// FUSE worker.
@@ -174,7 +178,7 @@ impl FileHandles {
             .map_err(io_at("mapping the wal-index through the mount", shm.path()))
     }
 
-    /// Saves a value for the next daemon.
+    /// Saves a value with which the next daemon can take over the open files, if this one restarts.
     pub(crate) fn save_for_restart(&self, value: RestartValue, bytes: &[u8]) {
         // If the files are closed, no application uses them and there is nothing to resume.
         let Ok(files) = self.files_if_open() else { return };
@@ -193,8 +197,9 @@ impl FileHandles {
             .map_err(|e| self.location.io_error("reserving space", "database", e))
     }
 
-    /// Closes the files if nobody uses them and the WAL is empty, and returns them. `before_closing` runs when that is
-    /// certain, while nobody can get the files. If it fails, they stay open.
+    /// Closes the files if nobody uses them and the WAL is empty, and returns them. Returns `None` if they stay open or
+    /// were closed already. `before_closing` runs once closing is certain, while nobody can get the files. If it fails,
+    /// they stay open.
     pub(crate) fn close_if_unused(
         &self,
         before_closing: impl FnOnce() -> Result<(), StoreError>,
@@ -216,12 +221,13 @@ impl FileHandles {
             open.truncate_wal(0).map_err(io_at("emptying the WAL", &path))?;
         }
         let mode = open_files::journal_mode(&open.main).map_err(io_at("reading", &path))?;
-        files.closed = Closed { mode, len: file_len(&open.main, &path)? };
+        files.closed = ClosedFiles { mode, len: file_len(&open.main, &path)? };
         before_closing()?;
         Ok(files.open.take().and_then(Arc::into_inner))
     }
 
-    /// Continues with a copy of the wal-index, and returns the files that have the old one. `None`: they are closed.
+    /// Continues with a copy of the wal-index, and returns the files that have the old one, or `None` if they are
+    /// closed.
     pub(crate) fn replace_index(&self) -> Result<Option<Arc<OpenFiles>>, StoreError> {
         let mut files = self.files.lock();
         let Some(old) = files.open.clone() else { return Ok(None) };
@@ -233,10 +239,10 @@ impl FileHandles {
     }
 
     /// Closes the files as soon as their last user is done. They are not opened again.
-    pub(crate) fn let_go(&self) {
+    pub(crate) fn release(&self) {
         let open = {
             let mut files = self.files.lock();
-            files.gone = true;
+            files.is_released = true;
             files.open.take()
         };
         drop(open);
@@ -280,7 +286,7 @@ mod tests {
     #[test]
     fn files_that_were_let_go_are_not_opened_again() {
         let fixture = Fixture::new(JournalMode::Wal);
-        fixture.database.handles().let_go();
+        fixture.database.handles().release();
         assert!(matches!(fixture.database.files(), Err(StoreError::Invalid { .. })));
     }
 

@@ -1,14 +1,15 @@
-//! Fuzzing of [`Record`]: parses any bytes.
+//! The fuzz target for the parser of a database's metadata file ([`DatabaseMetadata`]), which must accept any bytes
+//! without a panic.
 
 #![allow(clippy::missing_panics_doc)] // a panic is what is looked for
 
-use super::record::Record;
+use super::metadata::Record;
 use litefs_py_base::{Checksum, DatabaseName, EntryId, Incarnation, Position, Txid};
 
-/// Parses the bytes as a record, and as the content of a record with a valid checksum.
+/// Parses the bytes as a metadata file, and as the body of one with a valid checksum.
 pub fn record(bytes: &[u8]) {
     check(bytes);
-    let head = seed().and_then(|record| record.encode().ok()).unwrap_or_default();
+    let head = seed().and_then(|metadata| metadata.encode().ok()).unwrap_or_default();
     let mut sealed = head.get(..12).unwrap_or_default().to_vec();
     sealed.extend(crc_fast::crc32_iscsi(bytes).to_be_bytes());
     sealed.extend(bytes);
@@ -16,9 +17,9 @@ pub fn record(bytes: &[u8]) {
 }
 
 fn check(bytes: &[u8]) {
-    if let Ok(record) = Record::decode(bytes) {
-        let again = record.encode().map(|bytes| Record::decode(&bytes));
-        assert_eq!(again, Ok(Ok(record)));
+    if let Ok(metadata) = Record::decode(bytes) {
+        let again = metadata.encode().map(|bytes| Record::decode(&bytes));
+        assert_eq!(again, Ok(Ok(metadata)));
     }
 }
 
@@ -34,9 +35,9 @@ fn seed() -> Option<Record> {
     })
 }
 
-/// Seeds for the fuzzer: a record, and the content of one.
+/// Returns the seeds for the fuzzer: a metadata file, and the body of one.
 pub fn records() -> Vec<Vec<u8>> {
-    let bytes = seed().and_then(|record| record.encode().ok()).unwrap_or_default();
+    let bytes = seed().and_then(|metadata| metadata.encode().ok()).unwrap_or_default();
     let content = bytes.get(16..).unwrap_or_default().to_vec();
     vec![bytes, content]
 }

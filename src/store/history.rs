@@ -1,35 +1,56 @@
-//! How far a database has come, and the checksums of its pages.
+//! Tracks which transaction of a database is the last committed one, and which is the last one that readers see.
+//!
+//! Each transaction is an entry of the Raft log, and leads to a *position*: a transaction number with the checksum of
+//! the database after it. The code that commits or applies a transaction first computes its position from the page
+//! checksums ([`History::preview`]). When the cluster has committed it, that code calls one of the `adopt` methods,
+//! which advance the state. Nearly every change is also saved in a mapped file, as the *progress* from which the next
+//! daemon resumes if this one restarts.
+//!
+//! - The *head* is the last committed transaction, and *visible* the last one that a new reader sees. They differ while
+//!   a local writer has yet to *publish* its commit, which means to add its frames to the wal-index.
+//! - A *tip* ([`WalTip`]) is the last frame of a transaction in the WAL, with the WAL's salts.
+//! - The *tail* consists of the *pending commits*, which are in the WAL before the Raft log has accepted them. They
+//!   come from an application with write-behind, whose COMMIT returns early, or from a *group* of queuing writers that
+//!   wait for one log entry together. A group that is refused or times out is *withdrawn*, which means undone by
+//!   further frames.
+//! - An *incarnation* tells a database from earlier ones with the same name.
+//!
+//! # Rules
+//!
+//! - **The writer publishes first.** A commit is made visible by its writer, or by the daemon when the WAL write lock
+//!   (byte 120 of the wal-index) is released. Without that, a writer that is killed after its COMMIT leaves the
+//!   transaction invisible, and the next writer overwrites it. If the daemon makes it visible earlier, SQLite adds the
+//!   same frames to the wal-index twice and erases live ones.
 
 use std::mem;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use super::changed_pages::PageWatch;
+use super::changed_pages::{OldPages, PageWatch};
 use super::checksum_file::ChecksumFile;
-use super::checksums::{Changes, ChecksumTable, Preview};
+use super::checksums::{ChecksumTable, PageChanges, Preview};
 use super::error::StoreError;
 use super::file_handles::FileHandles;
 use super::files::open_files::OpenFiles;
 use super::files::restart_file::RestartValue;
-use super::files::shm::View;
+use super::files::shm::ShmView;
 use super::live_wal::LiveWal;
 use super::location::Location;
-use super::old_pages::OldPages;
-use super::progress::{AppliedState, save_applied};
-use super::record::Record;
-use super::state::{HistoryPoint, State, TailStage, WalTail};
+use super::metadata::Record;
+use super::restart::{AppliedState, save_applied};
+use super::state::{HistoryPoint, HistoryState, TailStage, WalTail};
 use super::waiting::DiskMutex;
 use litefs_py_base::{Checksum, EntryId, Incarnation, Position, Txid};
 use litefs_py_logic::group::{WithdrawnGroup, WithdrawnProposal};
 use litefs_py_logic::ltx::{Header, page_checksum};
 use litefs_py_logic::sqlite::{IndexHeader, WalTip, wal_index};
 
-/// Room for the encoded progress.
+/// The initial capacity of the buffer for the encoded progress.
 const PROGRESS_BYTES: usize = 256;
 
-/// What an LTX header announces.
+/// Whether an LTX file, the format of replicated pages, holds one transaction or a whole database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Carried {
+pub(crate) enum LtxKind {
     Transaction,
     Snapshot,
 }
@@ -43,33 +64,36 @@ enum MainFile {
 
 /// The committed and the visible position of one database, with the checksum of every page.
 ///
-/// Only this type changes the [`State`]. Other parts can read it under its lock.
+/// Only this type changes the [`HistoryState`]. Other parts can read it under its lock.
 pub struct History {
     location: Arc<Location>,
     handles: Arc<FileHandles>,
-    state: DiskMutex<State>,
+    /// The holder of this lock may use the disk.
+    state: DiskMutex<HistoryState>,
 }
 
 impl History {
-    pub(crate) fn new(handles: Arc<FileHandles>, state: State) -> Self {
+    pub(crate) fn new(handles: Arc<FileHandles>, state: HistoryState) -> Self {
         Self { location: Arc::clone(handles.location()), handles, state: DiskMutex::new(state) }
     }
 
     /// Locks the state for reading.
-    pub(crate) fn state(&self) -> impl Deref<Target = State> {
+    pub(crate) fn state(&self) -> impl Deref<Target = HistoryState> {
         self.state.lock()
     }
 
     /// Like [`Self::state`], but first notices a transaction that its writer has made visible.
-    pub(crate) fn fresh_state(&self) -> impl Deref<Target = State> {
+    pub(crate) fn fresh_state(&self) -> impl Deref<Target = HistoryState> {
         let mut state = self.state.lock();
-        self.see_published(&mut state);
+        self.notice_published(&mut state);
         state
     }
 
     /// Like [`Self::state`], for a reader that holds no lock on the database. From now on, transactions save the pages
     /// that they overwrite in the returned [`OldPages`], until it is dropped.
-    pub(crate) fn state_with_old_pages(&self) -> (impl Deref<Target = State>, Arc<OldPages>) {
+    pub(crate) fn state_with_old_pages(
+        &self,
+    ) -> (impl Deref<Target = HistoryState>, Arc<OldPages>) {
         let mut state = self.state.lock();
         let old = Arc::new(OldPages::new(state.table.page_size(), state.head.pages));
         state.watches.add_reader(&old);
@@ -78,19 +102,19 @@ impl History {
 
     /// Notices a transaction that its writer has made visible.
     pub(crate) fn refresh(&self) {
-        self.see_published(&mut self.state.lock());
+        self.notice_published(&mut self.state.lock());
     }
 
-    /// `None` until the first commit.
+    /// The incarnation, or `None` until the first commit.
     pub fn incarnation(&self) -> Option<Incarnation> {
         self.state.lock().incarnation
     }
 
-    /// The position of the last transaction that a new reader sees, so that a read after a barrier is never stale
-    /// (Rule 18).
+    /// The position of the last transaction that a new reader sees. Whoever waits until this has reached a transaction
+    /// reads nothing stale afterwards.
     pub fn position(&self) -> Position {
         let mut state = self.state.lock();
-        self.see_published(&mut state);
+        self.notice_published(&mut state);
         state.visible.position
     }
 
@@ -100,12 +124,12 @@ impl History {
         self.state.lock().head.position
     }
 
-    /// The log entry of the last committed transaction.
+    /// The Raft log entry of the last committed transaction.
     pub fn applied(&self) -> EntryId {
         self.state.lock().head.entry
     }
 
-    /// [`Self::applied`] and [`Self::head`] of one transaction, also while a writer commits.
+    /// Returns [`Self::applied`] and [`Self::head`] under one lock, so that both belong to the same transaction.
     pub fn applied_and_head(&self) -> (EntryId, Position) {
         let head = self.state.lock().head;
         (head.entry, head.position)
@@ -121,9 +145,10 @@ impl History {
         self.state.lock().table.pages()
     }
 
-    /// The record on disk, which says up to which transaction the database is durable.
+    /// The content of the metadata file, which says up to which transaction the database is durable.
+    // RENAME record -> metadata
     pub fn record(&self) -> Record {
-        self.state.lock().record.clone()
+        self.state.lock().metadata.clone()
     }
 
     /// Whether the checksums were loaded from the checksum file at the start, instead of being computed from the pages.
@@ -131,7 +156,7 @@ impl History {
         self.state.lock().checksums_from_file
     }
 
-    /// The checksum that a page must have. `None`: there is no such page.
+    /// Returns the checksum that a page must have, or `None` if there is no such page.
     pub(crate) fn checksum_of(&self, pgno: u32) -> Option<Checksum> {
         let state = self.state.lock();
         (pgno <= state.table.pages()).then(|| state.table.get(pgno))
@@ -153,15 +178,15 @@ impl History {
         self.state.lock().watches.begin()
     }
 
-    /// Checks a transaction's header before anything is written.
-    pub(crate) fn check_header(&self, header: &Header, carried: Carried) -> Result<(), StoreError> {
+    /// Checks that the LTX file with this header can be applied next, before anything is written.
+    pub(crate) fn check_header(&self, header: &Header, kind: LtxKind) -> Result<(), StoreError> {
         let state = self.state.lock();
         self.check_published(&state)?;
         if header.is_deletion() {
             let reason = "this LTX file deletes the database; call Store::delete instead";
             return Err(self.location.invalid(reason));
         }
-        if carried != Carried::Snapshot {
+        if kind != LtxKind::Snapshot {
             return self.check_base(&state, header.base());
         }
         if header.is_snapshot() {
@@ -172,7 +197,8 @@ impl History {
         }
     }
 
-    pub(crate) fn check_published(&self, state: &State) -> Result<(), StoreError> {
+    /// Fails with `Unpublished` if readers do not see the last committed transaction yet.
+    pub(crate) fn check_published(&self, state: &HistoryState) -> Result<(), StoreError> {
         if state.is_published() {
             Ok(())
         } else {
@@ -182,7 +208,12 @@ impl History {
         }
     }
 
-    pub(crate) fn check_base(&self, state: &State, found: Position) -> Result<(), StoreError> {
+    /// Fails with `Diverged` unless `found`, the position that a transaction builds on, is the head.
+    pub(crate) fn check_base(
+        &self,
+        state: &HistoryState,
+        found: Position,
+    ) -> Result<(), StoreError> {
         let expected = state.head.position;
         if found == expected {
             Ok(())
@@ -196,17 +227,18 @@ impl History {
     }
 
     /// Computes the position that a transaction with these pages leads to. Changes nothing.
-    pub fn preview(&self, changes: &Changes) -> Preview {
+    pub fn preview(&self, changes: &PageChanges) -> Preview {
         let state = self.state.lock();
         let txid = Txid(state.head.position.txid.0.saturating_add(1));
         state.table.preview(changes, state.head.position, txid)
     }
 
-    /// Like [`Self::preview`], for pages that came with this header. They must lead to the checksum that they had on
-    /// the node that sent them (one-history). `what` names the position in the error.
+    /// Like [`Self::preview`], for pages that another node has sent with this header. They must lead to the `checksum`
+    /// that they had there, so that all nodes have the same bytes (one-history). `what` names the position in the
+    /// error.
     pub(crate) fn verify(
         &self,
-        changes: &Changes,
+        changes: &PageChanges,
         header: &Header,
         checksum: Checksum,
         what: &'static str,
@@ -219,18 +251,18 @@ impl History {
         Ok(preview)
     }
 
-    /// Records that this entry has committed a local writer's transaction in WAL mode. Its last
-    /// frame is `tip`.
+    /// Advances the head, after the Raft log entry `entry` has committed a local writer's transaction in WAL mode. Its
+    /// last frame is `tip`.
     ///
     /// The transaction becomes visible when its writer, or [`Self::publish_if_needed`], updates the wal-index. Doing it
-    /// here would make SQLite add the same frames twice (Rule 2). Until then, no other transaction can be adopted.
+    /// here would make SQLite add the same frames twice. Until then, no other transaction can be adopted.
     pub fn adopt(&self, preview: &Preview, entry: EntryId, tip: WalTip) -> Result<(), StoreError> {
         let mut state = self.state.lock();
-        self.see_published(&mut state);
+        self.notice_published(&mut state);
         self.check_published(&state)?;
         self.check_base(&state, preview.base)?;
         state.adopt_sums(&|| self.location.directory(), preview);
-        state.take_incarnation(entry);
+        state.begin_incarnation(entry);
         state.head = HistoryPoint {
             entry,
             position: preview.position,
@@ -241,7 +273,7 @@ impl History {
         Ok(())
     }
 
-    /// The pending commits.
+    /// The pending commits, if there are any.
     pub fn tail(&self) -> Option<WalTail> {
         self.state.lock().tail
     }
@@ -251,7 +283,7 @@ impl History {
         self.state.lock().withdrawn_group
     }
 
-    /// The frame before those of a pending or withdrawn group, and the last of them.
+    /// Returns the frame before the first one of a pending or withdrawn group, and the last frame of that group.
     pub fn group_frames(&self) -> Option<(u32, u32)> {
         let state = self.state.lock();
         match state.tail.filter(WalTail::is_group) {
@@ -276,6 +308,7 @@ impl History {
         self.write_progress(&state, MainFile::Unchanged);
     }
 
+    /// Stores what has become of those commits of the withdrawn group that had already been proposed to the Raft log.
     pub fn set_withdrawn_proposal(&self, proposal: WithdrawnProposal) {
         let mut state = self.state.lock();
         if let Some(group) = &mut state.withdrawn_group {
@@ -284,8 +317,8 @@ impl History {
         self.write_progress(&state, MainFile::Unchanged);
     }
 
-    /// Drops the frames after `last_frame` from the withdrawn group, because no reader has seen them and they are about to be
-    /// overwritten.
+    /// Drops the frames after `last_frame` from the withdrawn group, because no reader has seen them and they are about
+    /// to be overwritten.
     pub(crate) fn shorten_withdrawn_group(&self, last_frame: u32) {
         let mut state = self.state.lock();
         if let Some(group) = &mut state.withdrawn_group {
@@ -294,8 +327,11 @@ impl History {
         self.write_progress(&state, MainFile::Unchanged);
     }
 
-    /// Rule 206: records a pending commit before it is answered, so that the next daemon finds it. The WAL must have been
-    /// restarted since a group was last withdrawn.
+    /// Adds the commit in the frames from `first_frame` to `tip` to the tail. `epoch` identifies the run of the
+    /// application that has made it, or is [`WalTail::GROUP_EPOCH`].
+    ///
+    /// The caller does this before the COMMIT returns, so that the next daemon finds the commit after a crash. The WAL
+    /// must have been restarted since a group was last withdrawn.
     pub fn add_pending(&self, epoch: u64, first_frame: u32, tip: WalTip) {
         let mut state = self.state.lock();
         state.withdrawn_group = None;
@@ -315,13 +351,17 @@ impl History {
         self.write_progress(&state, MainFile::Unchanged);
     }
 
+    /// Stores whether the tail is unsent, proposed to the Raft log, or refused.
     pub fn set_tail_stage(&self, stage: TailStage) {
         let mut state = self.state.lock();
-        state.tail = state.tail.map(|tail| WalTail { stage, ..tail });
+        if let Some(tail) = &mut state.tail {
+            tail.stage = stage;
+        }
         self.write_progress(&state, MainFile::Unchanged);
     }
 
-    /// Records that this entry has committed the pending commits up to `tip`.
+    /// Advances the head, after the Raft log entry `entry` has committed the pending commits up to `tip`. Later ones
+    /// remain as the tail.
     pub fn adopt_pending(
         &self,
         preview: &Preview,
@@ -335,7 +375,8 @@ impl History {
         let Preview { position, pages, .. } = *preview;
         state.head = HistoryPoint { entry, position, pages, tip: Some(tip) };
         let rest = WalTail { base_frame: tip.frame, stage: TailStage::Unsent, ..tail };
-        state.tail = (tip.frame < tail.tip.frame).then_some(rest);
+        state.tail = if tip.frame < tail.tip.frame { Some(rest) } else { None };
+        // A commit that another one follows was published by its writer. Only the newest may not be yet.
         if state.tail.is_some() || tail.is_published {
             state.visible = state.head;
         }
@@ -343,7 +384,8 @@ impl History {
         Ok(())
     }
 
-    /// Drops the tail, after frames that end at `tip` have brought back the committed state.
+    /// Drops the tail, after frames that end at `tip` have restored the committed pages. `tip` is `None` if no reader
+    /// had seen the tail, so that no such frames were needed.
     pub(crate) fn adopt_undone(&self, tip: Option<WalTip>) {
         let mut state = self.state.lock();
         state.tail = None;
@@ -352,8 +394,8 @@ impl History {
         self.write_progress(&state, MainFile::Unchanged);
     }
 
-    /// Advances the position, after the pages were written to the file. A record that is written in
-    /// between still names the old position.
+    /// Advances the position, after the pages were written to the database file. In this order, a metadata file that is
+    /// written in between still names the old position. `snapshot_of` is the incarnation if the pages are a snapshot.
     pub(crate) fn adopt_in_place(
         &self,
         preview: &Preview,
@@ -362,19 +404,19 @@ impl History {
     ) -> Result<(), StoreError> {
         let view = self.wal().view()?;
         let mut state = self.state.lock();
-        self.wal().tell_size(&view, preview.page_size, preview.pages)?;
+        self.wal().set_database_size(&view, preview.page_size, preview.pages)?;
         self.advance(&mut state, preview, entry, snapshot_of, None);
         Ok(())
     }
 
-    /// Advances the position, after the daemon has appended frames up to `tip`. Writes the header of the wal-index that
-    /// follows `live`, which makes them visible.
+    /// Advances the position, after the daemon has appended frames up to `tip`. Replaces the wal-index header `live` by
+    /// one that includes them, which makes them visible.
     pub(crate) fn adopt_appended(
         &self,
         preview: &Preview,
         entry: EntryId,
         snapshot_of: Option<Incarnation>,
-        view: &View,
+        view: &ShmView,
         live: &IndexHeader,
         tip: WalTip,
     ) -> Result<(), StoreError> {
@@ -388,7 +430,7 @@ impl History {
     /// Makes a transaction the last committed and the last visible one. `snapshot_of` is set if it is a snapshot.
     fn advance(
         &self,
-        state: &mut State,
+        state: &mut HistoryState,
         preview: &Preview,
         entry: EntryId,
         snapshot_of: Option<Incarnation>,
@@ -397,15 +439,15 @@ impl History {
         state.adopt_sums(&|| self.location.directory(), preview);
         match snapshot_of {
             Some(incarnation) => state.incarnation = Some(incarnation),
-            None => state.take_incarnation(entry),
+            None => state.begin_incarnation(entry),
         }
         state.head = HistoryPoint { entry, position: preview.position, pages: preview.pages, tip };
         state.visible = state.head;
         self.write_progress(state, MainFile::Unchanged);
     }
 
-    /// Updates the checksums for pages that were written to the file at a start. The position stays.
-    pub(crate) fn adopt_sums(&self, changes: &Changes, header: &Header) -> Preview {
+    /// Updates the checksums for pages that were written to the file at startup. The position stays.
+    pub(crate) fn adopt_sums(&self, changes: &PageChanges, header: &Header) -> Preview {
         let mut state = self.state.lock();
         let preview = state.table.preview(changes, header.base(), header.max_txid);
         state.adopt_sums(&|| self.location.directory(), &preview);
@@ -415,22 +457,22 @@ impl History {
     /// Advances the position to a replayed transaction, whose checksums were adopted already.
     pub(crate) fn adopt_replayed(&self, entry: EntryId, position: Position, pages: u32) {
         let mut state = self.state.lock();
-        state.take_incarnation(entry);
+        state.begin_incarnation(entry);
         state.head = HistoryPoint { entry, position, pages, tip: None };
         state.visible = state.head;
     }
 
-    /// Takes note of the record that is on disk now, and returns the previous one.
-    pub(crate) fn adopt_record(&self, record: Record) -> Record {
-        mem::replace(&mut self.state.lock().record, record)
+    /// Remembers the metadata that was just written to disk, and returns the previous one.
+    pub(crate) fn adopt_metadata(&self, metadata: Record) -> Record {
+        mem::replace(&mut self.state.lock().metadata, metadata)
     }
 
     /// Makes the last commit of a local writer visible if the writer has not done it itself. The daemon calls this when
-    /// byte 120 is released, by an unlock or by the writer's death, before it grants the lock again. Otherwise the next
-    /// writer would overwrite the committed frames (Rule 2).
+    /// the WAL write lock is released, by an unlock or by the writer's death, before it grants the lock again.
+    /// Otherwise the next writer would overwrite the committed frames.
     ///
-    /// Repairs a header that the writer left half-written, with which no reader could start (Rule 3). A full disk
-    /// cannot stop this, because `Database::reserve` has reserved the space (Rule 7).
+    /// It also repairs a wal-index header that the writer left half-written, with which no reader could start. A full
+    /// disk cannot stop this, because `Database::reserve` has reserved the space.
     pub fn publish_if_needed(&self) -> Result<(), StoreError> {
         self.wal().repair_header()?;
         let view = self.wal().header_view()?;
@@ -442,13 +484,13 @@ impl History {
             self.wal().restart(&view, &live, live.salts)?;
         }
         let Some(tip) = self.unpublished()? else { return Ok(()) };
-        let same_life = live.salts == tip.salts;
-        if !(same_life && live.max_frame >= tip.frame) {
+        let same_salts = live.salts == tip.salts;
+        let is_in_index = same_salts && live.max_frame >= tip.frame;
+        if !is_in_index {
             cov_mark::hit!(dead_writers_commit_is_published);
-            // If the salts differ, the writer restarted the WAL and died before it updated the
-            // wal-index.
-            let first = if same_life { live.max_frame.saturating_add(1) } else { 1 };
-            if !same_life && live.max_frame != 0 {
+            // If the salts differ, the writer restarted the WAL and died before it updated the wal-index.
+            let first = if same_salts { live.max_frame.saturating_add(1) } else { 1 };
+            if !same_salts && live.max_frame != 0 {
                 let reason = "its WAL was restarted, but its wal-index was not";
                 return Err(self.location.invalid(reason));
             }
@@ -463,15 +505,20 @@ impl History {
         }
         let mut state = self.state.lock();
         state.visible = state.head;
-        state.tail = state.tail.map(|tail| WalTail { is_published: true, ..tail });
+        if let Some(tail) = &mut state.tail {
+            tail.is_published = true;
+        }
         self.write_progress(&state, MainFile::Unchanged);
         Ok(())
     }
 
-    /// Notices that an application has made its transaction visible. It does that in the wal-index, without telling the
-    /// daemon.
-    fn see_published(&self, state: &mut State) {
-        let Some(tip) = state.head.tip.filter(|_| !state.is_published()) else { return };
+    /// Advances `visible` if the writer of the head has published it. SQLite does that in the shared wal-index, without
+    /// telling the daemon.
+    fn notice_published(&self, state: &mut HistoryState) {
+        if state.is_published() {
+            return;
+        }
+        let Some(tip) = state.head.tip else { return };
         let live = self.wal().header_view().and_then(|view| self.wal().live_header(&view));
         if live.is_ok_and(|live| live.salts == tip.salts && live.max_frame >= tip.frame) {
             state.visible = state.head;
@@ -494,11 +541,11 @@ impl History {
         }
     }
 
-    /// Ends recovery after the log was replayed: compares the checksum of the bytes with the
-    /// position, so that a damaged file is never served (Rule 13).
+    /// Ends recovery after the Raft log was replayed: compares the checksum of the bytes with the
+    /// position, so that a damaged file is never served.
     ///
     /// # Errors
-    /// `Diverged`: set the database aside, and fetch a snapshot.
+    /// `Diverged`: the caller must move the database out of service, and fetch a snapshot from another node.
     pub fn finish_recovery(&self) -> Result<Position, StoreError> {
         let mut state = self.state.lock();
         let expected = state.head.position;
@@ -518,8 +565,12 @@ impl History {
             return Err(self.location.diverged("the checksum of its file", expected, found));
         }
         if self.handles.is_open() {
-            // Replaying the log may have changed the size since the files were opened.
-            self.wal().tell_size(&self.wal().view()?, state.table.page_size(), state.head.pages)?;
+            // Replaying the Raft log may have changed the size since the files were opened.
+            self.wal().set_database_size(
+                &self.wal().view()?,
+                state.table.page_size(),
+                state.head.pages,
+            )?;
         }
         state.recovering = false;
         drop(state);
@@ -531,7 +582,8 @@ impl History {
         self.state.lock().recovering = false;
     }
 
-    /// Closes the files if nobody uses them and the WAL is empty, and saves the progress for the next daemon.
+    /// Closes and returns the files if nobody uses them and the WAL is empty, and saves the progress for the next
+    /// daemon.
     pub(crate) fn close_files(&self) -> Result<Option<OpenFiles>, StoreError> {
         let mut state = self.state.lock();
         if !state.is_published() || state.tail.is_some() {
@@ -566,14 +618,15 @@ impl History {
     }
 
     /// Saves that a committed transaction is about to be written into the database file. If the process is killed
-    /// during that write, the file has only some of the pages. The next daemon then writes all of them from the log.
+    /// during that write, the file has only some of the pages. The next daemon then writes all of them from the Raft
+    /// log.
     pub(crate) fn save_pending_file_write(&self) {
         self.write_progress(&self.state.lock(), MainFile::Changing);
     }
 
-    fn write_progress(&self, state: &State, file: MainFile) {
+    fn write_progress(&self, state: &HistoryState, file: MainFile) {
         let progress = (
-            AppliedState::of(state),
+            AppliedState::from_state(state),
             file == MainFile::Changing,
             state.tail,
             state.withdrawn_group,

@@ -1,25 +1,35 @@
-//! The journal mode in which the programs of this node use a database.
+//! Tracks the journal mode in which the programs of this node use a database, which can differ from the file's header.
 //!
-//! Bytes 18 and 19 of a database file say whether it is in WAL mode (SQLite file format, 1.3.3). They are the same on
-//! all nodes. A program that leaves WAL mode does so only on its own node. That node remembers the choice, and shows
-//! programs a modified header with a change counter of its own, so that they keep no stale pages (Rule 22).
+//! Bytes 18 and 19 of a database file say whether it is in WAL mode (SQLite file format, 1.3.3). They are replicated,
+//! and so the same on all nodes. A program that leaves WAL mode with `PRAGMA journal_mode` does so only on its own
+//! node. That node remembers the choice, and patches the header when programs read it through the FUSE mount. The code
+//! that serves their requests sets the flags of [`JournalChoice`], and the rest of this crate asks it for the mode.
+//!
+//! # Rules
+//!
+//! - **A local change counter.** Programs that have left WAL mode see a change counter that their own node maintains.
+//!   Without it, they keep stale pages, because a transaction in WAL mode need not change the counter. They then build
+//!   a transaction on those pages, which damages the database on all nodes.
 
+use std::fs;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::error::StoreError;
+use super::error::{StoreError, io_at};
 use super::file_handles::FileHandles;
-use super::files::left_wal;
+use super::files::bytes::remove_if_there;
 use super::history::History;
 use super::location::Location;
 use super::ports::Ports;
 use litefs_py_base::JournalMode;
 use litefs_py_logic::sqlite::header;
 
-/// Where the header has the versions for writing and reading, the change counter, and the counter for which the size
-/// in the header is valid.
+/// The offset in the database header of the write and read versions, which are both 2 in WAL mode and otherwise 1.
 pub const VERSIONS: u64 = 18;
+/// The offset of the file change counter.
 pub const CHANGE_COUNTER: u64 = 24;
+/// The offset of the version-valid-for number. The page count in the header is valid if this equals the change counter.
 pub const VALID_FOR: u64 = 92;
 
 /// 2^32 divided by the golden ratio. Its multiples lie far apart.
@@ -30,23 +40,24 @@ pub struct JournalChoice {
     location: Arc<Location>,
     handles: Arc<FileHandles>,
     history: Arc<History>,
-    /// Programs of this node use a rollback journal, though the file says WAL.
+    /// Whether programs of this node use a rollback journal, though the file says WAL.
     wal_left: AtomicBool,
-    /// An application reads the file without the WAL, though the file says WAL.
-    wal_rests: AtomicBool,
-    /// Programs of this node see a WAL, whatever the file says.
+    /// Whether the WAL is suspended for the moment ([`Self::suspend_wal`]), though the file says WAL.
+    wal_suspended: AtomicBool,
+    /// Whether the mount shows a `-wal` file to programs of this node, whatever the header says.
     wal_shown: AtomicBool,
 }
 
 impl JournalChoice {
     pub(crate) fn new(handles: Arc<FileHandles>, history: Arc<History>) -> Self {
-        let wal_left = AtomicBool::new(left_wal::was_left(&handles.location().directory()));
+        let wal_left =
+            AtomicBool::new(handles.location().directory().join(WAL_LEFT_MARKER).exists());
         Self {
             location: Arc::clone(handles.location()),
             handles,
             history,
             wal_left,
-            wal_rests: AtomicBool::new(false),
+            wal_suspended: AtomicBool::new(false),
             wal_shown: AtomicBool::new(false),
         }
     }
@@ -56,44 +67,47 @@ impl JournalChoice {
         self.wal_left.load(Ordering::Acquire)
     }
 
-    /// Sets whether programs of this node have left WAL mode. [`Self::keep`] saves that to disk.
+    /// Sets whether programs of this node have left WAL mode. [`Self::save`] writes that to disk.
     pub fn leave_wal(&self, left: bool) {
         self.wal_left.store(left, Ordering::Release);
     }
 
     /// Sets whether an application reads the file without the WAL, which is empty. That happens when it has ended the
     /// WAL or switched the database to WAL mode, and has not released the database since.
-    pub fn rest_wal(&self, rests: bool) {
-        self.wal_rests.store(rests, Ordering::Release);
+    // RENAME rest_wal -> suspend_wal
+    pub fn rest_wal(&self, is_suspended: bool) {
+        self.wal_suspended.store(is_suspended, Ordering::Release);
     }
 
-    /// Whether this node uses a rollback journal, though the file says WAL.
+    /// Whether the WAL was left or is suspended, so that this node uses a rollback journal though the file says WAL.
     pub fn is_wal_unused(&self) -> bool {
-        self.is_wal_left() || self.wal_rests.load(Ordering::Acquire)
+        self.is_wal_left() || self.wal_suspended.load(Ordering::Acquire)
     }
 
     /// Saves the choice for the next start.
     ///
     /// # Errors
     /// The file system reports an error.
+    // RENAME keep -> save
     pub fn keep(&self) -> Result<(), StoreError> {
-        left_wal::keep(&self.location.directory(), self.is_wal_left())
+        save_wal_left(&self.location.directory(), self.is_wal_left())
     }
 
-    /// Whether programs of this node see a WAL.
+    /// Whether the mount shows a `-wal` file to programs of this node.
     pub fn is_wal_shown(&self) -> bool {
         self.wal_shown.load(Ordering::Acquire)
     }
 
-    /// Sets whether programs of this node see a WAL.
+    /// Sets whether the mount shows a `-wal` file to programs of this node.
     pub fn show_wal(&self, is_shown: bool) {
         self.wal_shown.store(is_shown, Ordering::Release);
     }
 
     /// The journal mode in which this node uses the database.
     ///
-    /// SQLite uses a WAL that exists, whatever the header says (`pagerOpenWalIfPresent`, pager.c). A program that leaves
-    /// WAL mode without removing the WAL even commits the new header through it, and that header reaches all nodes.
+    /// SQLite uses a WAL that exists, whatever the header says (`pagerOpenWalIfPresent`, pager.c). A program that
+    /// leaves WAL mode without removing the WAL even commits the new header through it, and that header reaches all
+    /// nodes.
     pub fn journal_mode(&self) -> Result<JournalMode, StoreError> {
         if self.is_wal_unused() {
             return Ok(JournalMode::Rollback);
@@ -101,7 +115,7 @@ impl JournalChoice {
         if self.is_wal_shown() { Ok(JournalMode::Wal) } else { self.handles.mode_in_file() }
     }
 
-    /// Patches the header in bytes that were read from the file, for programs that have left WAL mode.
+    /// Patches the header in `bytes`, which were read from `offset` of the file, if programs have left WAL mode.
     ///
     /// These programs keep their page cache as long as the change counter stays the same (`sqlite3PagerSharedLock`).
     /// The counter in the file moves only when a transaction writes the first page, which transactions of other nodes
@@ -110,6 +124,7 @@ impl JournalChoice {
     ///
     /// # Errors
     /// The file cannot be read.
+    // RENAME show_header -> patch_header
     pub fn show_header(&self, offset: u64, bytes: &mut [u8]) -> Result<(), StoreError> {
         if !self.is_wal_left() || offset >= header::SIZE as u64 {
             return Ok(());
@@ -118,30 +133,46 @@ impl JournalChoice {
         if self.handles.read_database(0, &mut head)? < head.len() {
             return Ok(());
         }
+        // The incarnation differs for each database that has had this name.
         let start = (self.history.incarnation().unwrap_or_default().0 as u32).wrapping_mul(SCATTER);
         let counter = start.wrapping_add(self.history.position().txid.0 as u32).to_be_bytes();
-        let mut show = |at: u64, value: &[u8]| {
+        let mut patch = |at: u64, value: &[u8]| {
             for (at, byte) in (at..).zip(value) {
-                let place = at.checked_sub(offset).and_then(|at| bytes.get_mut(at as usize));
-                if let Some(place) = place {
-                    *place = *byte;
+                if let Some(index) = at.checked_sub(offset)
+                    && let Some(target) = bytes.get_mut(index as usize)
+                {
+                    *target = *byte;
                 }
             }
         };
-        show(VERSIONS, &[1, 1]);
-        show(CHANGE_COUNTER, &counter);
+        patch(VERSIONS, &[1, 1]);
+        patch(CHANGE_COUNTER, &counter);
+        // If the page count is valid in the file, it must stay valid with the new counter.
         if head[24..28] == head[92..96] {
-            show(VALID_FOR, &counter);
+            patch(VALID_FOR, &counter);
         }
         Ok(())
     }
 
     /// Drops the header from the kernel's cache if this node has left WAL mode. Programs then see a change counter that
     /// moves with every transaction, whether it wrote the first page or not.
-    pub(crate) fn show_counter(&self, ports: &Ports) {
+    pub(crate) fn invalidate_header(&self, ports: &Ports) {
         if self.is_wal_left() {
             ports.cache().invalidate(0, 1);
         }
+    }
+}
+
+/// This file exists in a database's directory if programs have left WAL mode.
+const WAL_LEFT_MARKER: &str = "rollback";
+
+/// Creates or removes the marker. It is not synced: if it is lost, programs find the database in WAL mode again.
+fn save_wal_left(directory: &Path, left: bool) -> Result<(), StoreError> {
+    let path = directory.join(WAL_LEFT_MARKER);
+    if left {
+        fs::write(&path, []).map_err(io_at("making", &path))
+    } else {
+        remove_if_there(&path).map_err(io_at("removing", &path))
     }
 }
 

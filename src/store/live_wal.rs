@@ -1,4 +1,14 @@
 //! Reads and changes the wal-index that applications share with the daemon, and restarts the WAL.
+//!
+//! The daemon appends other nodes' transactions to a WAL that local applications are using. So it has to follow
+//! SQLite's protocol for the wal-index (wal.c) like one more connection, and [`LiveWal`] has the steps of that
+//! protocol. The *live* header is the one that is in shared memory at this moment. A *tip* ([`WalTip`]) is the last
+//! frame of a transaction, with the WAL's salts. The *WAL write lock* is byte 120 of the wal-index, in the daemon's
+//! lock table.
+//!
+//! The daemon also exchanges two flag words with the project's *native library*, which its Python packages load into
+//! SQLite. With that library, writers queue for the lock, and their commits form a *group* that is replicated as one
+//! Raft log entry. Each writer waits for the Raft log's *verdict* on its commit only after it has released the lock.
 
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering::SeqCst;
@@ -6,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use super::error::{StoreError, io_at};
 use super::file_handles::FileHandles;
-use super::files::shm::View;
+use super::files::shm::ShmView;
 use super::location::Location;
 use super::ports::{APPLIER_LOCK_OWNER, Ports};
 use crate::files::shown_frames::PageRanges;
@@ -21,25 +31,29 @@ use litefs_py_logic::sqlite::{
 /// How long to wait for a writer that is between the two copies of the wal-index header.
 const HEADER_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// The words at bytes 120 and 124 of the wal-index, which SQLite only locks, and their bits. The native library uses them
-/// (`src/native/library.h`).
+/// The indexes of the words at bytes 120 and 124 of the wal-index. SQLite only locks these bytes, so the native library
+/// can keep flags in them (`src/native/library.h`).
 const QUEUE_WORD: usize = 30;
-const HAS_WAITERS: u32 = 1;
 const GROUP_WORD: usize = 31;
+/// The bit of [`QUEUE_WORD`] that the library sets while writers are queuing.
+const HAS_WAITERS: u32 = 1;
+/// The bit of [`GROUP_WORD`] by which the holder of the write lock promises to wait for its verdict.
 const WRITER_AWAITS_VERDICT: u32 = 1;
+/// The bit of [`GROUP_WORD`] that the daemon sets while the WAL ends with a group that has no verdict yet.
 const HAS_GROUP: u32 = 2;
 
-/// What the native library says of the connection that holds the write lock.
+/// The flags that the native library has set for the connection that holds the write lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WalWriterState {
-    /// It waits for the verdict on its commit after it has released the lock.
+    /// Whether that connection will wait for the verdict on its commit after it has released the lock.
     pub awaits_verdict: bool,
-    /// Other writers are queuing.
+    /// Whether other writers are queuing for the lock.
+    // RENAME is_awaited -> has_waiters
     pub is_awaited: bool,
 }
 
-/// Access to the WAL and the wal-index of one database. Applications change both without telling the daemon, so nothing
-/// of them is remembered.
+/// Access to the WAL and the wal-index of one database. Applications change both without telling the daemon, so this
+/// type caches nothing.
 pub struct LiveWal<'a> {
     location: &'a Location,
     handles: &'a FileHandles,
@@ -51,35 +65,35 @@ impl<'a> LiveWal<'a> {
     }
 
     /// A view of the whole wal-index.
-    pub(crate) fn view(&self) -> Result<View, StoreError> {
+    pub(crate) fn view(&self) -> Result<ShmView, StoreError> {
         let files = self.handles.files()?;
         let shm = &files.shm;
         shm.view().map_err(io_at("mapping the wal-index", shm.path()))
     }
 
     /// A view that has the header and the read marks, but perhaps no later region. It needs no system call.
-    pub(crate) fn header_view(&self) -> Result<View, StoreError> {
+    pub(crate) fn header_view(&self) -> Result<ShmView, StoreError> {
         let files = self.handles.files()?;
         let shm = &files.shm;
         shm.grow(1).map_err(io_at("mapping the wal-index", shm.path()))
     }
 
     /// Makes the wal-index long enough for this frame.
-    pub(crate) fn grow_index(&self, frame: u32) -> Result<View, StoreError> {
+    pub(crate) fn grow_index(&self, frame: u32) -> Result<ShmView, StoreError> {
         let files = self.handles.files()?;
         let shm = &files.shm;
         shm.grow(regions_for(frame)).map_err(io_at("reserving space for the wal-index", shm.path()))
     }
 
     /// The header of the wal-index as applications see it now.
-    pub(crate) fn live_header(&self, view: &View) -> Result<IndexHeader, StoreError> {
+    pub(crate) fn live_header(&self, view: &ShmView) -> Result<IndexHeader, StoreError> {
         wal_index::read_header(view).map_err(|e| self.location.index_error(e))
     }
 
-    /// Reads the live header without holding byte 120. A writer may be between its two copies, so
-    /// wait for it a moment. If the writer died there, the daemon repairs the header when byte 120
-    /// is released.
-    pub(crate) fn settled_header(&self, view: &View) -> Result<IndexHeader, StoreError> {
+    /// Reads the live header without holding the WAL write lock. A writer may have written only one of the header's two
+    /// copies, so this retries for a moment. If the writer died there, the daemon repairs the header when the lock is
+    /// released.
+    pub(crate) fn settled_header(&self, view: &ShmView) -> Result<IndexHeader, StoreError> {
         let deadline = Instant::now() + HEADER_TIMEOUT;
         loop {
             match wal_index::read_header(view) {
@@ -94,7 +108,7 @@ impl<'a> LiveWal<'a> {
         }
     }
 
-    /// Returns `None` if the wal-index cannot be read.
+    /// Reads the native library's flags for the present writer. Returns `None` if the wal-index cannot be read.
     pub fn writer(&self) -> Option<WalWriterState> {
         let view = self.header_view().ok()?;
         Some(WalWriterState {
@@ -103,21 +117,23 @@ impl<'a> LiveWal<'a> {
         })
     }
 
-    /// Forgets what the last writer has promised, which may have died, and tells the next one whether there is a group.
+    /// Prepares the group word for a new holder of the write lock. It clears the promise of the last one, which may
+    /// have died, and says whether the WAL ends with a group.
     ///
     /// # Errors
     /// The wal-index cannot be mapped.
     pub fn begin_writer(&self, has_group: bool) -> Result<(), StoreError> {
         let view = self.header_view()?;
         let word = if has_group { HAS_GROUP } else { 0 };
-        // Without passthrough, a store would make the kernel write the page back.
+        // Without FUSE passthrough, even a store of the same value would make the kernel write the page back.
         if view.load(0, GROUP_WORD) != word {
             view.store(0, GROUP_WORD, word);
         }
         Ok(())
     }
 
-    /// Tells the holder of the write lock whether the WAL ends with a group. The wal-index is mapped while it does.
+    /// Tells the holder of the write lock whether the WAL ends with a group. Errors are ignored, because the wal-index
+    /// is always mapped while there is one.
     pub fn announce_group(&self, has_group: bool) {
         let Ok(view) = self.header_view() else { return };
         let Some(word) = view.word(0, GROUP_WORD) else { return };
@@ -128,7 +144,7 @@ impl<'a> LiveWal<'a> {
         }
     }
 
-    /// The end of the WAL. `None`: it has no committed frame.
+    /// Returns the end of the WAL, or `None` if it has no committed frame.
     pub(crate) fn tip(&self) -> Result<Option<WalTip>, StoreError> {
         let view = self.header_view()?;
         Ok(wal_index::read_header(&view).map_err(|e| self.location.index_error(e))?.tip())
@@ -145,19 +161,24 @@ impl<'a> LiveWal<'a> {
         Ok((frames, info.backfill.min(frames)))
     }
 
-    /// Whether the database file has all frames, as programs see it ([`ShownFrames`](crate::files::shown_frames)).
+    /// Whether a program that reads only the database file gets all frames, because a checkpoint has copied them or the
+    /// mount overlays them on the file ([`Self::show_frames`]).
     pub fn is_all_shown(&self) -> Result<bool, StoreError> {
         let (frames, backfilled) = self.backfill()?;
         Ok(frames <= backfilled || frames <= self.handles.files()?.shown_frames().last_frame)
     }
 
-    /// Shows the frames that the database file lacks. Returns the last one, and the ranges of the file that have changed.
-    /// The caller keeps checkpoints away, so only a WAL that is copied whole can be restarted meanwhile.
+    /// Makes the mount overlay on the database file the frames that it lacks, so that a copy of the file alone is
+    /// complete. Returns the last frame and the ranges of the file that have changed, or `None` if the file lacks
+    /// nothing.
+    ///
+    /// The caller keeps checkpoints away, so only a WAL that is completely backfilled can be restarted meanwhile.
     pub(crate) fn show_frames(&self) -> Result<Option<(u32, PageRanges)>, StoreError> {
         let view = self.header_view()?;
         let before = self.settled_header(&view)?;
         let info = wal_index::checkpoint_info(&view).map_err(|e| self.location.index_error(e))?;
         let live = self.settled_header(&view)?;
+        // If the WAL was restarted between the two reads of the header, `backfill` may belong to the old one.
         let copied = if live.salts == before.salts { info.backfill } else { 0 };
         if live.max_frame <= copied {
             return Ok(None);
@@ -172,7 +193,7 @@ impl<'a> LiveWal<'a> {
         Ok(Some((live.max_frame, files.shown.write().add(&frames, live.page_size, live.pages))))
     }
 
-    fn is_backfilled(&self, view: &View, live: &IndexHeader) -> Result<bool, StoreError> {
+    fn is_backfilled(&self, view: &ShmView, live: &IndexHeader) -> Result<bool, StoreError> {
         let info = wal_index::checkpoint_info(view).map_err(|e| self.location.index_error(e))?;
         Ok(info.backfill == live.max_frame)
     }
@@ -188,7 +209,7 @@ impl<'a> LiveWal<'a> {
         found.map(|frame| frame.is_some()).map_err(|error| self.location.index_error(error))
     }
 
-    /// The number of the page in a committed frame.
+    /// Reads the page number of a committed frame from the WAL file. `tip` gives the salts that the frame must have.
     pub(crate) fn frame_page(&self, tip: &WalTip, frame: u32) -> Result<u32, StoreError> {
         let mut bytes = [0; wal::FRAME_HEADER_SIZE];
         self.handles
@@ -208,10 +229,10 @@ impl<'a> LiveWal<'a> {
         Ok(header.page)
     }
 
-    /// The pages of these frames, ascending, each once.
+    /// Returns the numbers of the pages in the frames from `first` to `last`, ascending and without duplicates.
     pub(crate) fn pages_in_frames(
         &self,
-        view: &View,
+        view: &ShmView,
         first: u32,
         last: u32,
     ) -> Result<Vec<u32>, StoreError> {
@@ -225,8 +246,8 @@ impl<'a> LiveWal<'a> {
         Ok(pages)
     }
 
-    /// Repairs a header of the wal-index that has one damaged copy. No reader could start with it (Rule 3). The caller
-    /// holds byte 120.
+    /// Repairs a header of the wal-index that has one damaged copy, with which no reader could start. The caller holds
+    /// the WAL write lock.
     pub fn repair_header(&self) -> Result<(), StoreError> {
         wal_index::repair_header(&self.header_view()?)
             .map(drop)
@@ -240,9 +261,9 @@ impl<'a> LiveWal<'a> {
     /// first set one, under the lock of that mark. That costs two more requests to the daemon for the first read
     /// transaction after every commit. The daemon knows these locks, so it sets the mark in advance.
     ///
-    /// `next_end` is the last frame of a commit that its writer is about to make visible. Readers ignore the mark until then.
-    /// `is_free` says whether nobody holds the lock of a mark. The caller makes sure that nobody is
-    /// granted such a lock meanwhile, and holds byte 120 or is just releasing it.
+    /// `next_end` is the last frame of a commit that its writer is about to make visible. Readers ignore the mark until
+    /// then. `is_free` says whether nobody holds the lock of a mark. The caller makes sure that nobody is granted such
+    /// a lock meanwhile, and holds the WAL write lock or is just releasing it.
     ///
     /// # Errors
     /// The wal-index cannot be read. Readers then set a mark themselves.
@@ -252,12 +273,14 @@ impl<'a> LiveWal<'a> {
         is_free: impl Fn(usize) -> bool,
     ) -> Result<(), StoreError> {
         let view = self.header_view()?;
-        let end =
-            next_end.map_or_else(|| self.live_header(&view).map(|live| live.max_frame), Ok)?;
+        let end = match next_end {
+            Some(end) => end,
+            None => self.live_header(&view)?.max_frame,
+        };
         let info = wal_index::checkpoint_info(&view).map_err(|e| self.location.index_error(e))?;
         // Mark 0 means the database file alone. That is enough if the file has all frames.
-        let named = info.read_marks.iter().skip(1).any(|mark| *mark == end);
-        if named || info.backfill == end {
+        let has_mark = info.read_marks.iter().skip(1).any(|mark| *mark == end);
+        if has_mark || info.backfill == end {
             return Ok(());
         }
         match (1..READERS).find(|mark| is_free(*mark)) {
@@ -268,10 +291,11 @@ impl<'a> LiveWal<'a> {
         }
     }
 
-    /// Writes the size of the database into the wal-index of an empty WAL.
-    pub(crate) fn tell_size(
+    /// Writes the size of the database into the wal-index header, after the file was changed in place. Does nothing
+    /// unless the WAL is empty.
+    pub(crate) fn set_database_size(
         &self,
-        view: &View,
+        view: &ShmView,
         page_size: u32,
         pages: u32,
     ) -> Result<(), StoreError> {
@@ -297,10 +321,10 @@ impl<'a> LiveWal<'a> {
     }
 
     /// Restarts the WAL if all of it is in the database file and no reader uses it, as SQLite's
-    /// writers do (`walRestartLog`). Returns whether it did. The caller holds byte 120.
+    /// writers do (`walRestartLog`). Returns whether it did. The caller holds the WAL write lock.
     pub(crate) fn try_restart(
         &self,
-        view: &View,
+        view: &ShmView,
         live: &IndexHeader,
         ports: &Ports,
     ) -> Result<bool, StoreError> {
@@ -311,8 +335,7 @@ impl<'a> LiveWal<'a> {
         let lock = |range, kind| locks.lock(APPLIER_LOCK_OWNER, LockFile::Shm, range, kind);
         let file_readers = ByteRange { start: READ0, end: READ0 };
         let wal_readers = ByteRange { start: READ0 + 1, end: READ0 + READERS as u64 - 1 };
-        // This lock marks a reader that uses the database file alone. It keeps checkpoints from
-        // starting.
+        // A shared lock on READ0 marks a reader that uses the database file alone. It keeps checkpoints from starting.
         if !lock(file_readers, LockKind::Shared) {
             return Ok(false);
         }
@@ -329,11 +352,11 @@ impl<'a> LiveWal<'a> {
         restarted
     }
 
-    /// Writes the wal-index of an empty WAL, as `walRestartHdr` does. The caller holds byte 120 and
+    /// Writes the wal-index of an empty WAL, as `walRestartHdr` does. The caller holds the WAL write lock and
     /// the locks of all WAL readers.
     pub(crate) fn restart(
         &self,
-        view: &View,
+        view: &ShmView,
         live: &IndexHeader,
         salts: Salts,
     ) -> Result<(), StoreError> {
@@ -350,8 +373,8 @@ impl<'a> LiveWal<'a> {
         done.map_err(|e| self.location.index_error(e))
     }
 
-    /// Empties the WAL file if all of its frames are in the database file. Only the wal-index knows
-    /// that, and a database that is set aside has none. Nobody uses the database any more.
+    /// Truncates the WAL file if all of its frames are in the database file, before a database is taken out of service
+    /// and archived. Only the wal-index knows which frames were copied, and the archived database will have none.
     pub(crate) fn trim(&self) -> Result<(), StoreError> {
         let Ok(files) = self.handles.files_if_open() else { return Ok(()) };
         let view = self.view()?;
@@ -379,7 +402,7 @@ impl<'a> LiveWal<'a> {
     }
 }
 
-/// The first salt is incremented, the second is random (`walRestartHdr`).
+/// Returns the salts for a restarted WAL. The first is incremented, and the second is random (`walRestartHdr`).
 pub fn next_salts(salts: Salts) -> Salts {
     let (count, _) = salts.0.split_at(4);
     let count = count.iter().fold(0_u32, |count, byte| (count << 8) | u32::from(*byte));

@@ -11,8 +11,8 @@ use litefs_py_base::{DatabaseName, Position};
 use litefs_py_logic::ltx::LtxError;
 use litefs_py_logic::sqlite::IndexError;
 
-/// Where the files of a database are, and what its errors call it. The directory changes when the database is deleted
-/// or set aside.
+/// The name and the directory of a database, with constructors for the errors that mention them. The directory changes
+/// when the database is deleted or set aside.
 pub struct Location {
     name: DatabaseName,
     directory: Mutex<PathBuf>,
@@ -37,7 +37,7 @@ impl Location {
         *self.directory.lock() = directory;
     }
 
-    /// The pinned file that belongs to the record of this log index.
+    /// The path of the *pinned file* for this log index, which holds durable pages that the database file lacks.
     pub fn pinned_path(&self, index: u64) -> PathBuf {
         self.directory().join(format!("pinned-{index}.ltx"))
     }

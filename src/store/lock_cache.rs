@@ -1,6 +1,12 @@
-//! The memory that the daemon shares with one program that uses the native library.
+//! The shared memory through which a program takes SQLite's locks without a FUSE request.
 //!
-//! It is a file in the database's directory, so that the next daemon finds it. No two programs ever share one.
+//! Each lock on the mount is normally a round trip to the daemon. A program that loads the project's *native library*
+//! into SQLite keeps a granted lock when SQLite releases it, and marks it as idle in a word of its *lock cache*. The
+//! daemon takes an idle lock back through the same word when somebody else needs it. This module only creates, finds
+//! and accesses these words. Their layout is `struct lock_cache` in `src/native/read_locks.c`.
+//!
+//! A lock cache is a mapped file in the database's directory, so that the next daemon finds it after a restart. No two
+//! programs ever share one.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -8,13 +14,13 @@ use std::sync::atomic::AtomicU32;
 
 use super::error::{StoreError, io_at};
 use super::files::bytes::remove_if_there;
-use super::files::shm::{LOCK_CACHE, Shm, View};
+use super::files::shm::{LOCK_CACHE, Shm, ShmView};
 use super::location::Location;
 use litefs_py_base::Txid;
 use litefs_py_logic::sqlite::IndexMemory;
 use litefs_py_logic::sqlite::locks::READERS;
 
-/// The words of `struct lock_cache` that follow those of the read locks.
+/// The indexes of the words that follow those of the read locks, of which there is one for each WAL read mark.
 const HAS_ENDED: usize = READERS;
 const WRITE_LOCK: usize = READERS + 1;
 const WRITES_AGAIN: usize = READERS + 2;
@@ -22,7 +28,7 @@ const NEEDS_SYNCS: usize = READERS + 3;
 const COMMITTED_TXID: usize = READERS + 4;
 const VISIBLE_TXID: usize = READERS + 5;
 
-/// How far a database has come, as its lock caches say. A TXID of 0 makes the program ask the daemon.
+/// The transaction numbers that the daemon publishes in lock caches. A 0 makes the program ask the daemon instead.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SharedTxids {
     /// The last committed transaction.
@@ -31,39 +37,46 @@ pub struct SharedTxids {
     pub visible: Txid,
 }
 
-/// The library's `struct lock_cache`.
+/// The daemon's mapping of one program's lock cache.
 #[derive(Clone)]
 pub struct LockCache {
-    /// The handle of the program's open wal-index. `owner` is its lock owner.
+    /// The FUSE file handle under which the program has the wal-index open.
     pub handle: u64,
+    /// The program's FUSE lock owner.
     pub owner: u64,
-    view: View,
+    view: ShmView,
 }
 
 impl LockCache {
+    /// The word with the state of the lock on this read mark, or `None` if there is no such mark.
+    // RENAME word -> read_lock
     pub fn word(&self, mark: usize) -> Option<&AtomicU32> {
-        self.view.word(0, mark).filter(|_| mark < READERS)
+        if mark < READERS { self.view.word(0, mark) } else { None }
     }
 
+    /// The word with the state of the WAL write lock.
     pub fn write_lock(&self) -> Option<&AtomicU32> {
         self.view.word(0, WRITE_LOCK)
     }
 
-    /// Whether the program has taken the write lock from the cache since [`Self::note_new_hold`].
+    /// Whether the program has taken the write lock from the cache since [`Self::note_new_hold`], so that its next
+    /// write belongs to a new transaction.
     pub fn writes_again(&self) -> bool {
         self.view.load(0, WRITES_AGAIN) != 0
     }
 
+    /// Clears the flag of [`Self::writes_again`], once the daemon has noticed the new transaction.
     pub fn note_new_hold(&self) {
         self.view.store(0, WRITES_AGAIN, 0);
     }
 
-    /// From now on the library passes the program's syncs on, because its commits may be pending.
+    /// Makes the library pass the program's syncs on to the daemon, because its commits may return before a quorum has
+    /// them.
     pub fn demand_syncs(&self) {
         self.view.store(0, NEEDS_SYNCS, 1);
     }
 
-    /// Tells the program these TXIDs. One that does not fit into a word counts as unknown.
+    /// Publishes these transaction numbers to the program. One that does not fit into 32 bits is published as 0.
     pub fn set_txids(&self, txids: SharedTxids) {
         for (word, txid) in [(COMMITTED_TXID, txids.committed), (VISIBLE_TXID, txids.visible)] {
             self.view.store(0, word, u32::try_from(txid.0).unwrap_or(0));
@@ -116,6 +129,7 @@ impl<'a> LockCacheFiles<'a> {
         Ok(caches)
     }
 
+    /// Tells the program that its lock cache has ended, and removes the file.
     pub fn remove(&self, cache: &LockCache) -> Result<(), StoreError> {
         cache.view.store(0, HAS_ENDED, 1);
         let path = self.path(cache.handle, cache.owner);

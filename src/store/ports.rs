@@ -1,4 +1,11 @@
-//! What a database needs from the crates above: the lock table, the kernel's cache and the log's committed mark.
+//! Connects a database to three services of crates that this one cannot depend on.
+//!
+//! - The *lock table* ([`DaemonLocks`]) holds the SQLite locks that applications take on the FUSE mount. The daemon's
+//!   own readers and checkpoints take theirs in the same table, each under a number, its *lock owner*.
+//! - The *kernel's cache* ([`KernelCache`]) of the mount has to be invalidated when the daemon changes a file below it.
+//! - The *committed mark* ([`CommittedMark`]) is the entry up to which the next start replays the Raft log.
+//!
+//! The owner of a database sets them after it has opened it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,21 +20,23 @@ use litefs_py_base::ports::{
     ByteRange, CommittedMark, DaemonLocks, KernelCache, LockFile, LockKind, NoKernelCache, NoMark,
 };
 
-/// The lock owner ([`DaemonLocks`]) under which this crate takes read locks to restart a WAL. The
-/// caller holds byte 120 under another owner.
+/// The lock owner under which this crate takes read locks to restart a WAL. The caller holds the WAL write lock under
+/// another owner.
 pub const APPLIER_LOCK_OWNER: u64 = 1;
 
 /// Lock owners from this number on belong to this crate. Each checkpoint and each snapshot gets its
 /// own.
 const FIRST_LOCK_OWNER: u64 = 1 << 32;
 
-/// The ports of one database. Until they are set, every lock is granted, and nobody is told anything.
+/// The services that one database is connected to. Until they are set, every lock is granted, and invalidations and
+/// syncs do nothing.
 pub struct Ports {
     location: Arc<Location>,
     mount: RwLock<MountPorts>,
     mark: RwLock<Arc<dyn CommittedMark>>,
 }
 
+/// The two services that come from the mount, and are replaced together.
 struct MountPorts {
     locks: Arc<dyn DaemonLocks>,
     cache: Arc<dyn KernelCache>,
@@ -44,13 +53,13 @@ impl Ports {
         *self.mount.write() = MountPorts { locks, cache };
     }
 
-    /// Sets the log whose committed mark is synced before the database file is changed.
+    /// Sets the Raft log whose committed mark is synced before the database file is changed.
     pub fn use_mark(&self, mark: Arc<dyn CommittedMark>) {
         *self.mark.write() = mark;
     }
 
-    /// Syncs the committed mark of the log, so that the database file never has a transaction that the next start
-    /// would not replay (Rule 10). Blocks.
+    /// Syncs the committed mark of the Raft log, so that the database file never has a transaction that the next start
+    /// would not replay. This blocks until the disk is done.
     pub fn sync_mark(&self) -> Result<(), StoreError> {
         let mark = self.mark.read().clone();
         mark.sync().map_err(|e| {
@@ -59,7 +68,7 @@ impl Ports {
     }
 
     /// Like [`Self::sync_mark`], but does nothing if the mark covers this entry already. That saves
-    /// a sync per entry while the log is replayed.
+    /// a sync per entry while the Raft log is replayed.
     pub(crate) fn sync_mark_up_to(&self, entry: EntryId) -> Result<(), StoreError> {
         let mark = self.mark.read().clone();
         if mark.covers(entry.index) { Ok(()) } else { self.sync_mark() }
@@ -87,7 +96,7 @@ impl DaemonLocks for NoLocks {
     }
 }
 
-/// A new lock owner for this crate.
+/// Returns a lock owner that nobody has used yet.
 pub fn new_lock_owner() -> u64 {
     static NEXT: AtomicU64 = AtomicU64::new(FIRST_LOCK_OWNER);
     NEXT.fetch_add(1, Ordering::Relaxed)

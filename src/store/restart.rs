@@ -1,26 +1,35 @@
-//! Keeps databases open while the daemon restarts.
+//! Saves what the next daemon needs so that applications can keep a database open while the daemon restarts.
 //!
-//! The mount lives as long as some process holds its descriptors. So when the next daemon starts, applications may have
-//! a database open, its wal-index mapped, and locks on it. The next daemon resumes with the same files
-//! (`directory/resume.rs`), because these applications read the WAL and the wal-index. Other starts discard those, since
-//! their old frames could hide newer pages (Rule 9).
+//! The FUSE mount lives as long as some process holds its descriptors. So when the next daemon starts, applications may
+//! have a database open, its wal-index mapped, and locks on it. The next daemon then resumes with the same files
+//! (`directory/resume.rs`). Other starts discard the WAL and the wal-index, since old frames could hide newer pages.
 //!
-//! The files are exactly as the previous daemon left them, because only a process has ended, not the machine. The
-//! [`RestartFile`] holds what that daemon knew in memory: the database's `AppliedState`, and the open files and locks
-//! of applications. If the files were closed, the progress is in the file `applied`. So the log is not replayed into a
-//! database that already has its entries.
+//! The files are exactly as the previous daemon left them, because only a process has ended, not the machine. What that
+//! daemon knew in memory is in the [`RestartFile`]:
+//!
+//! - The *users* are the open files and locks of applications, which the caller encodes ([`RestartState`]).
+//! - The *proposal* is the last transaction that was sent to the Raft log, whose outcome may be unknown.
+//! - The *progress* is the last applied transaction ([`AppliedState`]), so that the Raft log is not replayed into a
+//!   database that already has its entries. If the files were closed, it is in the file `applied` instead.
 //!
 //! [`RestartFile`]: super::files::restart_file::RestartFile
 
+use std::fs;
+use std::path::Path;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
-use super::error::StoreError;
+use super::error::{StoreError, io_at};
 use super::file_handles::FileHandles;
+use super::files::bytes::remove_if_there;
 use super::files::restart_file::{Inherited, RestartValue};
 use super::history::History;
 use super::live_wal::LiveWal;
+use super::metadata::Record;
+use super::state::{HistoryPoint, HistoryState};
+use litefs_py_base::Incarnation;
 use litefs_py_logic::sqlite::{IndexHeader, WalTip};
 
 /// What one daemon tells the next about the applications that have a database open.
@@ -67,7 +76,8 @@ impl RestartState {
         self.inherited.lock().take()
     }
 
-    /// Returns the header of the wal-index. If the last commit, which may be pending, is in the WAL, also returns its end and its first frame.
+    /// Returns the header of the wal-index. If the last commit is in the WAL, also returns its last and its first
+    /// frame. That commit may be one that the Raft log has not accepted yet.
     ///
     /// # Errors
     /// The wal-index cannot be read.
@@ -77,16 +87,78 @@ impl RestartState {
         if let Some(tail) = state.tail {
             return Ok((live, Some((tail.tip, tail.newest_first_frame))));
         }
-        let committed = state.head.tip.map(|tip| {
-            let before = state.visible.tip.filter(|before| before.salts == tip.salts);
-            (tip, before.map_or(0, |before| before.frame.min(tip.frame - 1)) + 1)
-        });
-        Ok((live, committed))
+        let Some(tip) = state.head.tip else { return Ok((live, None)) };
+        // The commit begins after the last visible one, or at the start of a WAL that was restarted since.
+        let frame_before = match state.visible.tip {
+            Some(visible) if visible.salts == tip.salts => visible.frame.min(tip.frame - 1),
+            _ => 0,
+        };
+        Ok((live, Some((tip, frame_before + 1))))
     }
 
     fn wal(&self) -> LiveWal<'_> {
         LiveWal::new(&self.handles)
     }
+}
+
+/// The file that holds the progress of a database whose files are closed. It is meaningless after a reboot, and once a
+/// [`RestartFile`](super::files::restart_file::RestartFile) holds the progress.
+const APPLIED: &str = "applied";
+
+/// The last committed and the last visible transaction of a database.
+#[derive(Serialize, Deserialize)]
+pub struct AppliedState {
+    pub incarnation: Option<Incarnation>,
+    pub page_size: u32,
+    pub head: HistoryPoint,
+    pub visible: HistoryPoint,
+}
+
+impl AppliedState {
+    pub fn from_state(state: &HistoryState) -> Self {
+        Self {
+            incarnation: state.incarnation,
+            page_size: state.table.page_size(),
+            head: state.head,
+            visible: state.visible,
+        }
+    }
+
+    /// Whether this includes every transaction that the metadata file names. It may not, because that file is written
+    /// before a snapshot is copied into the database file.
+    pub fn covers(&self, metadata: &Record) -> bool {
+        self.head.entry.index >= metadata.applied.index
+    }
+
+    /// Reads the progress of a database whose files the previous daemon had closed.
+    pub fn load_closed(directory: &Path) -> Option<Self> {
+        postcard::from_bytes(&fs::read(directory.join(APPLIED)).ok()?).ok()
+    }
+}
+
+/// Removes the saved progress of a closed database, so that the next start replays the Raft log into it.
+///
+/// # Errors
+/// The file system reports an error.
+pub fn forget_applied(directory: &Path) -> Result<(), StoreError> {
+    let path = directory.join(APPLIED);
+    remove_if_there(&path).map_err(io_at("removing", &path))
+}
+
+/// Saves the progress of a database whose files are about to be closed.
+///
+/// # Errors
+/// The file system reports an error.
+pub fn save_applied(directory: &Path, state: &HistoryState) -> Result<(), StoreError> {
+    let written = match postcard::to_vec(&AppliedState::from_state(state)) {
+        Ok(bytes) => fs::write(directory.join(APPLIED), bytes),
+        Err(error) => Err(std::io::Error::other(error)),
+    };
+    if let Err(error) = written {
+        tracing::debug!(?directory, %error, "the next start replays the log into this database");
+        return forget_applied(directory);
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -9,7 +9,8 @@ use super::error::{StoreError, io_at};
 use super::files::bytes::remove_if_there;
 use super::location::Location;
 
-/// The journal of one database, which is open for as long as it exists. The daemon never plays it back.
+/// The journal of one database, which is open for as long as it exists. The daemon never plays it back, because the
+/// database file gets only committed pages.
 pub struct RollbackJournal {
     location: Arc<Location>,
     file: Mutex<Option<Arc<File>>>,

@@ -1,21 +1,32 @@
-//! Appends transactions of other nodes to the live WAL.
+//! Applies a transaction of another node to a database in WAL mode, while local applications keep reading.
 //!
-//! The frames are written first, where no reader looks yet. Then the wal-index makes them visible.
-//! Open readers keep their snapshot.
+//! A committed transaction arrives from the Raft log as an LTX file, which holds the changed pages and the checksum of
+//! the database after them. The daemon appends these pages to the WAL as an SQLite writer would:
+//!
+//! 1. It writes the frames after the end of the WAL, where no reader looks yet.
+//! 2. It checks that they lead to the position (transaction number and checksum) that the LTX file names.
+//! 3. It updates the wal-index, which makes them visible to new readers. Open readers keep their snapshot.
+//!
+//! A snapshot of the whole database is appended in the same way, as one transaction with the pages that differ.
+//!
+//! # Rules
+//!
+//! - **Append at the live end.** The daemon reads the position at which it appends from the live wal-index. Without
+//!   that, it would miss that the WAL was restarted since it last looked.
 
 use std::fs::File;
 use std::io::Read;
 use std::mem;
 
-use super::page_source::PageSource;
-use super::zero_pages::ZeroPages;
+use super::page_source::{PageSource, ZeroPages};
 use crate::checkpoint::durability::Checkpoints;
-use crate::checksums::Changes;
+use crate::checksums::PageChanges;
+use crate::database::Database;
 use crate::error::StoreError;
 use crate::file_handles::FileHandles;
-use crate::files::shm::View;
-use crate::files::wal_writer::WalWriter;
-use crate::history::{Carried, History};
+use crate::files::shm::ShmView;
+use crate::files::wal_writer::{WalWriter, WrittenFrames};
+use crate::history::{History, LtxKind};
 use crate::journal_choice::JournalChoice;
 use crate::live_wal::LiveWal;
 use crate::location::Location;
@@ -24,7 +35,7 @@ use litefs_py_base::{EntryId, Incarnation, JournalMode, Position};
 use litefs_py_logic::ltx::Decoder;
 use litefs_py_logic::sqlite::{IndexHeader, WalHeader, wal_index};
 
-/// Appends to the WAL of one database. The caller holds byte 120.
+/// Appends to the WAL of one database. The caller holds the WAL write lock, so that no local writer appends meanwhile.
 pub struct Appender<'a> {
     location: &'a Location,
     wal: LiveWal<'a>,
@@ -35,26 +46,34 @@ pub struct Appender<'a> {
     checkpoints: &'a Checkpoints,
 }
 
+/// A page that is written only when the next one is known, because the last frame has to be marked as the commit frame.
+struct HeldPage {
+    pgno: u32,
+    bytes: Vec<u8>,
+}
+
+impl HeldPage {
+    fn zeros(pgno: u32, page_size: u32) -> Self {
+        Self { pgno, bytes: vec![0; page_size as usize] }
+    }
+}
+
 impl<'a> Appender<'a> {
-    pub(crate) fn new(
-        handles: &'a FileHandles,
-        ports: &'a Ports,
-        history: &'a History,
-        choice: &'a JournalChoice,
-        checkpoints: &'a Checkpoints,
-    ) -> Self {
+    pub(crate) fn new(database: &'a Database) -> Self {
         Self {
-            location: handles.location(),
-            wal: LiveWal::new(handles),
-            handles,
-            ports,
-            history,
-            choice,
-            checkpoints,
+            location: database.handles().location(),
+            wal: database.wal(),
+            handles: database.handles(),
+            ports: database.ports(),
+            history: database.history(),
+            choice: database.journal_choice(),
+            checkpoints: database.checkpoints(),
         }
     }
 
-    /// Appends the transaction in an LTX file.
+    /// Appends the transaction in an LTX file, which the Raft log entry `entry` has committed, and returns the new
+    /// position. With `may_restart`, the WAL is restarted first if all of it is in the database file and no reader uses
+    /// it.
     pub fn append(
         &self,
         ltx: impl Read,
@@ -65,7 +84,8 @@ impl<'a> Appender<'a> {
         self.append_as(decoder, entry, None, may_restart)
     }
 
-    /// Appends a transaction. `snapshot_of` is set if the transaction is a snapshot, and names its incarnation.
+    /// Appends the pages of `source` as one transaction. If they are a snapshot, `snapshot_of` is the incarnation of
+    /// its database, which tells that database from earlier ones with the same name.
     pub(crate) fn append_as(
         &self,
         mut source: impl PageSource,
@@ -74,8 +94,8 @@ impl<'a> Appender<'a> {
         may_restart: bool,
     ) -> Result<Position, StoreError> {
         let header = source.header();
-        let carried = snapshot_of.map_or(Carried::Transaction, |_| Carried::Snapshot);
-        self.history.check_header(&header, carried)?;
+        let kind = if snapshot_of.is_some() { LtxKind::Snapshot } else { LtxKind::Transaction };
+        self.history.check_header(&header, kind)?;
         if self.history.state().recovering {
             let reason = "the log is being replayed: apply the transaction in place";
             return Err(self.location.invalid(reason));
@@ -94,10 +114,9 @@ impl<'a> Appender<'a> {
         let files = self.handles.files()?;
         let mut writer =
             self.wal_writer(&files.wal, &view, &live, header.page_size, may_restart)?;
-        let mut pages = ZeroPages::new(&header, self.history.pages());
-        let mut changes = Changes::new(header.page_size, header.commit);
-        // Each page is written one step late, because the last frame is marked as the last.
-        let mut held: Option<(u32, Vec<u8>)> = None;
+        let mut gaps = ZeroPages::new(&header, self.history.pages());
+        let mut changes = PageChanges::new(header.page_size, header.commit);
+        let mut held: Option<HeldPage> = None;
         let mut page = Vec::new();
         while let Some(pgno) =
             source.next_page(&mut page).map_err(|e| self.location.ltx_error(e))?
@@ -105,51 +124,49 @@ impl<'a> Appender<'a> {
             if snapshot_of.is_some() && self.history.has_page(header.page_size, pgno, &page) {
                 continue;
             }
-            while let Some(zero) = pages.before(pgno) {
-                let zeros = vec![0; header.page_size as usize];
-                self.frame(&mut writer, &mut changes, held.replace((zero, zeros)), 0)?;
+            // New pages that the transaction skips are written as zeros.
+            while let Some(gap) = gaps.before(pgno) {
+                let previous = held.replace(HeldPage::zeros(gap, header.page_size));
+                self.write_frame(&mut writer, &mut changes, previous, 0)?;
             }
-            let spare = match held.take() {
-                Some((number, bytes)) => {
-                    self.frame(&mut writer, &mut changes, Some((number, bytes)), 0)?
-                }
-                None => Vec::new(),
-            };
-            held = Some((pgno, mem::replace(&mut page, spare)));
+            let spare_buffer = self.write_frame(&mut writer, &mut changes, held.take(), 0)?;
+            held = Some(HeldPage { pgno, bytes: mem::replace(&mut page, spare_buffer) });
         }
-        while let Some(zero) = pages.rest() {
-            let zeros = vec![0; header.page_size as usize];
-            self.frame(&mut writer, &mut changes, held.replace((zero, zeros)), 0)?;
+        while let Some(gap) = gaps.rest() {
+            let previous = held.replace(HeldPage::zeros(gap, header.page_size));
+            self.write_frame(&mut writer, &mut changes, previous, 0)?;
         }
         if held.is_none() {
             return Err(self.location.invalid("a transaction has no pages"));
         }
-        self.frame(&mut writer, &mut changes, held, header.commit)?;
+        self.write_frame(&mut writer, &mut changes, held, header.commit)?;
         let checksum = source.finish().map_err(|e| self.location.ltx_error(e))?;
 
         let preview =
             self.history.verify(&changes, &header, checksum, "the position after a transaction")?;
-        let (tip, first, frames) =
+        let WrittenFrames { tip, first_frame, page_numbers } =
             writer.finish().map_err(|e| self.location.io_error("appending frames", "wal", e))?;
         let view = self.wal.grow_index(tip.frame)?;
-        // The record must name the snapshot before a checkpoint can copy any of its frames.
-        let _recording = match snapshot_of {
+        // The metadata file must name the snapshot before a checkpoint can copy any of its frames. The Raft log cannot
+        // complete a snapshot of which a crash leaves a part in the database file.
+        let _metadata_lock = match snapshot_of {
             Some(incarnation) => {
-                Some(self.checkpoints.record_snapshot(&preview, entry, incarnation)?)
+                Some(self.checkpoints.pin_snapshot(&preview, entry, incarnation)?)
             }
             None => None,
         };
-        wal_index::append(&view, first, &frames).map_err(|e| self.location.index_error(e))?;
+        wal_index::append(&view, first_frame, &page_numbers)
+            .map_err(|e| self.location.index_error(e))?;
         self.history.adopt_appended(&preview, entry, snapshot_of, &view, &live, tip)?;
         Ok(preview.position)
     }
 
-    /// A writer at the live end of the WAL, where it overwrites no committed frame (Rule 4). Restarts the WAL first if
-    /// that is allowed and possible.
+    /// Returns a writer at the end of the WAL as the wal-index header `live` has it, where it overwrites no committed
+    /// frame. Restarts the WAL first if that is allowed and possible.
     fn wal_writer<'f>(
         &self,
         file: &'f File,
-        view: &View,
+        view: &ShmView,
         live: &IndexHeader,
         page_size: u32,
         may_restart: bool,
@@ -167,15 +184,16 @@ impl<'a> Appender<'a> {
         Ok(WalWriter::begin(file, &header))
     }
 
-    /// Writes the page that was kept back, and returns its buffer.
-    fn frame(
+    /// Writes the held page, if any, as a frame and adds it to `changes`. Returns its buffer for reuse. `commit` is the
+    /// size of the database in pages for the commit frame, and 0 for all others.
+    fn write_frame(
         &self,
         writer: &mut WalWriter<'_>,
-        changes: &mut Changes,
-        held: Option<(u32, Vec<u8>)>,
+        changes: &mut PageChanges,
+        held: Option<HeldPage>,
         commit: u32,
     ) -> Result<Vec<u8>, StoreError> {
-        let Some((pgno, page)) = held else { return Ok(Vec::new()) };
+        let Some(HeldPage { pgno, bytes: page }) = held else { return Ok(Vec::new()) };
         changes.page(pgno, &page).map_err(|e| self.location.change_error(e))?;
         writer
             .frame(pgno, &page, commit)

@@ -1,23 +1,29 @@
-//! Supports an application that has exclusive use of a WAL (`locking_mode=EXCLUSIVE`, or the last connection).
+//! Keeps the wal-index up to date for an application that has exclusive use of a WAL.
 //!
-//! If that mode is set before the first access, SQLite never uses the wal-index. It reads the WAL file once, and keeps
-//! an index in memory. The daemon maintains the shared wal-index on its behalf.
+//! That is an application with `locking_mode=EXCLUSIVE`, or the last connection while it closes. If that mode is set
+//! before the first access, SQLite never uses the shared wal-index. It reads the WAL file once, and keeps an index in
+//! its own memory. The daemon still needs the shared one, to read the database and to apply other nodes' transactions
+//! later. So the code that serves the application's FUSE requests calls [`ExclusiveUse`] when the application commits,
+//! checkpoints, truncates the WAL or removes it.
+//!
+//! A *tip* ([`WalTip`]) is the end of a WAL: its last frame, with the salts and the running checksum there.
 
 use std::os::unix::fs::FileExt;
 
+use crate::database::Database;
 use crate::error::StoreError;
 use crate::file_handles::FileHandles;
-use crate::files::shm::View;
+use crate::files::shm::ShmView;
 use crate::history::History;
 use crate::live_wal::{LiveWal, next_salts};
 use crate::location::Location;
 use crate::ports::Ports;
-use crate::read::point::PageLocations;
+use crate::read::point::{FrameRange, PageLocations};
 use litefs_py_logic::ltx::lock_page;
 use litefs_py_logic::sqlite::wal::{FRAME_HEADER_SIZE, HEADER_SIZE, frame_offset};
 use litefs_py_logic::sqlite::{FrameHeader, IndexHeader, WalHeader, WalTip, wal_index};
 
-/// Does for the WAL and the wal-index what an application with exclusive use leaves undone.
+/// Makes the changes to the WAL and the shared wal-index that an application with exclusive use does not make itself.
 pub struct ExclusiveUse<'a> {
     location: &'a Location,
     wal: LiveWal<'a>,
@@ -27,12 +33,18 @@ pub struct ExclusiveUse<'a> {
 }
 
 impl<'a> ExclusiveUse<'a> {
-    pub(crate) fn new(handles: &'a FileHandles, ports: &'a Ports, history: &'a History) -> Self {
-        Self { location: handles.location(), wal: LiveWal::new(handles), handles, ports, history }
+    pub(crate) fn new(database: &'a Database) -> Self {
+        Self {
+            location: database.handles().location(),
+            wal: database.wal(),
+            handles: database.handles(),
+            ports: database.ports(),
+            history: database.history(),
+        }
     }
 
-    /// Makes the WAL file hold exactly the frames that the wal-index has, because the application will read it to its
-    /// end.
+    /// Makes the WAL file hold exactly the frames that the wal-index has, because the application ignores the index and
+    /// will read the file to its end.
     ///
     /// # Errors
     /// The file system reports an error.
@@ -64,9 +76,9 @@ impl<'a> ExclusiveUse<'a> {
             wal.read_exact_at(&mut head, at).map_err(failed)?;
             wal.read_exact_at(&mut page, at + FRAME_HEADER_SIZE as u64).map_err(failed)?;
             let found = FrameHeader::parse(&head);
-            let Some((right, next)) = tip.append(found.page, found.commit, &page) else { break };
-            if right != found {
-                wal.write_all_at(&right.encode(), at).map_err(failed)?;
+            let Some((correct, next)) = tip.append(found.page, found.commit, &page) else { break };
+            if correct != found {
+                wal.write_all_at(&correct.encode(), at).map_err(failed)?;
             }
             tip = next;
         }
@@ -83,8 +95,11 @@ impl<'a> ExclusiveUse<'a> {
     pub fn index_for_application(&self, tip: Option<WalTip>) -> Result<(), StoreError> {
         let view = self.wal.view()?;
         let live = self.wal.live_header(&view)?;
-        if let Some(tip) = tip.filter(|tip| tip.salts != live.salts) {
-            // SQLite does that when all of the WAL is in the database file (`walRestartLog`).
+        if let Some(tip) = tip
+            && tip.salts != live.salts
+        {
+            // The application has restarted the WAL, as SQLite does when all of it is in the database file
+            // (`walRestartLog`).
             self.wal.restart(&view, &live, tip.salts)?;
         }
         self.history.publish_if_needed()
@@ -94,6 +109,7 @@ impl<'a> ExclusiveUse<'a> {
     ///
     /// # Errors
     /// The wal-index cannot be written.
+    // RENAME all_is_copied -> mark_backfilled
     pub fn all_is_copied(&self) -> Result<(), StoreError> {
         let view = self.wal.view()?;
         let live = self.wal.live_header(&view)?;
@@ -121,8 +137,9 @@ impl<'a> ExclusiveUse<'a> {
         let view = self.wal.view()?;
         let live = self.wal.live_header(&view)?;
         let info = wal_index::checkpoint_info(&view).map_err(|e| self.location.index_error(e))?;
-        let copies = info.backfill < live.max_frame;
-        if copies {
+        let has_uncopied_frames = info.backfill < live.max_frame;
+        if has_uncopied_frames {
+            // After a crash, the database file must have nothing beyond what the Raft log replays.
             self.ports.sync_mark()?;
             self.copy_frames(&view, &live, info.backfill + 1)?;
         }
@@ -133,12 +150,18 @@ impl<'a> ExclusiveUse<'a> {
             .files()?
             .truncate_wal(0)
             .map_err(|e| self.location.io_error("truncating", "wal", e))?;
-        Ok(copies)
+        Ok(has_uncopied_frames)
     }
 
-    fn copy_frames(&self, view: &View, live: &IndexHeader, first: u32) -> Result<(), StoreError> {
+    /// Checkpoints the frames from `first` on: writes their pages into the database file, and sets its size.
+    fn copy_frames(
+        &self,
+        view: &ShmView,
+        live: &IndexHeader,
+        first: u32,
+    ) -> Result<(), StoreError> {
         let IndexHeader { page_size, pages, max_frame, .. } = *live;
-        let frames = Some((view.clone(), first, max_frame));
+        let frames = Some(FrameRange { index: view.clone(), first, last: max_frame });
         let source =
             PageLocations::new(self.handles.location(), self.handles.files()?, page_size, frames);
         let files = &source.files;

@@ -1,22 +1,34 @@
-//! Writes committed pages into the database file, and tells the kernel about them.
+//! Writes committed pages into the database file, and keeps the kernel's page cache of the FUSE mount in step.
+//!
+//! The pages come from an application's own checkpoint, from a transaction that was staged in an [`Overlay`], from the
+//! replay of the Raft log at startup, or from a snapshot. Applications read the file through the mount, so the kernel
+//! does not notice what the daemon writes to the file below it.
+//!
+//! The *committed mark* is the entry up to which the next start replays the Raft log. It is synced before pages are
+//! written here, so that a replay completes whatever a crash leaves half written.
+//!
+//! # Rules
+//!
+//! - **Invalidate before a change is reachable.** The kernel's cache is invalidated before a reader can reach a change,
+//!   and never by a FUSE worker. When a mount ends, its wal-indexes are closed (`Database::replace_index`). Without
+//!   that, a reader gets a stale page after a checkpoint, or the kernel and the worker wait for each other.
 
 use std::os::unix::fs::FileExt;
 
-use super::incoming_snapshot::IncomingSnapshot;
-use super::page_source::PageSource;
-use super::zero_pages::ZeroPages;
+use super::install_snapshot::PinnedFile;
+use super::page_source::{PageSource, ZeroPages};
 use crate::Progress;
-use crate::checksums::{Changes, Preview};
+use crate::checksums::{PageChanges, Preview};
 use crate::error::StoreError;
 use crate::file_handles::FileHandles;
+use crate::files::bytes::PeriodicSync;
 use crate::files::overlay::Overlay;
-use crate::files::periodic_sync::PeriodicSync;
 use crate::history::History;
 use crate::location::Location;
 use crate::ports::Ports;
 use litefs_py_logic::ltx::Header;
 
-/// One change of the database file. The caller holds the locks that keep readers away from the changed pages.
+/// Writes to the file of one database. The caller holds the locks that keep readers away from the changed pages.
 pub struct FileWriter<'a> {
     location: &'a Location,
     handles: &'a FileHandles,
@@ -30,8 +42,8 @@ impl<'a> FileWriter<'a> {
     }
 
     /// Writes pages of the WAL into the database file, for an application's checkpoint. They need no overlay, because
-    /// the cluster has committed them. The caller has synced the log's committed mark, so that the file does not get
-    /// ahead of what the next start replays (Rule 10).
+    /// the cluster has committed them. The caller has synced the Raft log's committed mark, so that the file does not
+    /// get ahead of what the next start replays.
     pub fn write_checkpointed(&self, offset: u64, data: &[u8]) -> Result<(), StoreError> {
         self.handles
             .files()?
@@ -41,8 +53,8 @@ impl<'a> FileWriter<'a> {
 
     /// Cuts the database file to its committed size, for an application's checkpoint.
     pub fn truncate_checkpointed(&self, len: u64) -> Result<(), StoreError> {
-        // An application with exclusive use restarts the WAL next, without a lock. After that, the wal-index no longer
-        // shows its commit.
+        // An application with exclusive use restarts the WAL next, without a lock. After that, the wal-index does not
+        // show its last commit, so the history has to notice that commit first.
         self.history.refresh();
         self.handles
             .files()?
@@ -50,9 +62,9 @@ impl<'a> FileWriter<'a> {
             .map_err(|e| self.location.io_error("truncating after a checkpoint", "database", e))
     }
 
-    /// Writes a committed transaction into the database file. Syncs the log's committed mark first, so that the
-    /// next start replays a transaction of which the file has only a part (Rule 10).
-    pub(crate) fn write_down(
+    /// Writes a committed transaction from `overlay` into the database file. Syncs the Raft log's committed mark first,
+    /// so that the next start replays a transaction of which the file has only a part.
+    pub(crate) fn write_overlay(
         &self,
         overlay: &Overlay,
         progress: Progress<'_>,
@@ -60,25 +72,26 @@ impl<'a> FileWriter<'a> {
         self.ports.sync_mark()?;
         self.history.save_pending_file_write();
         let files = self.handles.files()?;
+        // Readers inside the daemon that hold no lock get a copy of the pages that are overwritten or truncated.
         let readers = self.history.state().watches.readers();
         for reader in readers {
             for (offset, len) in overlay.ranges().into_iter().chain([(overlay.size(), u64::MAX)]) {
-                reader.keep(&files.main, offset, len);
+                reader.save(&files.main, offset, len);
             }
         }
         overlay
-            .write_down(&files.main, progress)
+            .flush_into(&files.main, progress)
             .map_err(|e| self.location.io_error("writing", "database", e))
     }
 
-    /// Drops from the kernel's cache everything that the overlay had changed, so that nobody reads stale pages
-    /// (Rule 16).
+    /// Drops from the kernel's cache everything that the overlay has changed, so that nobody reads stale pages.
     pub(crate) fn invalidate(&self, overlay: &Overlay) {
         self.ports.cache().invalidate_ranges(&overlay.ranges());
     }
 
-    /// Tells the kernel the new size of the file, so that no read is cut off at the old one (Rule 16).
-    pub(crate) fn tell_end(&self) -> Result<(), StoreError> {
+    /// Tells the kernel the new size of the file by giving it the last page, so that no read is cut off at the old
+    /// size.
+    pub(crate) fn announce_file_size(&self) -> Result<(), StoreError> {
         let len = self.handles.database_len()?;
         let size = u64::from(self.history.page_size().max(512)).min(len);
         let mut last = vec![0; usize::try_from(size).unwrap_or(0)];
@@ -88,11 +101,11 @@ impl<'a> FileWriter<'a> {
         Ok(())
     }
 
-    /// Copies the pinned file that the record names into the database file. It has pages that a
-    /// reader had kept in the WAL, or a snapshot that was being installed. Only at a start.
+    /// At startup, copies the *pinned file* into the database file, if the metadata file names one. It holds durable
+    /// pages that the database file lacks: those that a reader kept in the WAL, or a snapshot that was being installed.
     pub(crate) fn apply_pinned(&self) -> Result<(), StoreError> {
-        let record = self.history.record();
-        let Some(pinned) = IncomingSnapshot::pinned(self.location, &record) else { return Ok(()) };
+        let metadata = self.history.record();
+        let Some(pinned) = PinnedFile::pinned(self.location, &metadata) else { return Ok(()) };
         let mut pages = pinned.open(self.location)?;
         self.write_pages(&mut pages)?;
         pages.finish().map_err(|e| self.location.ltx_error(e))?;
@@ -111,7 +124,7 @@ impl<'a> FileWriter<'a> {
             // zeros.
             main.set_len(0).map_err(writing)?;
         }
-        let mut changes = Changes::new(header.page_size, header.commit);
+        let mut changes = PageChanges::new(header.page_size, header.commit);
         let mut new_pages = ZeroPages::new(&header, self.history.pages());
         let mut sync = PeriodicSync::new(main);
         let mut page = Vec::new();
@@ -129,6 +142,7 @@ impl<'a> FileWriter<'a> {
         Ok(self.history.adopt_sums(&changes, &header))
     }
 
+    /// Fills with zeros each page that `next` yields. These are new pages that the transaction does not write.
     fn write_zeros(
         &self,
         header: &Header,
@@ -146,11 +160,11 @@ impl<'a> FileWriter<'a> {
         Ok(())
     }
 
-    /// Writes the pages of a snapshot that are among the changes.
+    /// Writes those pages of a snapshot that `changes` lists, and sets the size of the file.
     pub(crate) fn write_changed_pages(
         &self,
-        snapshot: &IncomingSnapshot,
-        changes: &Changes,
+        snapshot: &PinnedFile,
+        changes: &PageChanges,
     ) -> Result<(), StoreError> {
         let mut pages = snapshot.open(self.location)?;
         let header = pages.header();
@@ -181,7 +195,7 @@ impl<'a> FileWriter<'a> {
     }
 }
 
-/// Where a page begins in the database file.
+/// Returns the offset at which a page begins in the database file.
 pub fn offset_of(header: &Header, pgno: u32) -> u64 {
     u64::from(pgno.saturating_sub(1)) * u64::from(header.page_size)
 }
@@ -200,8 +214,8 @@ mod tests {
         let files = fixture.database.files().unwrap();
         overlay.write(&files.main, &fixture.database.directory(), 4096, &[7; 8192]).unwrap();
         let writer = fixture.database.file_writer();
-        writer.write_down(&overlay, &|_, _| Ok(())).unwrap();
-        writer.tell_end().unwrap();
+        writer.write_overlay(&overlay, &|_, _| Ok(())).unwrap();
+        writer.announce_file_size().unwrap();
         assert!(fixture.file()[4096..] == [7; 8192]);
         assert_eq!(*fixture.mount.size.lock(), 3 * 4096);
         let mut page = Vec::new();

@@ -1,17 +1,23 @@
-//! Writes transactions into the database file itself.
+//! Applies a committed transaction by writing its pages into the database file itself, without the WAL.
 //!
-//! This is done for databases with a rollback journal, and for all databases while the log is
-//! replayed.
+//! The transaction comes from the Raft log as an LTX file, which holds the changed pages and the *position*
+//! (transaction number and checksum) that the database must have after them. There are two cases:
+//!
+//! - The database is in rollback-journal mode, and the transaction is another node's. The pages are staged and verified
+//!   before any reaches the file.
+//! - The node is starting and replays the Raft log, in either journal mode. The pages go straight into the file, and
+//!   the checksum is verified once at the end of the recovery.
 
 use std::io::Read;
 
 use super::file_writer::{FileWriter, offset_of};
 use crate::Progress;
-use crate::checksums::Changes;
+use crate::checksums::PageChanges;
+use crate::database::Database;
 use crate::error::StoreError;
 use crate::file_handles::FileHandles;
 use crate::files::overlay::Overlay;
-use crate::history::{Carried, History};
+use crate::history::{History, LtxKind};
 use crate::journal_choice::JournalChoice;
 use crate::live_wal::LiveWal;
 use crate::location::Location;
@@ -19,7 +25,8 @@ use crate::ports::Ports;
 use litefs_py_base::{EntryId, Position};
 use litefs_py_logic::ltx::Decoder;
 
-/// Applies a transaction to the file of one database. The caller replays the log, or holds the database exclusively.
+/// Applies a transaction to the file of one database. The caller replays the Raft log, or holds the database
+/// exclusively.
 pub struct InPlaceApplier<'a> {
     location: &'a Location,
     wal: LiveWal<'a>,
@@ -31,24 +38,20 @@ pub struct InPlaceApplier<'a> {
 }
 
 impl<'a> InPlaceApplier<'a> {
-    pub(crate) fn new(
-        handles: &'a FileHandles,
-        ports: &'a Ports,
-        history: &'a History,
-        choice: &'a JournalChoice,
-    ) -> Self {
+    pub(crate) fn new(database: &'a Database) -> Self {
         Self {
-            location: handles.location(),
-            wal: LiveWal::new(handles),
-            writer: FileWriter::new(handles, ports, history),
-            handles,
-            ports,
-            history,
-            choice,
+            location: database.handles().location(),
+            wal: database.wal(),
+            writer: database.file_writer(),
+            handles: database.handles(),
+            ports: database.ports(),
+            history: database.history(),
+            choice: database.journal_choice(),
         }
     }
 
-    /// Applies the transaction in an LTX file, or replays it while the database recovers.
+    /// Applies the transaction that the Raft log entry `entry` has committed, or replays it while the database
+    /// recovers. Returns the new position.
     pub fn apply_in_place(
         &self,
         ltx: impl Read,
@@ -63,6 +66,7 @@ impl<'a> InPlaceApplier<'a> {
         }
     }
 
+    /// Applies a transaction to a database that applications may have open.
     fn apply(
         &self,
         ltx: impl Read,
@@ -71,14 +75,14 @@ impl<'a> InPlaceApplier<'a> {
     ) -> Result<Position, StoreError> {
         let mut decoder = Decoder::new(ltx).map_err(|e| self.location.ltx_error(e))?;
         let header = *decoder.header();
-        self.history.check_header(&header, Carried::Transaction)?;
+        self.history.check_header(&header, LtxKind::Transaction)?;
         self.wal.empty(self.ports)?;
 
-        // Write to an overlay first, so that nobody sees anything of a transaction that turns out to be wrong.
+        // Stage the pages beside the file, so that nobody sees anything of a transaction that turns out to be wrong.
         let files = self.handles.files()?;
         let main = &files.main;
         let mut overlay = Overlay::new(self.handles.database_len()?);
-        let mut changes = Changes::new(header.page_size, header.commit);
+        let mut changes = PageChanges::new(header.page_size, header.commit);
         let directory = self.location.directory();
         let staging = |e| self.location.io_error("staging a transaction", "database", e);
         if header.page_size != self.history.page_size() {
@@ -104,21 +108,23 @@ impl<'a> InPlaceApplier<'a> {
             trailer.post_apply,
             "the position after a transaction",
         )?;
-        self.writer.write_down(&overlay, progress)?;
-        // Rule 16: tell the kernel before anyone can take the locks that make the new pages readable.
-        self.writer.tell_end()?;
+        self.writer.write_overlay(&overlay, progress)?;
+        // The kernel caches the file of the FUSE mount. Update that cache before the caller releases its locks, or a
+        // reader would get stale pages.
+        self.writer.announce_file_size()?;
         self.writer.invalidate(&overlay);
         self.history.adopt_in_place(&preview, entry, None)?;
-        self.choice.show_counter(self.ports);
+        self.choice.invalidate_header(self.ports);
         Ok(preview.position)
     }
 
-    /// Writes a replayed transaction straight into the file, because nobody reads it yet. The log's committed mark must
-    /// cover the entry first (Rule 10), because the next start replays the log only up to that mark.
+    /// Writes a replayed transaction straight into the file, because nobody reads it yet. The Raft log's committed
+    /// mark, up to which the next start replays, must cover the entry first. Otherwise a crash would leave the file
+    /// ahead of the Raft log.
     fn replay(&self, ltx: impl Read, entry: EntryId) -> Result<Position, StoreError> {
         let mut decoder = Decoder::new(ltx).map_err(|e| self.location.ltx_error(e))?;
         let header = *decoder.header();
-        self.history.check_header(&header, Carried::Transaction)?;
+        self.history.check_header(&header, LtxKind::Transaction)?;
         self.ports.sync_mark_up_to(entry)?;
         let preview = self.writer.write_pages(&mut decoder)?;
         let trailer = decoder.finish().map_err(|e| self.location.ltx_error(e))?;

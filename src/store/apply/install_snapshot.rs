@@ -1,25 +1,37 @@
-//! Installs a snapshot in place of an older state of the same database.
+//! Replaces the content of a database by a snapshot, when this node is too far behind to catch up from the Raft log.
 //!
-//! The snapshot is first kept beside the database file ([`IncomingSnapshot`]). Then only the pages
-//! that differ are written: into the WAL if applications have the database open in WAL mode,
-//! otherwise into the database file.
+//! The snapshot arrives as a [`PageFile`] with all pages of the database. They come from log entries that this node
+//! never had. If a crash left only some of them in the database file, the node could not complete it from its own log.
+//! So the installation has three steps:
+//!
+//! 1. The snapshot is moved beside the database file, durably. It is then a *pinned file* ([`PinnedFile`]).
+//! 2. Once its checksum is verified, the database's metadata file names it. After a crash, the next start writes it
+//!    into the database file again.
+//! 3. The pages that differ are written: into the WAL if applications have the database open in WAL mode, otherwise
+//!    into the database file.
+
+use std::fs::File;
+use std::io::BufReader;
+use std::path::{Path, PathBuf};
 
 use super::append::Appender;
 use super::file_writer::FileWriter;
-use super::incoming_snapshot::IncomingSnapshot;
 use super::page_source::PageSource;
 use crate::checkpoint::durability::Checkpoints;
-use crate::checksums::Changes;
+use crate::checksums::PageChanges;
+use crate::database::Database;
 use crate::error::{StoreError, io_at};
 use crate::file_handles::FileHandles;
 use crate::files::bytes::remove_if_there;
-use crate::files::page_file::PageFile;
-use crate::history::{Carried, History};
+use crate::files::page_file::{PageFile, PageFileReader};
+use crate::history::{History, LtxKind};
 use crate::journal_choice::JournalChoice;
 use crate::live_wal::LiveWal;
 use crate::location::Location;
+use crate::metadata::Record;
 use crate::ports::Ports;
-use litefs_py_base::{EntryId, Incarnation, Position};
+use litefs_py_base::{Checksum, EntryId, Incarnation, Position, durable};
+use litefs_py_logic::ltx::{Decoder, Header, LtxError};
 
 /// Replaces the content of one database by a snapshot.
 pub struct SnapshotInstaller<'a> {
@@ -35,40 +47,38 @@ pub struct SnapshotInstaller<'a> {
 }
 
 impl<'a> SnapshotInstaller<'a> {
-    pub(crate) fn new(
-        handles: &'a FileHandles,
-        ports: &'a Ports,
-        history: &'a History,
-        choice: &'a JournalChoice,
-        checkpoints: &'a Checkpoints,
-    ) -> Self {
+    pub(crate) fn new(database: &'a Database) -> Self {
         Self {
-            location: handles.location(),
-            wal: LiveWal::new(handles),
-            writer: FileWriter::new(handles, ports, history),
-            appender: Appender::new(handles, ports, history, choice, checkpoints),
-            handles,
-            ports,
-            history,
-            choice,
-            checkpoints,
+            location: database.handles().location(),
+            wal: database.wal(),
+            writer: database.file_writer(),
+            appender: Appender::new(database),
+            handles: database.handles(),
+            ports: database.ports(),
+            history: database.history(),
+            choice: database.journal_choice(),
+            checkpoints: database.checkpoints(),
         }
     }
 
-    /// Installs a file of pages, which is moved away from its place, as one transaction in the WAL. Applications may have
-    /// the database open. Its previous content was set aside before (nothing-discarded). The caller holds byte 120.
+    /// Installs a snapshot as one transaction in the WAL, so applications may have the database open. The file `pages`
+    /// is moved away. `entry` is the Raft log entry that the snapshot includes last, and `incarnation` tells its
+    /// database from earlier ones of the same name.
+    ///
+    /// The caller holds the WAL write lock. It has set the previous content aside, so that another history overwrites
+    /// no data (nothing-discarded).
     pub fn append_pages(
         &self,
         pages: &PageFile,
         entry: EntryId,
         incarnation: Incarnation,
     ) -> Result<Position, StoreError> {
-        let snapshot = IncomingSnapshot::keep_pages(self.location, pages, entry)?;
+        let snapshot = PinnedFile::store_snapshot(self.location, pages, entry)?;
         let may_restart = true;
         let installed = snapshot.open(self.location).and_then(|pages| {
             self.appender.append_as(pages, entry, Some(incarnation), may_restart)
         });
-        self.forget_if_failed(&snapshot, entry, installed)
+        self.remove_if_failed(&snapshot, entry, installed)
     }
 
     /// Like [`Self::append_pages`], but into the database file. The caller holds the database exclusively.
@@ -78,9 +88,9 @@ impl<'a> SnapshotInstaller<'a> {
         entry: EntryId,
         incarnation: Incarnation,
     ) -> Result<Position, StoreError> {
-        let snapshot = IncomingSnapshot::keep_pages(self.location, pages, entry)?;
+        let snapshot = PinnedFile::store_snapshot(self.location, pages, entry)?;
         let installed = self.write_incoming(&snapshot, entry, incarnation);
-        let position = self.forget_if_failed(&snapshot, entry, installed)?;
+        let position = self.remove_if_failed(&snapshot, entry, installed)?;
         self.history.skip_recovery();
         Ok(position)
     }
@@ -88,16 +98,16 @@ impl<'a> SnapshotInstaller<'a> {
     /// Writes a snapshot into the database file. The caller holds the database exclusively.
     fn write_incoming(
         &self,
-        snapshot: &IncomingSnapshot,
+        snapshot: &PinnedFile,
         entry: EntryId,
         incarnation: Incarnation,
     ) -> Result<Position, StoreError> {
         let mut pages = snapshot.open(self.location)?;
         let header = pages.header();
-        self.history.check_header(&header, Carried::Snapshot)?;
+        self.history.check_header(&header, LtxKind::Snapshot)?;
         self.wal.empty(self.ports)?;
         // The first pass only checks the snapshot. Nothing is in the file yet.
-        let mut changes = Changes::new(header.page_size, header.commit);
+        let mut changes = PageChanges::new(header.page_size, header.commit);
         let mut page = Vec::new();
         while let Some(pgno) = pages.next_page(&mut page).map_err(|e| self.location.ltx_error(e))? {
             if !self.history.has_page(header.page_size, pgno, &page) {
@@ -107,23 +117,25 @@ impl<'a> SnapshotInstaller<'a> {
         let checksum = pages.finish().map_err(|e| self.location.ltx_error(e))?;
         let preview =
             self.history.verify(&changes, &header, checksum, "the position after a snapshot")?;
-        // Rule 7: once the record names the snapshot, a full disk must not stop it halfway.
+        // Once the metadata names the snapshot, a full disk must not stop the installation halfway.
         self.handles.reserve_database(u64::from(header.commit) * u64::from(header.page_size))?;
+        // The database file must not get ahead of what the next start replays from the Raft log.
         self.ports.sync_mark()?;
-        let _recording = self.checkpoints.record_snapshot(&preview, entry, incarnation)?;
+        let _metadata_lock = self.checkpoints.pin_snapshot(&preview, entry, incarnation)?;
         self.writer.write_changed_pages(snapshot, &changes)?;
-        // Rule 16: tell the kernel before anyone can take the locks that make the new pages readable.
-        self.writer.tell_end()?;
+        // Update the kernel's cache of the mount before the caller releases its locks, or a reader would get stale
+        // pages.
+        self.writer.announce_file_size()?;
         self.ports.cache().invalidate(0, 0);
         self.history.adopt_in_place(&preview, entry, Some(incarnation))?;
-        self.choice.show_counter(self.ports);
+        self.choice.invalidate_header(self.ports);
         Ok(preview.position)
     }
 
-    /// Removes the snapshot if installing it failed before the record named it.
-    fn forget_if_failed<T>(
+    /// Removes the snapshot if installing it failed before the metadata named it.
+    fn remove_if_failed<T>(
         &self,
-        snapshot: &IncomingSnapshot,
+        snapshot: &PinnedFile,
         entry: EntryId,
         installed: Result<T, StoreError>,
     ) -> Result<T, StoreError> {
@@ -131,6 +143,89 @@ impl<'a> SnapshotInstaller<'a> {
             remove_if_there(snapshot.path()).map_err(io_at("removing", snapshot.path()))?;
         }
         installed
+    }
+}
+
+/// A pinned file: pages that lie durably beside the database file until that has all of them.
+pub enum PinnedFile {
+    /// An LTX file, in which a checkpoint has saved the pages that a reader kept in the WAL.
+    Ltx(PathBuf),
+    /// A snapshot from another node.
+    Pages(PageFile),
+}
+
+/// Reads the pages of a [`PinnedFile`] in order.
+pub enum PinnedPages {
+    Ltx(Box<Decoder<BufReader<File>>>),
+    Pages(PageFileReader),
+}
+
+impl PageSource for PinnedPages {
+    fn header(&self) -> Header {
+        match self {
+            Self::Ltx(decoder) => *decoder.header(),
+            Self::Pages(pages) => pages.header(),
+        }
+    }
+
+    fn next_page(&mut self, page: &mut Vec<u8>) -> Result<Option<u32>, LtxError> {
+        match self {
+            Self::Ltx(decoder) => decoder.next_page(page),
+            Self::Pages(pages) => pages.next_page(page),
+        }
+    }
+
+    fn finish(self) -> Result<Checksum, LtxError> {
+        match self {
+            Self::Ltx(decoder) => PageSource::finish(*decoder),
+            Self::Pages(pages) => Ok(pages.checksum()),
+        }
+    }
+}
+
+impl PinnedFile {
+    /// Moves a received snapshot beside the database file, durably.
+    pub fn store_snapshot(
+        location: &Location,
+        pages: &PageFile,
+        entry: EntryId,
+    ) -> Result<Self, StoreError> {
+        let path = location.pinned_pages_path(entry.index);
+        // It comes from the directory of the Raft log, which may be on another disk.
+        durable::take(&pages.path, &path).map_err(io_at("storing a snapshot", &path))?;
+        Ok(Self::Pages(PageFile { path, ..*pages }))
+    }
+
+    /// Returns the pinned file that the metadata names, if it names one.
+    pub fn pinned(location: &Location, metadata: &Record) -> Option<Self> {
+        let index = metadata.pinned?;
+        let path = location.pinned_pages_path(index);
+        if path.exists() {
+            let Record { page_size, pages, position, .. } = *metadata;
+            Some(Self::Pages(PageFile { path, page_size, pages, position }))
+        } else {
+            Some(Self::Ltx(location.pinned_path(index)))
+        }
+    }
+
+    pub fn path(&self) -> &Path {
+        match self {
+            Self::Ltx(path) => path,
+            Self::Pages(file) => &file.path,
+        }
+    }
+
+    pub fn open(&self, location: &Location) -> Result<PinnedPages, StoreError> {
+        let path = self.path();
+        let file = File::open(path).map_err(io_at("opening", path))?;
+        match self {
+            Self::Ltx(_) => {
+                let reader = BufReader::with_capacity(1 << 20, file);
+                let decoder = Decoder::new(reader).map_err(|e| location.ltx_error(e))?;
+                Ok(PinnedPages::Ltx(Box::new(decoder)))
+            }
+            Self::Pages(pages) => Ok(PinnedPages::Pages(pages.read(file))),
+        }
     }
 }
 

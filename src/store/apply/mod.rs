@@ -1,19 +1,20 @@
-//! Applies transactions and snapshots to a database.
+//! Applies committed transactions and snapshots to the files of a database that applications may have open.
 //!
-//! ```text
-//! WAL mode                append: frames and a wal-index entry beneath open readers
-//! rollback-journal mode   in_place: into the database file, while nobody else uses the database
-//! replaying the log       in_place, in both modes
-//! a local writer          rollback_overlay: beside the file, until the cluster has committed
-//! a snapshot              install_snapshot: either of the two, once the snapshot lies beside the file
-//! ```
+//! | Case | Type | Where the pages go |
+//! |---|---|---|
+//! | Another node's transaction, WAL mode | [`append::Appender`] | Into the WAL, while readers go on |
+//! | The same with a rollback journal | [`in_place::InPlaceApplier`] | Into the file, while nobody else uses it |
+//! | The replay of the Raft log at startup | [`in_place::InPlaceApplier`] | Into the file, in both modes |
+//! | A local rollback-journal writer | [`rollback_overlay::RollbackOverlay`] | Beside the file, until committed |
+//! | A snapshot | [`install_snapshot::SnapshotInstaller`] | Into the WAL or the file |
+//!
+//! [`file_writer::FileWriter`] does the writes to the database file, and [`page_source::PageSource`] supplies the
+//! pages. [`exclusive_use::ExclusiveUse`] maintains the wal-index for an application with `locking_mode=EXCLUSIVE`.
 
 pub mod append;
 pub mod exclusive_use;
 pub mod file_writer;
 pub mod in_place;
-mod incoming_snapshot;
 pub mod install_snapshot;
 pub mod page_source;
 pub mod rollback_overlay;
-mod zero_pages;

@@ -1,8 +1,15 @@
-//! The writes of local transactions in rollback-journal mode.
+//! Holds back the writes of a local transaction in rollback-journal mode until the cluster has committed it.
 //!
-//! SQLite writes into the database file before it commits. These writes are kept in an [`Overlay`] beside the file
-//! until the transaction is committed by the cluster, so that no journal is ever played back over a later commit
-//! (Rule 8). The writer itself reads through the overlay.
+//! In that mode, SQLite writes into the database file before it commits. The FUSE mount passes these writes to
+//! [`RollbackOverlay`], which keeps them in an [`Overlay`] beside the file. The writer itself reads through the
+//! overlay. When the Raft log has accepted the transaction, [`RollbackOverlay::commit`] writes it into the file.
+//! Otherwise [`RollbackOverlay::discard`] drops it.
+//!
+//! # Rules
+//!
+//! - **Only committed pages in the file.** Database files hold only committed pages, and uncommitted ones stay in an
+//!   overlay. Without that, a writer with a rollback journal is killed, another node's commit is applied, and the next
+//!   reader plays the journal back over it.
 
 use std::sync::Arc;
 
@@ -26,7 +33,7 @@ pub struct RollbackOverlay {
     handles: Arc<FileHandles>,
     ports: Arc<Ports>,
     history: Arc<History>,
-    /// `None` between transactions.
+    /// The writes of the running transaction, or `None` between transactions.
     overlay: Mutex<Option<Overlay>>,
 }
 
@@ -96,6 +103,7 @@ impl RollbackOverlay {
     ///
     /// # Errors
     /// The overlay cannot be read or written.
+    // RENAME move_counter -> increment_change_counter
     pub fn move_counter(&self) -> Result<(), StoreError> {
         let mut committed = [0; 4];
         self.handles.read_database(CHANGE_COUNTER, &mut committed)?;
@@ -104,11 +112,13 @@ impl RollbackOverlay {
         self.write(VALID_FOR, &next)
     }
 
-    /// Keeps the file in WAL mode when a transaction with a rollback journal is about to commit the first page, so that
-    /// the mode of other nodes does not change. Returns whether this node leaves WAL mode, or stays out of it.
+    /// Undoes the writer's change of the journal mode in the header (bytes 18 and 19) before its transaction commits,
+    /// so that the file stays in WAL mode for the other nodes. Returns whether the writer had another mode there, which
+    /// means that this node leaves WAL mode or stays out of it.
     ///
     /// # Errors
     /// The overlay cannot be read or written.
+    // RENAME keep_versions -> preserve_mode_in_header
     pub fn keep_versions(&self) -> Result<bool, StoreError> {
         let mut written = [0; 2];
         let mut committed = [0; 2];
@@ -121,12 +131,12 @@ impl RollbackOverlay {
         Ok(leaves)
     }
 
-    /// Writes the overlay into the database file after this entry has committed the transaction.
-    /// Readers see it when the writer releases its lock.
+    /// Writes the overlay into the database file after the Raft log entry `entry` has committed the transaction.
+    /// `preview` has the size and the checksums that it leads to. Readers see it when the writer releases its lock.
     ///
     /// # Errors
     /// The cluster has committed the transaction, so the caller must stop the process rather than serve a file without
-    /// it (Rule 7). The next start replays it from the log.
+    /// it. The next start replays it from the Raft log.
     pub fn commit(&self, preview: &Preview, entry: EntryId) -> Result<(), StoreError> {
         {
             let state = self.history.state();
@@ -141,7 +151,7 @@ impl RollbackOverlay {
             overlay
                 .truncate(main, &self.location.directory(), end)
                 .map_err(|e| self.location.io_error("truncating the overlay", "database", e))?;
-            self.file_writer().write_down(overlay, &|_, _| Ok(()))?;
+            self.file_writer().write_overlay(overlay, &|_, _| Ok(()))?;
         }
         // The kernel's cache has these bytes already, because the application wrote them through
         // it.
@@ -159,7 +169,7 @@ impl RollbackOverlay {
         }
     }
 
-    /// The overlay in `slot`. The first change of a transaction creates it.
+    /// Returns the overlay in `slot`, and creates it for the first change of a transaction.
     fn begin<'a>(&self, slot: &'a mut Option<Overlay>) -> Result<&'a mut Overlay, StoreError> {
         if slot.is_none() {
             *slot = Some(Overlay::new(self.handles.database_len()?));

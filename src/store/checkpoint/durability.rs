@@ -1,4 +1,20 @@
-//! Runs checkpoints, and makes transactions durable, so that purging the log loses nothing (Rules 10 to 12).
+//! Runs the checkpoints of a database, and makes its transactions durable so that the Raft log can drop them.
+//!
+//! A commit syncs only the Raft log, and never the database or its WAL. Before old entries are purged from the Raft
+//! log, the node calls [`Checkpoints::make_durable`] on each database. That uses two more files in the database's
+//! directory:
+//!
+//! - The *metadata file* ([`DatabaseMetadata`]) names the last log entry that is durable in this database. A start
+//!   discards the WAL and replays the Raft log from there.
+//! - A *pinned file* holds the pages that a long-running reader keeps a checkpoint from copying into the database file,
+//!   so that such a reader does not hold up the purge.
+//!
+//! # Rules
+//!
+//! - **No pragma weakens durability.** Whatever pragmas an application sets, the database file holds only committed
+//!   pages, a start discards the WAL, the Raft log's committed mark (up to which a start replays) is synced before
+//!   pages reach the file, and the file is synced before the Raft log is purged. Without that, `synchronous=OFF` would
+//!   checkpoint without syncs.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -6,7 +22,7 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 
-use super::vfs::{self, CheckpointMode, Checkpointed};
+use super::vfs::{self, CheckpointMode, CheckpointOutcome};
 use crate::checksums::Preview;
 use crate::error::{StoreError, io_at};
 use crate::file_handles::FileHandles;
@@ -15,22 +31,22 @@ use crate::history::History;
 use crate::journal_choice::JournalChoice;
 use crate::live_wal::LiveWal;
 use crate::location::Location;
+use crate::metadata::Record;
 use crate::ports::Ports;
-use crate::read::point::PageLocations;
-use crate::record::Record;
+use crate::read::point::{FrameRange, PageLocations};
 use crate::state::HistoryPoint;
 use litefs_py_base::{Checksum, EntryId, Incarnation, JournalMode, Txid, durable};
 use litefs_py_logic::ltx::{Encoder, Header, WalSpan, lock_page};
 use litefs_py_logic::sqlite::wal_index;
 
-/// Runs the checkpoints of one database and writes its record, one at a time.
+/// Runs the checkpoints of one database and writes its metadata, one at a time.
 pub struct Checkpoints {
     location: Arc<Location>,
     handles: Arc<FileHandles>,
     ports: Arc<Ports>,
     history: Arc<History>,
     choice: Arc<JournalChoice>,
-    /// Held during a checkpoint and while the record is written.
+    /// Held during a checkpoint and while the metadata is written.
     running: Mutex<()>,
 }
 
@@ -60,15 +76,18 @@ impl Checkpoints {
     /// every other connection, so pages that readers need are not overwritten. The file is not
     /// synced.
     ///
-    /// The caller has synced the committed mark of the log before, so that the file does not get ahead of what the
-    /// next start replays (Rule 10).
-    pub fn run(&self, mode: CheckpointMode) -> Result<Checkpointed, StoreError> {
+    /// The caller has synced the committed mark of the Raft log before, so that the file does not get ahead of what the
+    /// next start replays.
+    pub fn run(&self, mode: CheckpointMode) -> Result<CheckpointOutcome, StoreError> {
         let running = self.running.lock();
         self.run_locked(&running, mode)
     }
 
-    /// Shows the database file as a checkpoint of the whole WAL would leave it. `keep_programs_out` returns a guard while
-    /// which no program gets a lock, or `None` if one holds a lock already. Nothing is shown then.
+    /// Makes the mount show the database file as a checkpoint of the whole WAL would leave it, without running one.
+    /// Programs that copy the file alone, as `cp` does, then get all transactions.
+    ///
+    /// `keep_programs_out` returns a guard during whose life no program gets a lock, or `None` if one holds a lock
+    /// already. Nothing changes in that case.
     pub fn show_frames<Guard>(
         &self,
         keep_programs_out: impl FnOnce() -> Option<Guard>,
@@ -80,6 +99,7 @@ impl Checkpoints {
         let files = self.handles.files()?;
         let cache = self.ports.cache();
         let shown = files.shown_frames();
+        // If the file appears longer than before, the kernel learns its size from its last byte.
         let last_offset = shown.file_bytes().saturating_sub(1);
         let mut last_byte = Vec::new();
         if last_offset >= self.handles.database_len()? {
@@ -88,7 +108,7 @@ impl Checkpoints {
                 .map_err(|e| self.location.io_error("reading a frame", "wal", e))?;
         }
         drop(shown);
-        // Rule 16: whoever reads a new page knows the new size already.
+        // The size comes first, so that whoever reads a new page knows the new size already.
         cache.grown(last_offset, &last_byte);
         vfs::invalidate(cache.as_ref(), &ranges);
         // An application's checkpoint may have copied all frames since.
@@ -101,8 +121,8 @@ impl Checkpoints {
         &self,
         _running: &MutexGuard<'_, ()>,
         mode: CheckpointMode,
-    ) -> Result<Checkpointed, StoreError> {
-        let nothing = Checkpointed { frames: 0, backfilled: 0, busy: false };
+    ) -> Result<CheckpointOutcome, StoreError> {
+        let nothing = CheckpointOutcome { frames: 0, backfilled: 0, busy: false };
         if !self.handles.is_open() {
             return Ok(nothing);
         }
@@ -117,15 +137,16 @@ impl Checkpoints {
             .map_err(|source| self.checkpoint_failed(source))
     }
 
-    /// Fails if the disk has no room for so many more bytes. A checkpoint would then take the last ones from the log,
-    /// and fail all the same.
+    /// Fails if the disk has no room for `growth_bytes` more. A checkpoint would then take the last free space from the
+    /// log, and fail all the same.
     fn check_room(&self, growth_bytes: u64) -> Result<(), StoreError> {
         if growth_bytes == 0 {
             return Ok(());
         }
-        let disk =
-            rustix::fs::fstatvfs(&self.handles.files()?.main).ok().filter(|disk| disk.f_blocks > 0);
-        if disk.is_some_and(|disk| disk.f_bfree.saturating_mul(disk.f_frsize) < growth_bytes) {
+        if let Ok(disk) = rustix::fs::fstatvfs(&self.handles.files()?.main)
+            && disk.f_blocks > 0
+            && disk.f_bfree.saturating_mul(disk.f_frsize) < growth_bytes
+        {
             return Err(self.no_room_for_checkpoint());
         }
         Ok(())
@@ -136,7 +157,7 @@ impl Checkpoints {
         io_at("a checkpoint", &self.location.directory().join("database"))(full)
     }
 
-    /// Reports a full disk like every other failed write, with the path of the file.
+    /// Converts SQLite's error. A full disk is reported like every other failed write, with the path of the file.
     pub(crate) fn checkpoint_failed(&self, source: rusqlite::Error) -> StoreError {
         if source.sqlite_error_code() == Some(rusqlite::ErrorCode::DiskFull) {
             return self.no_room_for_checkpoint();
@@ -144,15 +165,15 @@ impl Checkpoints {
         StoreError::Sqlite { name: self.location.name().clone(), what: "a checkpoint", source }
     }
 
-    /// Makes all transactions of entries up to `up_to` durable in this database, so that the log can be purged up to
-    /// there without losing them at a power failure (Rule 11). It runs a checkpoint, syncs the file and its directory,
-    /// and then writes the record. Often that covers later entries, too; [`History::record`] tells.
+    /// Makes all transactions of entries up to `up_to` durable in this database, so that the Raft log can be purged up
+    /// to there without losing them at a power failure. It runs a checkpoint, syncs the file and its directory, and
+    /// then writes the metadata file. Often that covers later entries too, which [`History::metadata`] shows.
     ///
     /// A reader can keep frames from being copied into the database file. Their pages are then
-    /// written to a separate "pinned" file that the record names, if they are at most `pinned_cap`
+    /// written to a separate "pinned" file that the metadata names, if they are at most `pinned_cap`
     /// bytes. The next start copies them into the database file.
     ///
-    /// While the log is replayed, all transactions are in the database file already. Those that are
+    /// While the Raft log is replayed, all transactions are in the database file already. Those that are
     /// being replayed may be there in part, as after a crash.
     ///
     /// # Errors
@@ -160,38 +181,39 @@ impl Checkpoints {
     /// caller must stop the process, because nobody knows what a failed sync has written.
     pub fn make_durable(&self, up_to: EntryId, pinned_cap: u64) -> Result<(), StoreError> {
         let running = self.running.lock();
-        let (target, mut record, recovering) = {
+        let (target, mut metadata, recovering) = {
             let state = self.history.fresh_state();
+            // A local writer has yet to make its committed transaction visible, so no checkpoint could copy it.
             if !state.is_published() && state.head.entry.index <= up_to.index {
                 return self.history.check_published(&state);
             }
-            let recorded = state.visible.entry.index == state.record.applied.index;
-            if recorded && (state.record.pinned.is_none() || state.recovering) {
+            let is_up_to_date = state.visible.entry.index == state.metadata.applied.index;
+            if is_up_to_date && (state.metadata.pinned.is_none() || state.recovering) {
                 return Ok(());
             }
-            let mut record = state.record.clone();
-            record.incarnation = state.incarnation;
-            record.page_size = state.table.page_size();
-            (state.visible, record, state.recovering)
+            let mut metadata = state.metadata.clone();
+            metadata.incarnation = state.incarnation;
+            metadata.page_size = state.table.page_size();
+            (state.visible, metadata, state.recovering)
         };
-        record.applied = target.entry;
-        record.position = target.position;
-        record.pages = target.pages;
-        record.pinned = None;
+        metadata.applied = target.entry;
+        metadata.position = target.position;
+        metadata.pages = target.pages;
+        metadata.pinned = None;
         if !recovering {
             self.run_locked(&running, CheckpointMode::Passive)?;
         }
         if !self.is_in_file(&target)? {
-            // The pinned file of the present record has all pages that are missing.
+            // The pinned file of the present metadata has all pages that are missing.
             if self.history.record().applied == target.entry {
                 return Ok(());
             }
-            let written = self.write_pinned(&target, record.page_size, pinned_cap);
-            // An application's checkpoint may have let the WAL restart while the frames were read.
-            // Then they are not what they should be, but the database file has all pages.
+            let written = self.write_pinned(&target, metadata.page_size, pinned_cap);
+            // An application's checkpoint may have let the WAL restart while the frames were read. The pinned file is
+            // then wrong, or writing it has failed. That does not matter, because the database file has all pages.
             if !self.is_in_file(&target)? {
                 written?;
-                record.pinned = Some(target.entry.index);
+                metadata.pinned = Some(target.entry.index);
             }
         }
 
@@ -212,20 +234,20 @@ impl Checkpoints {
         synced.map_err(io::Error::other).map_err(io_at("syncing the checksums in", &directory))?;
         let synced = durable::sync_directory(&directory).map_err(io::Error::other);
         synced.map_err(io_at("syncing the directory", &directory))?;
-        self.replace_record(record)
+        self.replace_metadata(metadata)
     }
 
-    /// Names the snapshot in the record, after its checksum was found right. From now on, a start
-    /// installs it. Keep the guard until the snapshot is installed: nobody else writes the record
-    /// meanwhile.
-    pub(crate) fn record_snapshot(
+    /// Makes the metadata file name a received snapshot as its pinned file, after the snapshot's checksum was verified.
+    /// From then on, a start installs the snapshot. Keep the returned guard until the snapshot is installed, so that
+    /// nobody else writes the metadata meanwhile.
+    pub(crate) fn pin_snapshot(
         &self,
         preview: &Preview,
         entry: EntryId,
         incarnation: Incarnation,
     ) -> Result<MutexGuard<'_, ()>, StoreError> {
         let guard = self.running.lock();
-        let record = Record {
+        let metadata = Record {
             name: self.location.name().clone(),
             incarnation: Some(incarnation),
             applied: entry,
@@ -234,16 +256,18 @@ impl Checkpoints {
             pages: preview.pages,
             pinned: Some(entry.index),
         };
-        self.replace_record(record)?;
+        self.replace_metadata(metadata)?;
         Ok(guard)
     }
 
-    /// Writes and syncs the record. Removes the pinned file that the previous record named.
-    fn replace_record(&self, record: Record) -> Result<(), StoreError> {
-        record.write(&self.location.directory().join("record"))?;
-        let pinned = record.pinned;
-        let before = self.history.adopt_record(record);
-        if let Some(old) = before.pinned.filter(|old| Some(*old) != pinned) {
+    /// Writes and syncs the metadata. Removes the pinned file that the previous metadata named.
+    fn replace_metadata(&self, metadata: Record) -> Result<(), StoreError> {
+        metadata.write(&self.location.directory().join("record"))?;
+        let pinned = metadata.pinned;
+        let before = self.history.adopt_metadata(metadata);
+        if let Some(old) = before.pinned
+            && pinned != Some(old)
+        {
             for path in [self.location.pinned_path(old), self.location.pinned_pages_path(old)] {
                 remove_if_there(&path).map_err(io_at("removing", &path))?;
             }
@@ -251,8 +275,8 @@ impl Checkpoints {
         Ok(())
     }
 
-    /// Whether the database file has all transactions up to this point. It has if the WAL was
-    /// restarted since then.
+    /// Whether the database file has all transactions up to `point`, because the WAL was backfilled that far or was
+    /// restarted since (its salts differ).
     fn is_in_file(&self, point: &HistoryPoint) -> Result<bool, StoreError> {
         let Some(tip) = point.tip else { return Ok(true) };
         let view = self.wal().view()?;
@@ -261,7 +285,8 @@ impl Checkpoints {
         Ok(live.salts != tip.salts || info.backfill >= tip.frame)
     }
 
-    /// Writes the pages that only the WAL has, up to this point, to an LTX file.
+    /// Writes the pages that only the WAL has, up to `point`, to a pinned file in the LTX format. Fails with `Busy` if
+    /// their frames exceed `cap` bytes.
     fn write_pinned(
         &self,
         point: &HistoryPoint,
@@ -293,7 +318,7 @@ impl Checkpoints {
             wal: WalSpan::default(),
         };
         let path = self.location.pinned_path(point.entry.index);
-        let frames = Some((view, first, tip.frame));
+        let frames = Some(FrameRange { index: view, first, last: tip.frame });
         let locations =
             PageLocations::new(self.handles.location(), self.handles.files()?, page_size, frames);
         // `write_with` returns an `io::Error`. Keep the typed error, too.
@@ -346,9 +371,9 @@ mod tests {
         let next = fixture.append();
         fixture.database.checkpoints().make_durable(next.entry, 0).unwrap();
         assert!(fixture.file() == fixture.image());
-        let record = Record::read(&fixture.database.directory().join("record")).unwrap().unwrap();
+        let metadata = Record::read(&fixture.database.directory().join("record")).unwrap().unwrap();
         assert_eq!(
-            (record.applied, record.position, record.pinned),
+            (metadata.applied, metadata.position, metadata.pinned),
             (next.entry, next.position, None)
         );
     }

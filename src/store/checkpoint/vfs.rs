@@ -1,10 +1,11 @@
-//! Lets the bundled SQLite run a checkpoint on a database.
+//! An SQLite VFS through which the daemon's bundled SQLite checkpoints a replicated database.
 //!
-//! SQLite reaches files, shared memory and locks through a VFS. The one here gives it the files of
-//! the database without the mount, the daemon's mapping of the wal-index, and the daemon's own lock
-//! table. It does not use kernel locks, because no application would see them on these files. It
-//! opens the database and its WAL only. So SQLite can neither play back a journal (Rule 8), nor
-//! delete the WAL, nor make temporary files.
+//! Applications reach a database through the FUSE mount, and the daemon keeps their locks in a table of its own. So
+//! this VFS gives SQLite the files below the mount, the daemon's mapping of the wal-index, and that lock table. It does
+//! not use kernel locks, because no application would see them on these files. It opens only the database and its WAL.
+//! So SQLite can neither play a journal back over committed pages, nor delete the WAL, nor make temporary files.
+//!
+//! [`checkpoint`] is the entry point, and opens one short-lived connection. The callbacks follow in the second half.
 //!
 //! In a checkpoint, SQLite calls in this order (`walCheckpoint` in `wal.c`):
 //!
@@ -13,11 +14,11 @@
 //! 3. `xTruncate`, if all of the WAL was copied.
 //!
 //! Then it stores `nBackfill`, and readers begin to take pages from the file. Steps 2 and 3 drop the changed pages from
-//! the kernel's cache, which is before that, so no reader gets a stale page (Rule 16). SQLite holds the lock READ0
-//! exclusively meanwhile. A reader that finds it locked uses a read mark instead, and does not wait.
+//! the kernel's cache of the mount before that, so no reader gets a stale page. SQLite holds the lock READ0 exclusively
+//! meanwhile. A reader that finds it locked uses a read mark instead, and does not wait.
 //!
-//! `xSync` does nothing. `Checkpoints::make_durable` syncs the file before the log is purged, whatever the pragmas say
-//! (Rules 11 and 12). Until then the log has every page.
+//! `xSync` does nothing, because the Raft log has every page. `Checkpoints::make_durable` syncs the file before the
+//! Raft log is purged, whatever the pragmas say.
 //!
 //! `unsafe`: SQLite calls these functions through pointers, with memory that it has allocated.
 #![allow(unsafe_code)]
@@ -35,7 +36,7 @@ use rusqlite::{Connection, OpenFlags};
 
 use crate::files::bytes::{read_full, read_or_zeros};
 use crate::files::open_files::OpenFiles;
-use crate::files::shm::View;
+use crate::files::shm::ShmView;
 use crate::ports::Ports;
 use litefs_py_base::ports::{ByteRange, DaemonLocks, KernelCache, LockFile, LockKind};
 use litefs_py_logic::gate::CHECKPOINT_SLOT;
@@ -53,38 +54,41 @@ const RANGES_MAX: usize = 4096;
 /// How long a checkpoint tries to start. SQLite alone would try for ten seconds. But the thread
 /// that holds the lock may be waiting for this very checkpoint: an application that runs a
 /// checkpoint holds SQLite's mutex of the shm, and without it no other thread of that process can
-/// release a lock (bounded-answer).
+/// release a lock. No request may hang forever (bounded-answer).
 const START_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// The database that one SQLite connection works on.
-struct Target {
+/// The database that one checkpoint works on, which the VFS callbacks find through their open file.
+struct CheckpointTarget {
+    /// Gives access to the kernel's cache of the mount, and to the Raft log.
     ports: Arc<Ports>,
     files: Arc<OpenFiles>,
     locks: Arc<dyn DaemonLocks>,
-    since: Instant,
+    started: Instant,
     progress: Mutex<CheckpointProgress>,
 }
 
+/// What the callbacks of one checkpoint have to remember between calls.
 #[derive(Default)]
 struct CheckpointProgress {
     /// Keeps the wal-index mapped, because SQLite has pointers into it until the connection is
     /// closed.
-    view: Option<View>,
+    view: Option<ShmView>,
     /// Ranges that were written and are still in the kernel's cache, as offset and length.
     written: Vec<(u64, u64)>,
     /// The written page nearest to the end of the file, with its offset.
     highest: Option<(u64, Vec<u8>)>,
-    /// The log's committed mark was synced for this checkpoint, so the file cannot get ahead of the log (Rule 10).
-    marked: bool,
-    /// The connection has started to read. From now on it does not wait for locks.
+    /// Whether this checkpoint has synced the Raft log's committed mark, the entry up to which the next start replays
+    /// the Raft log.
+    is_mark_synced: bool,
+    /// Whether the connection has started to read. From then on it does not wait for locks.
     begun: bool,
-    /// The connection could not start to read within [`START_TIMEOUT`].
+    /// Whether the connection failed to start reading within [`START_TIMEOUT`].
     gave_up: bool,
 }
 
 /// The targets of all open connections, by the name under which SQLite opens their files.
-fn targets() -> MutexGuard<'static, HashMap<String, Arc<Target>>> {
-    static TARGETS: OnceLock<Mutex<HashMap<String, Arc<Target>>>> = OnceLock::new();
+fn targets() -> MutexGuard<'static, HashMap<String, Arc<CheckpointTarget>>> {
+    static TARGETS: OnceLock<Mutex<HashMap<String, Arc<CheckpointTarget>>>> = OnceLock::new();
     TARGETS.get_or_init(Mutex::default).lock()
 }
 
@@ -93,7 +97,7 @@ fn targets() -> MutexGuard<'static, HashMap<String, Arc<Target>>> {
 pub enum CheckpointMode {
     /// Copies as much as readers allow, and does not block a writer.
     Passive,
-    /// SQLite takes byte 120, copies all of the WAL and waits until no reader uses it, so that the
+    /// SQLite takes the WAL write lock, copies all of the WAL and waits until no reader uses it, so that the
     /// next writer restarts the WAL.
     Restart,
     /// Like `Restart`, and empties the WAL file.
@@ -102,12 +106,12 @@ pub enum CheckpointMode {
 
 /// The result of a checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Checkpointed {
+pub struct CheckpointOutcome {
     /// Frames in the WAL.
     pub frames: u32,
     /// How many of them are in the database file.
     pub backfilled: u32,
-    /// Readers, a writer or another checkpoint kept it from finishing.
+    /// Whether readers, a writer or another checkpoint kept the checkpoint from finishing.
     pub busy: bool,
 }
 
@@ -116,15 +120,15 @@ pub fn checkpoint(
     ports: &Arc<Ports>,
     files: Arc<OpenFiles>,
     mode: CheckpointMode,
-) -> Result<Checkpointed, rusqlite::Error> {
+) -> Result<CheckpointOutcome, rusqlite::Error> {
     register()?;
-    // No two databases have the same ports, and each has one checkpoint at a time.
+    // The address makes a unique name: no two databases have the same `Ports`, and each has one checkpoint at a time.
     let name = format!("litefs-py-{:p}", Arc::as_ptr(ports));
-    let target = Arc::new(Target {
+    let target = Arc::new(CheckpointTarget {
         ports: ports.clone(),
         files,
         locks: ports.locks(),
-        since: Instant::now(),
+        started: Instant::now(),
         progress: Mutex::default(),
     });
     targets().insert(name.clone(), target.clone());
@@ -133,7 +137,12 @@ pub fn checkpoint(
     result
 }
 
-fn run(name: &str, mode: CheckpointMode, target: &Target) -> Result<Checkpointed, rusqlite::Error> {
+/// Opens a connection to the target that is registered as `name`, and runs the checkpoint on it.
+fn run(
+    name: &str,
+    mode: CheckpointMode,
+    target: &CheckpointTarget,
+) -> Result<CheckpointOutcome, rusqlite::Error> {
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let connection = Connection::open_with_flags_and_vfs(name, flags, NAME)?;
     connection.busy_timeout(Duration::ZERO)?;
@@ -147,7 +156,7 @@ fn run(name: &str, mode: CheckpointMode, target: &Target) -> Result<Checkpointed
             if e.sqlite_error_code() == Some(rusqlite::ErrorCode::DatabaseBusy)
                 || target.progress.lock().gave_up =>
         {
-            return Ok(Checkpointed { frames: 0, backfilled: 0, busy: true });
+            return Ok(CheckpointOutcome { frames: 0, backfilled: 0, busy: true });
         }
         read => read?,
     }
@@ -169,7 +178,7 @@ fn run(name: &str, mode: CheckpointMode, target: &Target) -> Result<Checkpointed
     }
     let frames = u32::try_from(frames).unwrap_or(0);
     let backfilled = u32::try_from(backfilled).unwrap_or(0);
-    Ok(Checkpointed { frames, backfilled, busy: rc == ffi::SQLITE_BUSY })
+    Ok(CheckpointOutcome { frames, backfilled, busy: rc == ffi::SQLITE_BUSY })
 }
 
 /// The result of registering the VFS, which happens once per process.
@@ -220,8 +229,9 @@ fn register() -> Result<(), rusqlite::Error> {
     }
 }
 
+/// Which of its two files SQLite has opened.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum FileKind {
     Database,
     Wal,
 }
@@ -231,8 +241,8 @@ enum Kind {
 #[repr(C)]
 struct OpenFile {
     base: ffi::sqlite3_file,
-    target: *const Target,
-    kind: Kind,
+    target: *const CheckpointTarget,
+    kind: FileKind,
 }
 
 static METHODS: ffi::sqlite3_io_methods = ffi::sqlite3_io_methods {
@@ -261,7 +271,7 @@ static METHODS: ffi::sqlite3_io_methods = ffi::sqlite3_io_methods {
 ///
 /// # Safety
 /// `file` was opened by [`open`] and not closed.
-unsafe fn opened<'a>(file: *mut ffi::sqlite3_file) -> (&'a Target, Kind) {
+unsafe fn opened<'a>(file: *mut ffi::sqlite3_file) -> (&'a CheckpointTarget, FileKind) {
     // SAFETY: by the contract, `file` is an `OpenFile`, whose target is kept alive by its count.
     unsafe {
         let file = &*file.cast::<OpenFile>();
@@ -269,26 +279,29 @@ unsafe fn opened<'a>(file: *mut ffi::sqlite3_file) -> (&'a Target, Kind) {
     }
 }
 
-impl Target {
-    fn file(&self, kind: Kind) -> &File {
-        if kind == Kind::Wal { &self.files.wal } else { &self.files.main }
+impl CheckpointTarget {
+    fn file(&self, kind: FileKind) -> &File {
+        if kind == FileKind::Wal { &self.files.wal } else { &self.files.main }
     }
 
+    /// Changes a lock in the daemon's table, as the lock owner that is reserved for checkpoints. Returns whether it was
+    /// granted.
     fn lock(&self, file: LockFile, start: u64, len: u64, kind: LockKind) -> bool {
         let range = ByteRange { start, end: start + len.saturating_sub(1) };
         self.locks.lock(CHECKPOINT_SLOT, file, range, kind)
     }
 
-    /// The error for a lock that was refused. SQLite tries again after `SQLITE_BUSY`.
+    /// Returns the error code for a refused lock on the wal-index. SQLite tries again after `SQLITE_BUSY`, so an I/O
+    /// error ends a start that takes too long.
     fn refused(&self) -> c_int {
         let mut progress = self.progress.lock();
-        progress.gave_up |= !progress.begun && self.since.elapsed() > START_TIMEOUT;
+        progress.gave_up |= !progress.begun && self.started.elapsed() > START_TIMEOUT;
         if progress.gave_up { ffi::SQLITE_IOERR_SHMLOCK } else { ffi::SQLITE_BUSY }
     }
 
     /// Tells the kernel the new size of the file, and then drops the written pages from its cache, so that no reader
-    /// gets a stale one (Rule 16). In this order, whoever reads a new page knows the new size already.
-    fn tell_written(&self) {
+    /// gets a stale one. In this order, whoever reads a new page knows the new size already.
+    fn invalidate_written(&self) {
         let (written, highest) = {
             let mut progress = self.progress.lock();
             (std::mem::take(&mut progress.written), progress.highest.take())
@@ -302,7 +315,7 @@ impl Target {
     }
 }
 
-/// Drops ranges from the kernel's cache. Many of them are dropped as one.
+/// Drops ranges (offset and length) from the kernel's cache. More than [`RANGES_MAX`] are dropped as one range.
 pub(super) fn invalidate(cache: &dyn KernelCache, ranges: &[(u64, u64)]) {
     if ranges.len() > RANGES_MAX {
         let start = ranges.iter().map(|(offset, _)| *offset).min().unwrap_or(0);
@@ -324,9 +337,9 @@ unsafe extern "C" fn open(
     unsafe {
         (*file).pMethods = ptr::null();
         let kind = if flags & ffi::SQLITE_OPEN_MAIN_DB != 0 {
-            Kind::Database
+            FileKind::Database
         } else if flags & ffi::SQLITE_OPEN_WAL != 0 {
-            Kind::Wal
+            FileKind::Wal
         } else {
             return ffi::SQLITE_CANTOPEN;
         };
@@ -349,6 +362,7 @@ unsafe extern "C" fn delete(_: *mut ffi::sqlite3_vfs, _: *const c_char, _: c_int
     ffi::SQLITE_IOERR_DELETE
 }
 
+/// Reports that the WAL exists, and no other file. So SQLite never finds a hot journal.
 unsafe extern "C" fn access(
     _: *mut ffi::sqlite3_vfs,
     name: *const c_char,
@@ -423,18 +437,18 @@ unsafe extern "C" fn write(
         let len = usize::try_from(len).unwrap_or(0);
         (target, kind, std::slice::from_raw_parts(buffer.cast::<u8>(), len))
     };
-    if kind == Kind::Wal {
+    if kind == FileKind::Wal {
         return ffi::SQLITE_IOERR_WRITE;
     }
     let offset = u64::try_from(offset).unwrap_or(0);
-    // Rule 10: the file must not get ahead of what the log replays. The sync must happen here and not before the
-    // checkpoint, because more transactions may be committed before SQLite reads the wal-index.
-    if !target.progress.lock().marked {
+    // The file must not get ahead of what the Raft log replays after a crash. The mark must be synced here and not
+    // before the checkpoint, because more transactions may be committed before SQLite reads the wal-index.
+    if !target.progress.lock().is_mark_synced {
         cov_mark::hit!(mark_is_synced_before_pages);
         if target.ports.sync_mark().is_err() {
             return ffi::SQLITE_IOERR_WRITE;
         }
-        target.progress.lock().marked = true;
+        target.progress.lock().is_mark_synced = true;
     }
     if let Err(e) = target.files.write_checkpointed(bytes, offset) {
         let full = e.kind() == std::io::ErrorKind::StorageFull;
@@ -457,15 +471,15 @@ unsafe extern "C" fn truncate(file: *mut ffi::sqlite3_file, size: ffi::sqlite3_i
     let size = u64::try_from(size).unwrap_or(0);
     let has_size = target.file(kind).metadata().is_ok_and(|meta| meta.len() == size);
     let truncated = match kind {
-        Kind::Database => target.files.end_checkpoint(size),
-        Kind::Wal if has_size => Ok(()),
-        Kind::Wal => target.files.truncate_wal(size),
+        FileKind::Database => target.files.end_checkpoint(size),
+        FileKind::Wal if has_size => Ok(()),
+        FileKind::Wal => target.files.truncate_wal(size),
     };
     if truncated.is_err() {
         return ffi::SQLITE_IOERR_TRUNCATE;
     }
-    if kind == Kind::Database && !has_size {
-        // Rule 16: drop these pages from the cache before `nBackfill` tells readers to use the file.
+    if kind == FileKind::Database && !has_size {
+        // Drop the truncated pages from the kernel's cache before `nBackfill` tells readers to use the file.
         target.ports.cache().invalidate(size, 0);
     }
     ffi::SQLITE_OK
@@ -536,7 +550,7 @@ unsafe extern "C" fn file_control(
     if op == ffi::SQLITE_FCNTL_CKPT_DONE {
         // SAFETY: opened by `open`.
         let (target, _) = unsafe { opened(file) };
-        target.tell_written();
+        target.invalidate_written();
         return ffi::SQLITE_OK;
     }
     ffi::SQLITE_NOTFOUND
@@ -597,7 +611,8 @@ unsafe extern "C" fn shm_lock(
     };
     let start = WRITE + offset;
     if kind == LockKind::Exclusive && (start..start + n).contains(&RECOVER) {
-        // Rule 3: a checkpoint must not rebuild the wal-index from the WAL file.
+        // A checkpoint must not rebuild the wal-index from the WAL file, which may have frames that the cluster has not
+        // committed. The daemon maintains the wal-index itself.
         return target.refused();
     }
     if target.lock(LockFile::Shm, start, n, kind) { ffi::SQLITE_OK } else { target.refused() }

@@ -1,15 +1,24 @@
-//! Lists, opens and removes what was set aside on this node (nothing-discarded).
+//! Lists, exports and removes the data in the node's directory `aside`, on behalf of the operator.
+//!
+//! A node never deletes data that is damaged, or that the cluster's history is about to overwrite. It *sets it aside*,
+//! which means that it moves it into a new subdirectory of `aside` (the promise nothing-discarded). Each subdirectory
+//! is an [`AsideGroup`], and has one of two forms:
+//!
+//! - One database: the files `database` and `database-wal`, the metadata file `record`, and the reason in `why`.
+//! - A whole former data directory, with the file `identity` and one numbered directory per database in `dbs`.
+//!
+//! A subdirectory whose name begins with [`INCOMPLETE`] is still being filled or removed, and is not listed.
 
 use std::fs::{self, File};
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-use super::names::{INCOMPLETE, WHY, directories, number};
+use super::names::{INCOMPLETE, WHY, directories, number_after};
 use crate::error::{StoreError, io_at};
 use crate::external::error::SqliteFileError;
 use crate::external::sqlite_file::SqliteFile;
-use crate::record::Record;
+use crate::metadata::Record;
 use litefs_py_base::durable;
 
 /// The longest reason that is read, in bytes.
@@ -18,12 +27,13 @@ const WHY_BYTES_MAX: u64 = 4096;
 /// Numbers from here on in a directory's name are times, in seconds since 1970.
 const EARLIEST_TIME: u64 = 1_000_000_000;
 
-/// A database that was set aside.
+/// A subdirectory of `aside` as the store itself sees it, when it has set a database aside or looks for one to reuse.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Aside {
     /// Its directory. SQLite can open the file `database` in it.
     pub directory: PathBuf,
-    /// `None`: its record is missing or damaged.
+    /// The content of its metadata file, or `None` if that is missing or damaged.
+    // RENAME record -> metadata
     pub record: Option<Record>,
     /// Size of its files, in bytes.
     pub bytes: u64,
@@ -34,12 +44,13 @@ pub struct Aside {
 pub struct AsideGroup {
     /// The name of its directory, by which users refer to it.
     pub id: String,
-    /// Seconds since 1970.
+    /// When it was set aside, in seconds since 1970.
     pub since: u64,
+    /// The reason, for the operator.
     pub why: String,
     /// Size of all files, in bytes.
     pub bytes: u64,
-    /// How much of that is blocks of large files.
+    /// How many of these bytes are in the directory `blocks`, which holds the content of large ordinary files.
     pub block_bytes: u64,
     pub databases: Vec<AsideDatabase>,
 }
@@ -47,13 +58,15 @@ pub struct AsideGroup {
 /// A database in an [`AsideGroup`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AsideDatabase {
-    /// `None`: its record is missing or damaged.
+    /// The content of its metadata file, or `None` if that is missing or damaged.
+    // RENAME record -> metadata
     pub record: Option<Record>,
+    /// Size of its files, in bytes.
     pub bytes: u64,
     directory: PathBuf,
 }
 
-/// Everything in `aside`, sorted by directory name.
+/// Lists the complete groups in the directory `aside`, sorted by name.
 pub fn list(aside: &Path) -> Result<Vec<AsideGroup>, StoreError> {
     let found = directories(aside)?;
     found
@@ -71,7 +84,7 @@ pub fn remove_incomplete(aside: &Path) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Removes a directory. If a crash interrupts that, the next start removes the rest.
+/// Removes the directory of a group. If a crash interrupts that, the next start removes the rest.
 pub fn remove(aside: &Path, group: &AsideGroup) -> Result<(), StoreError> {
     let directory = aside.join(&group.id);
     let gone = aside.join(format!("{INCOMPLETE}{}", group.id));
@@ -81,7 +94,8 @@ pub fn remove(aside: &Path, group: &AsideGroup) -> Result<(), StoreError> {
 }
 
 impl AsideDatabase {
-    /// The size of the database, and a reader for it. If it is not a valid database, the file is read as it is.
+    /// Returns the size of the database, and a reader for it with the transactions of its WAL. A file that is not a
+    /// valid database is read as it is.
     ///
     /// # Errors
     /// The files cannot be read.
@@ -90,7 +104,7 @@ impl AsideDatabase {
         // In a data directory, the WAL still has the name that the daemon uses.
         let names = ["database-wal", "wal"].map(|name| self.directory.join(name));
         let wal = names.iter().find(|wal| wal.exists()).unwrap_or(&names[0]);
-        // A journal never belongs to the database: playing it back would undo committed pages (Rule 8).
+        // This path does not exist. A journal is always ignored, because playing it back would undo committed pages.
         let journal = self.directory.join("none");
         match SqliteFile::open_parts(&path, wal, &journal) {
             Ok(file) => Ok((file.bytes(), Box::new(file.into_reader()))),
@@ -105,13 +119,14 @@ impl AsideDatabase {
     }
 }
 
+/// Describes one subdirectory of `aside`, in either of its forms.
 fn group_in(directory: &Path) -> Result<AsideGroup, StoreError> {
     let id = directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let dbs = directory.join("dbs");
     let mut databases = Vec::new();
     let why = if dbs.is_dir() {
         for slot in directories(&dbs)? {
-            if number(slot.file_name(), "").is_some() {
+            if number_after(slot.file_name(), "").is_some() {
                 databases.push(database_in(&slot)?);
             }
         }
@@ -137,11 +152,15 @@ fn group_in(directory: &Path) -> Result<AsideGroup, StoreError> {
 }
 
 fn database_in(directory: &Path) -> Result<AsideDatabase, StoreError> {
-    let record = Record::read(&directory.join("record")).ok().flatten();
-    Ok(AsideDatabase { record, bytes: bytes_below(directory)?, directory: directory.to_owned() })
+    let metadata = Record::read(&directory.join("record")).ok().flatten();
+    Ok(AsideDatabase {
+        record: metadata,
+        bytes: bytes_below(directory)?,
+        directory: directory.to_owned(),
+    })
 }
 
-/// When it was set aside: the time in the directory's name, or else that of its last change.
+/// Returns when a group was set aside: the time in the directory's name, or else that of its last change.
 fn since(id: &str, directory: &Path) -> u64 {
     let mut numbers = id.rsplit('-').map_while(|part| part.parse::<u64>().ok());
     if let Some(seconds) = numbers.find(|seconds| *seconds >= EARLIEST_TIME) {
@@ -166,15 +185,15 @@ fn is_incomplete(directory: &Path) -> bool {
     directory.file_name().is_some_and(|name| name.to_string_lossy().starts_with(INCOMPLETE))
 }
 
-/// Reads the record and the size of a directory in `aside`.
+/// Reads the metadata and the size of a directory in `aside`.
 pub fn aside_in(directory: &Path) -> Result<Aside, StoreError> {
     let listing = |e| io_at("listing", directory)(e);
     let mut bytes = 0;
     for entry in fs::read_dir(directory).map_err(listing)? {
         bytes += entry.and_then(|entry| entry.metadata()).map_err(listing)?.len();
     }
-    let record = Record::read(&directory.join("record")).ok().flatten();
-    Ok(Aside { directory: directory.to_owned(), record, bytes })
+    let metadata = Record::read(&directory.join("record")).ok().flatten();
+    Ok(Aside { directory: directory.to_owned(), record: metadata, bytes })
 }
 
 #[cfg(test)]
@@ -191,7 +210,7 @@ mod tests {
         assert!(at("strange") > EARLIEST_TIME, "its directory's");
     }
 
-    /// nothing-discarded: a file that is not a database is exported byte for byte.
+    /// A file that is not a database is exported byte for byte (nothing-discarded).
     #[test]
     fn a_file_that_is_not_a_database_is_exported_unchanged() {
         let aside = tempfile::tempdir().unwrap();

@@ -1,4 +1,8 @@
-//! The directories on disk: the databases that a node serves, and those that were set aside.
+//! The layout of a node's data directory, which has the databases that it serves and those that it has set aside.
+//!
+//! [`Store`] owns all databases. At startup it *recovers* each from its file and the Raft log, or *resumes* it with the
+//! files that applications still have open ([`Start`]). Damaged or diverged data is moved to `aside` and never deleted
+//! ([`AsideGroup`]). [`StoppedDatabase`] reads the directory of a node that is not running.
 //!
 //! ```text
 //! dbs/<slot>/           database, wal, shm-<generation>, journal, record, pinned-<index>.ltx or .pages
@@ -9,24 +13,17 @@
 //! ```
 
 mod aside_list;
-mod from_snapshot;
 mod names;
 mod recovery;
 mod resume;
 mod set_aside;
-mod set_aside_copy;
-mod set_aside_pages;
-mod set_aside_tail;
-mod slot_writer;
 mod stopped;
 mod store;
 
 pub use aside_list::{Aside, AsideDatabase, AsideGroup};
 pub(crate) use names::OVERDUE;
 pub use recovery::Start;
-pub use set_aside_copy::ForeignDatabase;
-pub use set_aside_pages::PagesAside;
-pub(crate) use set_aside_tail::copy_aside;
-pub use slot_writer::{make_slot, move_into_slot};
-pub use stopped::StoppedDatabase;
+pub(crate) use set_aside::copy_aside;
+pub use set_aside::{ForeignDatabase, PagesAside};
+pub use stopped::{StoppedDatabase, make_slot, move_into_slot};
 pub use store::{Recovered, Store};

@@ -1,4 +1,5 @@
-//! The names of directories and files in `dbs` and `aside`.
+//! The names of directories and files in `dbs`, where each database has a numbered directory (its *slot*), and in
+//! `aside`, where the node keeps data that it does not serve any more.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -7,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::error::{StoreError, io_at};
-use crate::record::Record;
+use crate::metadata::Record;
 
 /// The largest part of a database's name, in bytes, that goes into the name of its directory in `aside`.
 const NAME_BYTES_MAX: usize = 180;
@@ -21,25 +22,25 @@ pub const DELETED: &str = "deleted-";
 /// Prefix of a directory in `aside` that is being filled or removed. No database name begins like this.
 pub const INCOMPLETE: &str = ".dropped-";
 
-/// In a directory in `aside`: the file that says why the database was set aside.
+/// The file in a directory of `aside` that says why the database was set aside.
 pub const WHY: &str = "why";
 
-/// In a directory in `aside`: an empty file that marks a sound database, which made way for a snapshot.
+/// An empty file in a directory of `aside`. It marks an intact database that was set aside only for a snapshot.
 pub const GAVE_WAY: &str = "gave-way";
 
-/// In a slot's directory: an empty file that says that the WAL is synced, and has commits that no quorum has taken.
+/// An empty file in a slot. It says that the WAL is synced, and has commits that no quorum has accepted.
 pub const OVERDUE: &str = "overdue";
 
-/// The number after a prefix.
-pub fn number(name: Option<&OsStr>, prefix: &str) -> Option<u64> {
+/// Parses the number that follows `prefix` in a file name.
+pub fn number_after(name: Option<&OsStr>, prefix: &str) -> Option<u64> {
     name?.to_str()?.strip_prefix(prefix)?.parse().ok()
 }
 
 /// The directories in a directory, sorted by name.
-pub fn directories(of: &Path) -> Result<Vec<PathBuf>, StoreError> {
-    let listing = |e| io_at("listing", of)(e);
+pub fn directories(parent: &Path) -> Result<Vec<PathBuf>, StoreError> {
+    let listing = |e| io_at("listing", parent)(e);
     let mut found = Vec::new();
-    for entry in fs::read_dir(of).map_err(listing)? {
+    for entry in fs::read_dir(parent).map_err(listing)? {
         let path = entry.map_err(listing)?.path();
         if path.is_dir() {
             found.push(path);
@@ -57,10 +58,10 @@ pub fn make_aside_directory(
 ) -> Result<PathBuf, StoreError> {
     let seconds = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     let base = match Record::read(&slot.join("record")).ok().flatten() {
-        Some(record) => {
-            let name = record.name.split().1.trim_start_matches('.');
+        Some(metadata) => {
+            let name = metadata.name.split().1.trim_start_matches('.');
             let name = name.get(..name.floor_char_boundary(NAME_BYTES_MAX)).unwrap_or_default();
-            format!("{name}-{}-{seconds}", record.incarnation.unwrap_or_default())
+            format!("{name}-{}-{seconds}", metadata.incarnation.unwrap_or_default())
         }
         None => format!("unknown-0-{seconds}"),
     };

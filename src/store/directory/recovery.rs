@@ -1,29 +1,40 @@
-//! Reads the databases of a node when it starts.
+//! Opens the databases that a node finds in its data directory when it starts.
 //!
-//! Local WALs, wal-indexes and journals are discarded, even hot ones, because old frames could hide newer pages after a
-//! power loss (Rule 9). The database files and the log have everything that is committed.
+//! Each database has a numbered directory, its *slot*. The *metadata file* `record` in it names the last Raft log entry
+//! that is durable in the database file, and possibly a *pinned file* with durable pages that the database file lacks.
+//! To *recover* a database, this module discards its WAL and copies the pinned file in. The caller then replays the
+//! Raft log from that entry. If only the daemon has restarted, a database may be *resumed* with its WAL instead
+//! (`resume.rs`).
+//!
+//! *Pending commits* are transactions that are in the WAL before a quorum has accepted them.
+//!
+//! # Rules
+//!
+//! - **A start discards the WAL.** A start discards the local WALs, wal-indexes and journals, even hot ones, except
+//!   those of databases that applications still have open. The database files and the Raft log have everything that is
+//!   committed. Without that, old frames of a WAL still chain after a power loss, and hide newer pages.
 
 use std::ffi::OsStr;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use super::names::{GAVE_WAY, OVERDUE, WHY, number};
+use super::names::{GAVE_WAY, OVERDUE, WHY, number_after};
 use super::resume::{has_tail, resume};
-use super::set_aside_tail::copy_aside;
+use super::set_aside::copy_aside;
 use crate::database::Database;
 use crate::error::{StoreError, io_at};
 use crate::files::bytes::remove_if_there;
 use crate::files::open_files::RESTART_FILE_PREFIX;
 use crate::files::shm;
-use crate::progress::{AppliedState, forget_applied};
-use crate::record::Record;
+use crate::metadata::Record;
+use crate::restart::{AppliedState, forget_applied};
 use litefs_py_base::durable;
 
 /// The largest number of threads that read databases.
 const THREADS_MAX: usize = 16;
 
-/// A thread reads at least this many databases.
+/// Each thread gets at least this many databases.
 const DATABASES_PER_THREAD: usize = 32;
 
 /// How a node starts.
@@ -31,8 +42,8 @@ const DATABASES_PER_THREAD: usize = 32;
 pub enum Start {
     /// No application has a database open.
     Afresh,
-    /// The previous daemon's mount has ended, but the machine has kept running. So the files are as that daemon left them,
-    /// and a database with pending commits is resumed (Rule 206).
+    /// The previous daemon's mount has ended, but the machine has kept running. So the files are as that daemon left
+    /// them, and a database with pending commits is resumed. Otherwise commits that have returned could be lost.
     Remount,
     /// The daemon restarts under a mount that has outlived the previous daemon, so applications may have databases
     /// open.
@@ -45,8 +56,8 @@ pub struct Slot {
     pub directory: PathBuf,
 }
 
-/// Reads all slots, and returns the results in the same order. Several threads share the work,
-/// because each of them mostly waits for the disk.
+/// Opens all slots, and returns the results in the same order. `Ok(None)` means that nothing was ever committed to the
+/// database. Several threads share the work, because each of them mostly waits for the disk.
 pub fn recover_all(slots: &[Slot], start: Start) -> Vec<Result<Option<Database>, StoreError>> {
     let recover =
         |slots: &[Slot]| -> Vec<_> { slots.iter().map(|slot| open_slot(slot, start)).collect() };
@@ -64,6 +75,7 @@ pub fn recover_all(slots: &[Slot], start: Start) -> Vec<Result<Option<Database>,
     })
 }
 
+/// Resumes the database of a slot if `start` allows that, and otherwise recovers it.
 fn open_slot(slot: &Slot, start: Start) -> Result<Option<Database>, StoreError> {
     if start == Start::Resume
         && let Some(resumed) = resume(slot.id, &slot.directory)?
@@ -77,6 +89,7 @@ fn open_slot(slot: &Slot, start: Start) -> Result<Option<Database>, StoreError> 
             Err(why) => tracing::warn!(%why, "the pending commits of a database cannot be resumed"),
         }
     }
+    // The WAL has pending commits that waited in vain for a quorum. Keep a copy, because the WAL is discarded below.
     if slot.directory.join(OVERDUE).exists() {
         match copy_aside(&slot.directory, SystemTime::now()) {
             Ok(kept) => tracing::warn!(kept = %kept.display(), "pending commits are set aside"),
@@ -84,17 +97,19 @@ fn open_slot(slot: &Slot, start: Start) -> Result<Option<Database>, StoreError> 
         }
     }
     let applied = match start {
-        Start::Resume => AppliedState::of_closed(&slot.directory),
+        Start::Resume => AppliedState::load_closed(&slot.directory),
         Start::Afresh | Start::Remount => None,
     };
     recover_at(slot.id, &slot.directory, applied)
 }
 
-/// Reads the database of a slot. `None`: nothing was ever committed to it.
+/// Recovers the database of a slot. Returns `None` if nothing was ever committed to it.
 pub fn recover(id: u64, directory: &Path) -> Result<Option<Database>, StoreError> {
     recover_at(id, directory, None)
 }
 
+/// Like [`recover`]. `applied` is the state in which the previous daemon closed the database, if the machine has kept
+/// running since. The Raft log then need not be replayed up to there.
 fn recover_at(
     id: u64,
     directory: &Path,
@@ -103,29 +118,31 @@ fn recover_at(
     if applied.is_none() {
         forget_applied(directory)?;
     }
+    // The next wal-index gets a new number, because applications may still map an old one.
     let generation = discard(directory)?.saturating_add(1);
     let path = directory.join("record");
-    let Some(record) = Record::read(&path)? else {
+    let Some(metadata) = Record::read(&path)? else {
         let empty = fs::metadata(directory.join("database")).map_or(true, |meta| meta.len() == 0);
         let reason = "it is missing, and the database is not empty".to_owned();
         return if empty { Ok(None) } else { Err(StoreError::Record { path, reason }) };
     };
-    let applied = applied.filter(|progress| progress.is_not_before(&record));
-    let incarnation = applied.as_ref().map_or(record.incarnation, |progress| progress.incarnation);
+    let applied = applied.filter(|progress| progress.covers(&metadata));
+    let incarnation =
+        applied.as_ref().map_or(metadata.incarnation, |progress| progress.incarnation);
     if incarnation.is_none() {
         return Ok(None);
     }
-    remove_unnamed(directory, record.pinned)?;
+    remove_unnamed(directory, metadata.pinned)?;
     let is_ahead = applied.is_some();
-    let database = Database::open_at(id, directory, generation, record, applied)?;
-    // A file that is ahead of the record has later versions of the pinned pages.
+    let database = Database::open_at(id, directory, generation, metadata, applied)?;
+    // A file that is ahead of the metadata has later versions of the pinned pages.
     if !is_ahead {
         database.file_writer().apply_pinned()?;
     }
     Ok(Some(database))
 }
 
-/// Removes pinned files that the record does not name: a crash came before the record was written.
+/// Removes pinned files that the metadata does not name: a crash came before the metadata was written.
 fn remove_unnamed(directory: &Path, named: Option<u64>) -> Result<(), StoreError> {
     let listing = |e| io_at("listing", directory)(e);
     let named = named.map(|index| [format!("pinned-{index}.ltx"), format!("pinned-{index}.pages")]);
@@ -141,21 +158,21 @@ fn remove_unnamed(directory: &Path, named: Option<u64>) -> Result<(), StoreError
     Ok(())
 }
 
-/// Removes the files that must not survive a fresh start, because they could hide newer pages (Rule 9). Returns the
-/// highest generation of the shm files that were there, or 0.
+/// Removes the files that must not survive a fresh start, because they could hide newer pages. Returns the highest
+/// number in the names of the wal-indexes (`shm-<generation>`) that were there, or 0.
 fn discard(directory: &Path) -> Result<u64, StoreError> {
     durable::overwrite_in_place(directory);
     let mut generation = 0;
     let listing = |e| io_at("listing", directory)(e);
     for entry in fs::read_dir(directory).map_err(listing)? {
         let path = entry.map_err(listing)?.path();
-        let shm = number(path.file_name(), "shm-");
+        let shm = number_after(path.file_name(), "shm-");
         generation = generation.max(shm.unwrap_or(0));
         let name = path.file_name().and_then(OsStr::to_str).unwrap_or_default();
         if shm.is_some() {
             shm::close(&path).map_err(io_at("closing", &path))?;
         }
-        // `database-wal` and the two markers exist if the database was being set aside, or was taken back.
+        // `database-wal` and the markers exist if the database was being set aside, or was taken back from `aside`.
         let local = matches!(name, "wal" | "journal" | "overlay" | "record.new" | "database-wal")
             || [WHY, GAVE_WAY, OVERDUE].contains(&name);
         if shm.is_some()

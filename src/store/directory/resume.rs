@@ -1,4 +1,12 @@
-//! Resumes a database with the files that the previous daemon had open (`crate::restart`).
+//! Takes over a database with the files that the previous daemon had open, after a restart of the daemon alone.
+//!
+//! The FUSE mount can outlive the daemon, so applications may still have the database open and its wal-index mapped.
+//! The new daemon then cannot discard the WAL and replay the Raft log, as an ordinary start does. It *resumes* instead:
+//!
+//! 1. It reopens the WAL and the wal-index of the last *generation*, which is the number in the wal-index's file name.
+//! 2. It reads the [`RestartFile`] of that generation. There the previous daemon has saved the last committed
+//!    transaction with its checksum, and the open files and locks of the applications (the *users*).
+//! 3. It rebuilds the page checksums from the database file and the WAL, and compares their total with the saved one.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -9,7 +17,7 @@ use litefs_py_base::binary::DecodeError;
 
 use crate::changed_pages::PageWatches;
 use crate::checksum_file::{self, ChecksumFile};
-use crate::checksums::{Changes, ChecksumTable};
+use crate::checksums::{ChecksumTable, PageChanges};
 use crate::database::Database;
 use crate::error::{StoreError, io_at};
 use crate::file_handles::FileHandles;
@@ -17,9 +25,9 @@ use crate::files::bytes::read_full;
 use crate::files::open_files::{self, OpenFiles, RESTART_FILE_PREFIX};
 use crate::files::restart_file::{Inherited, RestartFile, RestartValue};
 use crate::location::Location;
-use crate::progress::{AppliedState, forget_applied};
-use crate::record::Record;
-use crate::state::{State, WalTail};
+use crate::metadata::Record;
+use crate::restart::{AppliedState, forget_applied};
+use crate::state::{HistoryState, WalTail};
 use litefs_py_base::Position;
 use litefs_py_logic::group::WithdrawnGroup;
 use litefs_py_logic::ltx::lock_page;
@@ -27,7 +35,7 @@ use litefs_py_logic::sqlite::wal::{FRAME_HEADER_SIZE, frame_offset};
 use litefs_py_logic::sqlite::{DatabaseHeader, FrameHeader, WalTip, header, wal_index};
 
 /// Resumes a database whose files the previous daemon had open. Returns `None` if they were closed, or if nobody
-/// uses the database and it must be recovered from the log.
+/// uses the database and it must be recovered from the Raft log.
 ///
 /// # Errors
 /// Applications have the database open, and its files cannot be read or do not match the saved progress.
@@ -38,7 +46,7 @@ pub fn resume(id: u64, directory: &Path) -> Result<Option<Database>, StoreError>
     let Some(progress) = files.restart.read(RestartValue::Progress) else { return Ok(None) };
     let inherited = files.restart.inherited();
     let is_used = !inherited.users.is_empty();
-    match resume_with(id, directory, (files, generation), &progress, inherited) {
+    match resume_with(id, directory, files, generation, &progress, inherited) {
         Err(why) if !is_used => {
             tracing::debug!(%why, "the log is replayed into a database that nobody has open");
             forget_applied(directory)?;
@@ -48,57 +56,67 @@ pub fn resume(id: u64, directory: &Path) -> Result<Option<Database>, StoreError>
     }
 }
 
-/// Whether the previous daemon has left pending commits in this slot.
+/// Whether the previous daemon has left pending commits in this database's WAL, which no quorum had accepted yet.
 pub fn has_tail(directory: &Path) -> bool {
-    let tail = || {
-        let path = open_files::restart_file_path(directory, last_generation(directory).ok()??);
-        decode(&RestartFile::reopen(&path).ok()?.read(RestartValue::Progress)?).ok()?.tail
-    };
-    tail().is_some()
+    saved_progress(directory).is_some_and(|saved| saved.tail.is_some())
+}
+
+/// Reads the progress from the newest restart file. Returns `None` if there is none, or if it cannot be read.
+fn saved_progress(directory: &Path) -> Option<SavedProgress> {
+    let generation = last_generation(directory).ok().flatten()?;
+    let file = RestartFile::reopen(&open_files::restart_file_path(directory, generation)).ok()?;
+    decode(&file.read(RestartValue::Progress)?).ok()
 }
 
 /// What the previous daemon has saved of a database's history.
 struct SavedProgress {
     applied: AppliedState,
-    /// The database file was being written.
-    file_changes: bool,
+    /// Whether the database file was being written. Its checksum is then unknown, and the Raft log completes the write.
+    was_writing_file: bool,
+    /// The pending commits at the end of the WAL.
     tail: Option<WalTail>,
+    /// The last batch of pending commits that was undone by further frames.
     withdrawn_group: Option<WithdrawnGroup>,
 }
 
-/// Release 0.4.0 saves no tail, and 0.5.0 no withdrawn group.
+/// Decodes the saved progress. The last fields are optional: release 0.4.0 saves no tail, and 0.5.0 no withdrawn group.
 fn decode(progress: &[u8]) -> Result<SavedProgress, DecodeError> {
-    let ((applied, file_changes), rest) = postcard::take_from_bytes(progress)?;
+    let ((applied, was_writing_file), rest) = postcard::take_from_bytes(progress)?;
     let (tail, rest) =
         if rest.is_empty() { (None, rest) } else { postcard::take_from_bytes(rest)? };
     let withdrawn_group = if rest.is_empty() { None } else { postcard::from_bytes(rest)? };
-    Ok(SavedProgress { applied, file_changes, tail, withdrawn_group })
+    Ok(SavedProgress { applied, was_writing_file, tail, withdrawn_group })
 }
 
+/// Builds the database from its reopened files, and fails if they do not match the encoded `progress`.
 fn resume_with(
     id: u64,
     directory: &Path,
-    (files, generation): (OpenFiles, u64),
+    files: OpenFiles,
+    generation: u64,
     progress: &[u8],
     inherited: Inherited,
 ) -> Result<Database, StoreError> {
     let path = directory.join("record");
     let unusable = |reason: String| StoreError::Record { path: path.clone(), reason };
-    let SavedProgress { applied: progress, file_changes, tail, withdrawn_group } =
+    let SavedProgress { applied: progress, was_writing_file, tail, withdrawn_group } =
         decode(progress).map_err(|e| unusable(e.to_string()))?;
-    let record = Record::read(&path)?.ok_or_else(|| unusable("it is missing".into()))?;
-    if !progress.is_not_before(&record) {
+    let metadata = Record::read(&path)?.ok_or_else(|| unusable("it is missing".into()))?;
+    if !progress.covers(&metadata) {
         return Err(unusable(
             "it names a snapshot that is only partly in the database file".into(),
         ));
     }
     let page_size = progress.page_size;
     let pages = progress.head.pages;
-    let is_right = |table: &ChecksumTable| table.total() == progress.head.position.checksum;
-    let loaded = match checksum_file::load(directory, page_size, pages) {
-        Some(table) => Some(with_wal(table, &files, &progress, directory)?).filter(is_right),
-        None => None,
-    };
+    // The stored page checksums save reading the whole file, but count only if their total is right.
+    let mut loaded = None;
+    if let Some(table) = checksum_file::load(directory, page_size, pages) {
+        let table = with_wal(table, &files, &progress, directory)?;
+        if table.total() == progress.head.position.checksum {
+            loaded = Some(table);
+        }
+    }
     let checksums_from_file = loaded.is_some();
     let table = if let Some(table) = loaded {
         table
@@ -108,9 +126,9 @@ fn resume_with(
         with_wal(read, &files, &progress, directory)?
     };
     let found = Position { checksum: table.total(), ..progress.head.position };
-    if found != progress.head.position && !file_changes {
+    if found != progress.head.position && !was_writing_file {
         return Err(StoreError::Diverged {
-            name: record.name,
+            name: metadata.name,
             what: "the checksum of its inherited files",
             expected: progress.head.position,
             found,
@@ -122,12 +140,12 @@ fn resume_with(
         && let Err(source) = DatabaseHeader::parse(&head)
     {
         // The WAL may have all pages, but programs read the database file's header before they open the WAL.
-        return Err(StoreError::Header { name: record.name, source });
+        return Err(StoreError::Header { name: metadata.name, source });
     }
     let mode = open_files::journal_mode(&files.main).map_err(io_at("reading", directory))?;
-    let location = Location::new(record.name.clone(), directory);
+    let location = Location::new(metadata.name.clone(), directory);
     let handles = FileHandles::inherited(location, files, mode, generation);
-    let state = State {
+    let state = HistoryState {
         table,
         sums: ChecksumFile::Missing,
         checksums_from_file,
@@ -136,7 +154,7 @@ fn resume_with(
         visible: progress.visible,
         tail,
         withdrawn_group,
-        record,
+        metadata,
         recovering: false,
         watches: PageWatches::default(),
     };
@@ -146,7 +164,7 @@ fn resume_with(
     Ok(database)
 }
 
-/// The generation of the files that were open last.
+/// Returns the highest generation that has a restart file, which is that of the files that were open last.
 fn last_generation(directory: &Path) -> Result<Option<u64>, StoreError> {
     let listing = |e| io_at("listing", directory)(e);
     let mut last = None;
@@ -170,10 +188,12 @@ fn with_wal(
     let AppliedState { page_size, head, .. } = progress;
     let reading = |e| io_at("computing the checksums of the inherited files in", directory)(e);
     let live = files.shm.view().ok().and_then(|view| wal_index::read_header(&view).ok());
+    let Some(tip) = head.tip else { return Ok(table) };
     // If the WAL was restarted since that commit, the database file has all of its pages.
-    let tip = head.tip.filter(|tip| live.is_none_or(|live| live.salts == tip.salts));
-    let Some(tip) = tip else { return Ok(table) };
-    let mut changes = Changes::new(*page_size, head.pages);
+    if live.is_some_and(|live| live.salts != tip.salts) {
+        return Ok(table);
+    }
+    let mut changes = PageChanges::new(*page_size, head.pages);
     for (page, frame) in last_frames(&files.wal, &tip).map_err(reading)? {
         if page <= head.pages && page != lock_page(*page_size) {
             let mut bytes = vec![0; *page_size as usize];
@@ -187,7 +207,7 @@ fn with_wal(
     Ok(table)
 }
 
-/// The last frame of each page, up to the end of the WAL.
+/// Maps each page in the WAL to its last frame up to `tip`.
 fn last_frames(wal: &File, tip: &WalTip) -> std::io::Result<BTreeMap<u32, u32>> {
     let mut frames = BTreeMap::new();
     for frame in 1..=tip.frame {

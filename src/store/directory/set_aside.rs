@@ -1,22 +1,35 @@
-//! Sets a database aside before another history takes its place (nothing-discarded).
+//! Moves or copies a database into the node's directory `aside`, before another history overwrites it.
+//!
+//! A node never deletes such data (the promise nothing-discarded), so that the operator can still export it. Each
+//! database gets a subdirectory with its files, its metadata file `record` and the reason in `why`. There are three
+//! ways:
+//!
+//! - [`Store::set_aside`] moves a damaged or diverged database out of its *slot*, its numbered directory in `dbs`.
+//! - [`copy_aside`] copies a database whose WAL has commits that the cluster will never have.
+//! - [`ForeignDatabase`] copies a database of a node that uses LiteFS in place of the built-in replication engine.
+//!
+//! The node also reads what it has set aside. [`Store::take_back`] restores a database whose replacement never arrived,
+//! and [`PagesAside`] supplies pages that a snapshot then need not send over the network.
 
-use std::fs;
-use std::path::Path;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
 use super::aside_list::{self, Aside, AsideGroup, aside_in};
-use super::names::{GAVE_WAY, WHY, directories, make_aside_directory};
+use super::names::{GAVE_WAY, INCOMPLETE, WHY, directories, make_aside_directory};
 use super::recovery::recover;
 use super::store::Store;
 use crate::database::Database;
 use crate::error::{StoreError, io_at};
-use litefs_py_base::durable;
-use litefs_py_base::{DatabaseName, Incarnation};
+use crate::metadata::Record;
+use litefs_py_base::{DatabaseName, Incarnation, Position, durable};
 
 impl Store {
-    /// Moves all files of a database into a new directory in `aside` (nothing-discarded). SQLite can open the database
-    /// there, with the transactions in its WAL. `why` is shown to users.
+    /// Moves all files of a database into a new directory in `aside`. SQLite can open the database there, with the
+    /// transactions in its WAL. `why` is shown to users.
     pub fn set_aside(
         &self,
         database: &Database,
@@ -31,8 +44,9 @@ impl Store {
         Ok(aside)
     }
 
-    /// Like [`Store::set_aside`], for a sound database that makes way for a snapshot. Until the
-    /// snapshot is complete, the database can be taken back.
+    /// Like [`Store::set_aside`], for an intact database that a snapshot is to replace. Until the snapshot is complete,
+    /// [`Store::take_back`] can undo this.
+    // RENAME give_way -> set_aside_for_snapshot
     pub fn give_way(
         &self,
         database: &Database,
@@ -44,8 +58,9 @@ impl Store {
         self.set_aside(database, now, why)
     }
 
-    /// Takes back a database that made way for a snapshot, because the process ended before the
-    /// snapshot was complete. `None`: no such database was set aside.
+    /// Serves the newest database again that was set aside for a snapshot, because the process ended before the
+    /// snapshot was complete. `incarnation` tells it from other databases that had this name. Returns `None` if there
+    /// is none.
     pub fn take_back(
         &self,
         name: &DatabaseName,
@@ -55,10 +70,10 @@ impl Store {
         let mut last = 0;
         let mut found = None;
         for aside in self.asides()? {
-            let Some(record) = aside.record else { continue };
-            let is_it = record.name == *name && record.incarnation == Some(incarnation);
-            let index = record.applied.index;
-            if is_it && index >= last && aside.directory.join(GAVE_WAY).exists() {
+            let Some(metadata) = aside.record else { continue };
+            let is_wanted = metadata.name == *name && metadata.incarnation == Some(incarnation);
+            let index = metadata.applied.index;
+            if is_wanted && index >= last && aside.directory.join(GAVE_WAY).exists() {
                 last = index;
                 found = Some(aside.directory);
             }
@@ -92,6 +107,7 @@ impl Store {
         aside_list::remove(&self.aside, group)
     }
 
+    /// Renames the directory of a slot to a new name in `aside`, durably.
     pub(super) fn move_aside(
         &self,
         directory: &Path,
@@ -100,8 +116,8 @@ impl Store {
     ) -> Result<Aside, StoreError> {
         // On a full disk this fails. The files are set aside all the same.
         let _ = fs::write(directory.join(WHY), why);
-        // Keep the WAL under the name that SQLite expects. A journal never belongs to the database: playing it back
-        // would undo committed pages (Rule 8).
+        // Give the WAL the name that SQLite expects. A journal is not renamed, because SQLite would then play it back
+        // and undo committed pages.
         let wal = directory.join("wal");
         if wal.exists() {
             fs::rename(&wal, directory.join("database-wal"))
@@ -113,5 +129,159 @@ impl Store {
             durable::sync_directory(changed).map_err(io_at("syncing the directory", changed))?;
         }
         aside_in(&target)
+    }
+}
+
+/// Reads the pages of a database file in `aside`. Transactions in its WAL are ignored.
+pub struct PagesAside {
+    file: File,
+    page_size: u32,
+    pages: u32,
+}
+
+impl PagesAside {
+    /// The page size in bytes.
+    pub fn page_size(&self) -> u32 {
+        self.page_size
+    }
+
+    /// Reads a page. Returns false if it does not exist or the disk cannot read it. The caller must
+    /// compare its checksum.
+    ///
+    /// # Errors
+    /// This function does not fail at present.
+    pub fn read(&self, pgno: u32, page: &mut Vec<u8>) -> io::Result<bool> {
+        if pgno == 0 || pgno > self.pages {
+            return Ok(false);
+        }
+        page.resize(self.page_size as usize, 0);
+        let offset = u64::from(pgno - 1) * u64::from(self.page_size);
+        Ok(self.file.read_exact_at(page, offset).is_ok())
+    }
+}
+
+impl Store {
+    /// Opens the most recently written database of this name in `aside`. Returns `None` if there is none with readable
+    /// metadata.
+    ///
+    /// # Errors
+    /// The directory cannot be read.
+    pub fn pages_aside(&self, name: &DatabaseName) -> Result<Option<PagesAside>, StoreError> {
+        let mut last = None;
+        for aside in self.asides()? {
+            let Some(metadata) = aside.record else { continue };
+            if metadata.name != *name || metadata.page_size == 0 {
+                continue;
+            }
+            let path = aside.directory.join("database");
+            let file = File::open(&path).map_err(io_at("opening", &path))?;
+            let written = file.metadata().and_then(|meta| meta.modified());
+            let written = written.map_err(io_at("reading the time of", &path))?;
+            if last.as_ref().is_none_or(|(before, _)| *before <= written) {
+                let page_size = metadata.page_size;
+                let pages = metadata.pages;
+                last = Some((written, PagesAside { file, page_size, pages }));
+            }
+        }
+        Ok(last.map(|(_, pages)| pages))
+    }
+}
+
+/// [`copy_aside`] leaves this much of the disk free for the Raft log.
+const FREE_BYTES_MIN: u64 = 256 << 20;
+
+/// The reason that [`copy_aside`] stores for the operator.
+const REASON: &str =
+    "with --write-behind=all, its last commits had returned but may not have reached a quorum";
+
+/// Copies the database in the directory `slot` with its WAL to `aside`, and returns the directory of the copy. Nobody
+/// may write to these files meanwhile.
+pub fn copy_aside(slot: &Path, now: SystemTime) -> Result<PathBuf, StoreError> {
+    let aside = slot.ancestors().nth(2).unwrap_or(slot).join("aside");
+    let number = slot.file_name().unwrap_or_default().to_string_lossy();
+    let incomplete = aside.join(format!("{INCOMPLETE}tail-{number}"));
+    let copied =
+        copy_slot(slot, &incomplete).map_err(io_at("copying the database to", &incomplete));
+    let named = copied.and_then(|()| {
+        let target = make_aside_directory(&aside, slot, now)?;
+        let renamed =
+            fs::rename(&incomplete, &target).and_then(|()| durable::sync_directory(&aside));
+        renamed.map_err(io_at("setting aside", &target)).map(|()| target)
+    });
+    named.inspect_err(|_| _ = fs::remove_dir_all(&incomplete))
+}
+
+/// Copies and syncs the files of a slot into the new directory `to`, if the disk has room.
+fn copy_slot(slot: &Path, to: &Path) -> io::Result<()> {
+    let disk = rustix::fs::statvfs(slot)?;
+    let bytes = fs::metadata(slot.join("database"))?.len() + fs::metadata(slot.join("wal"))?.len();
+    if disk.f_blocks > 0 && disk.f_bavail.saturating_mul(disk.f_frsize) < bytes + FREE_BYTES_MIN {
+        return Err(io::Error::from_raw_os_error(libc::ENOSPC));
+    }
+    fs::create_dir(to)?;
+    for (name, copy) in [("database", "database"), ("wal", "database-wal"), ("record", "record")] {
+        let mut file = File::create(to.join(copy))?;
+        io::copy(&mut File::open(slot.join(name))?, &mut file)?;
+        file.sync_all()?;
+    }
+    durable::write(&to.join(WHY), REASON.as_bytes())
+}
+
+/// A database that another replication engine (LiteFS) is about to overwrite.
+pub struct ForeignDatabase<'a> {
+    pub name: &'a DatabaseName,
+    /// The number and the checksum of its last transaction.
+    pub position: Position,
+    /// The reason, shown to users.
+    pub why: &'a str,
+    /// The time, in seconds since 1970.
+    pub seconds: u64,
+}
+
+impl ForeignDatabase<'_> {
+    /// Makes a directory in `aside`, lets `copy_files` fill it, and returns it. Returns `None` if a copy at this
+    /// position exists already.
+    ///
+    /// # Errors
+    /// The file system reports an error.
+    pub fn set_aside(
+        &self,
+        aside: &Path,
+        copy_files: impl FnOnce(&Path) -> io::Result<()>,
+    ) -> io::Result<Option<PathBuf>> {
+        let Self { name, position, why, seconds } = *self;
+        // The 0 stands for the incarnation, which such a database does not have.
+        let prefix = format!("{name}-0-");
+        for entry in fs::read_dir(aside)?.flatten() {
+            let is_known = entry.file_name().to_string_lossy().starts_with(&prefix)
+                && Record::read(&entry.path().join("record")).is_ok_and(|metadata| {
+                    metadata.is_some_and(|metadata| metadata.position == position)
+                });
+            if is_known {
+                return Ok(None);
+            }
+        }
+        let target = (0..u32::MAX)
+            .map(|number| {
+                let more = if number == 0 { String::new() } else { format!("-{number}") };
+                aside.join(format!("{prefix}{seconds}{more}"))
+            })
+            .find(|target| !target.exists())
+            .ok_or_else(|| io::Error::other("there is no unused name left"))?;
+        // Listings skip this name until the directory is complete.
+        let incomplete = aside.join(format!("{INCOMPLETE}{name}-{seconds}"));
+        if incomplete.exists() {
+            fs::remove_dir_all(&incomplete)?;
+        }
+        fs::create_dir(&incomplete)?;
+        // Remove a failed copy, because the caller's next attempt has another name.
+        copy_files(&incomplete).inspect_err(|_| _ = fs::remove_dir_all(&incomplete))?;
+        let metadata = Record { position, ..Record::empty(name.clone()) };
+        let metadata = metadata.encode().map_err(io::Error::other)?;
+        durable::write(&incomplete.join("record"), &metadata)?;
+        durable::write(&incomplete.join(WHY), why.as_bytes())?;
+        fs::rename(&incomplete, &target)?;
+        durable::sync_directory(aside)?;
+        Ok(Some(target))
     }
 }

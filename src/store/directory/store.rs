@@ -1,4 +1,9 @@
-//! All databases of this node.
+//! [`Store`], which opens the data directory at startup, and creates and deletes the databases in it.
+//!
+//! Each database lives in a numbered directory `dbs/<number_after>`, its *slot*. Its name is only in the slot's
+//! metadata file `record`, which also says up to which entry of the Raft log the database is durable. A slot that is
+//! being filled from a snapshot or deleted has a prefix before its number, so that a start can clean up after a crash.
+//! A damaged database is *set aside*: moved to the directory `aside`, from which the operator can export it.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -10,13 +15,13 @@ use std::time::SystemTime;
 use parking_lot::Mutex;
 
 use super::aside_list::{self, Aside};
-use super::names::{DELETED, NEW, directories, number};
+use super::names::{DELETED, NEW, directories, number_after};
 use super::recovery::{Slot, Start, recover_all};
 use crate::database::Database;
 use crate::error::{StoreError, io_at};
-use crate::record::Record;
-use litefs_py_base::DatabaseName;
-use litefs_py_base::durable;
+use crate::files::page_file::PageFile;
+use crate::metadata::Record;
+use litefs_py_base::{DatabaseName, EntryId, Incarnation, durable};
 
 /// The number of digits in the largest possible slot number.
 const SLOT_DIGITS: usize = 20;
@@ -30,7 +35,7 @@ pub struct Store {
     pub(super) slots: Mutex<Slots>,
 }
 
-/// The databases by the numbers of their slots.
+/// The databases by the numbers of their slots, and the source of new numbers.
 pub struct Slots {
     next: u64,
     last: LastSlot,
@@ -38,8 +43,8 @@ pub struct Slots {
 }
 
 impl Slots {
-    /// A number for a new slot. No number is used twice while the mount lives, or the kernel would show the pages of a
-    /// deleted database as those of a new one (Rule 17).
+    /// Returns a number for a new slot. No number is used twice while the FUSE mount lives, or the kernel would show
+    /// the cached pages of a deleted database as those of a new one.
     pub fn next_id(&mut self) -> u64 {
         self.next += 1;
         self.last.write(self.next - 1);
@@ -69,7 +74,8 @@ impl LastSlot {
         text.parse().unwrap_or(0)
     }
 
-    /// Uses a single write of constant length, so that a killed process leaves either all of it or none.
+    /// Stores the number with a single write of constant length, so that a killed process leaves either all of it or
+    /// none.
     fn write(&self, slot: u64) {
         let text = format!("{slot:0SLOT_DIGITS$}");
         if let Err(error) = self.0.write_all_at(text.as_bytes(), 0) {
@@ -79,8 +85,9 @@ impl LastSlot {
 }
 
 /// The databases that a start found.
+// RENAME Recovered -> RecoveredDatabases
 pub struct Recovered {
-    /// Replay the log for each of them from after `record().applied`, then call
+    /// The usable databases. The caller replays the Raft log for each from after `metadata().applied`, and then calls
     /// [`History::finish_recovery`](crate::History::finish_recovery).
     pub databases: Vec<Arc<Database>>,
     /// Databases that could not be used and are now set aside, with the reason.
@@ -128,10 +135,13 @@ impl Store {
         let mut found = Vec::new();
         for directory in directories(&store.dbs)? {
             // A crash interrupted a deletion, or the creation of a database.
-            if [DELETED, NEW].iter().any(|prefix| number(directory.file_name(), prefix).is_some()) {
+            if [DELETED, NEW]
+                .iter()
+                .any(|prefix| number_after(directory.file_name(), prefix).is_some())
+            {
                 remove_directory(&directory)?;
             }
-            if let Some(id) = number(directory.file_name(), "") {
+            if let Some(id) = number_after(directory.file_name(), "") {
                 found.push(Slot { id, directory });
             }
         }
@@ -144,8 +154,9 @@ impl Store {
                 Ok(Some(database)) => {
                     slots.databases.insert(id, Arc::new(database));
                 }
+                // Nothing was ever committed to this database.
                 Ok(None) => store.remove_slot(id, &directory)?,
-                // The database was not set aside, and nothing in it was changed.
+                // Applications may have the database open, so it cannot be set aside. Nothing in it was changed.
                 Err(why) if start == Start::Resume => return Err(why),
                 Err(why) if why.is_damage() => {
                     set_aside.push((store.move_aside(&directory, now, &why.to_string())?, why));
@@ -164,28 +175,28 @@ impl Store {
         let id = slots.next_id();
         let directory = self.dbs.join(id.to_string());
         fs::create_dir(&directory).map_err(io_at("creating the directory", &directory))?;
-        let record = Record::empty(name.clone());
-        record.write(&directory.join("record"))?;
+        let metadata = Record::empty(name.clone());
+        metadata.write(&directory.join("record"))?;
         durable::sync_directory(&self.dbs).map_err(io_at("syncing the directory", &self.dbs))?;
-        let database = Arc::new(Database::open(id, &directory, 1, record)?);
+        let database = Arc::new(Database::open(id, &directory, 1, metadata)?);
         slots.databases.insert(id, database.clone());
         Ok(database)
     }
 
     /// Creates a database from the files that `fill` puts into its directory. After a crash it exists completely, or
     /// not at all.
-    pub(super) fn open_new(
+    fn open_new(
         &self,
         fill: impl FnOnce(&Path) -> Result<Record, StoreError>,
     ) -> Result<Arc<Database>, StoreError> {
         let id = self.slots.lock().next_id();
         let unfinished = self.dbs.join(format!("{NEW}{id}"));
         fs::create_dir(&unfinished).map_err(io_at("creating the directory", &unfinished))?;
-        let record = fill(&unfinished)?;
+        let metadata = fill(&unfinished)?;
         let directory = self.dbs.join(id.to_string());
         fs::rename(&unfinished, &directory).map_err(io_at("creating the directory", &directory))?;
         durable::sync_directory(&self.dbs).map_err(io_at("syncing the directory", &self.dbs))?;
-        let database = Arc::new(Database::open(id, &directory, 1, record)?);
+        let database = Arc::new(Database::open(id, &directory, 1, metadata)?);
         self.slots.lock().databases.insert(id, Arc::clone(&database));
         Ok(database)
     }
@@ -221,4 +232,56 @@ impl Store {
 
 fn remove_directory(directory: &Path) -> Result<(), StoreError> {
     fs::remove_dir_all(directory).map_err(io_at("removing", directory))
+}
+
+impl Store {
+    /// Creates a database from a snapshot that another node has sent. The file `pages` itself becomes the database
+    /// file, and its checksum is verified. After a crash the database exists completely or not at all, because this
+    /// node's log could not complete it.
+    ///
+    /// # Errors
+    /// The file system reports an error. `Diverged` means that the checksum is wrong, and the file was removed.
+    pub fn create_from(
+        &self,
+        name: &DatabaseName,
+        pages: &PageFile,
+        entry: EntryId,
+        incarnation: Incarnation,
+    ) -> Result<Arc<Database>, StoreError> {
+        let metadata = Record {
+            name: name.clone(),
+            incarnation: Some(incarnation),
+            applied: entry,
+            position: pages.position,
+            page_size: pages.page_size,
+            pages: pages.pages,
+            pinned: None,
+        };
+        let database = self.open_new(|unfinished| {
+            let file = unfinished.join("database");
+            durable::take(&pages.path, &file)
+                .map_err(io_at("putting a snapshot in place", &file))?;
+            metadata.write(&unfinished.join("record"))?;
+            Ok(metadata)
+        })?;
+        match database.history().finish_recovery() {
+            Ok(_) => Ok(database),
+            Err(error) => {
+                self.delete(&database)?;
+                Err(error)
+            }
+        }
+    }
+
+    /// Undoes [`Self::create_from`], because somebody has created a database of the same name in
+    /// the meantime. The file goes back to `to`.
+    ///
+    /// # Errors
+    /// The file system reports an error.
+    // RENAME give_back -> undo_create_from
+    pub fn give_back(&self, database: &Database, to: &Path) -> Result<(), StoreError> {
+        let file = database.directory().join("database");
+        durable::take(&file, to).map_err(io_at("taking a snapshot back", &file))?;
+        self.delete(database)
+    }
 }

@@ -1,8 +1,8 @@
-//! Files in the bare mount point, which programs create while nothing is mounted there.
+//! Cleans up the *bare* mount point, which is the ordinary directory that is there while nothing is mounted on it.
 //!
-//! SQLite creates the file when it opens a database (`unixOpen`, `O_CREAT`), and writes to it
-//! later. So a program that starts before the node leaves an empty database. Empty ones are removed
-//! before the file system is mounted over them. Files with content stay, and are reported.
+//! SQLite creates the file when it opens a database (`unixOpen`, `O_CREAT`), and writes to it later. So a program that
+//! starts before the node leaves an empty database in that directory. The node calls [`clear`] to remove empty ones
+//! before it mounts its file system over them. Files with content stay, and are reported.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -14,25 +14,30 @@ use rustix::fs::{FlockOperation, fcntl_lock};
 use crate::files::bytes::read_full;
 use litefs_py_logic::sqlite::{DatabaseHeader, header};
 
-/// The first page's header begins at byte 100 of a database (file format 1.6). It must be a table
-/// leaf; its number of cells is at byte 3. Without cells, the database has no table.
-const LEAF: u8 = 0x0d;
-const CELLS: usize = 3;
-const FIRST_PAGE: usize = header::SIZE + 8;
+/// The type byte of a table leaf page (SQLite file format, 1.6). The b-tree header of page 1 begins with it at byte
+/// 100.
+const TABLE_LEAF: u8 = 0x0d;
+/// Where the b-tree header has its number of cells. If page 1 is a leaf without cells, the database has no table.
+const CELL_COUNT_OFFSET: usize = 3;
+/// The length of the database header together with that b-tree header.
+const HEADERS_LEN: usize = header::SIZE + 8;
 
-/// Written into a file before it is removed. A program that still has it open gets the error "file
+/// This text is written into a file before it is removed. A program that still has it open gets the error "file
 /// is not a database" and must open the database again. Otherwise it would write to a file that
 /// nobody will ever read.
 const GONE: &[u8] =
     b"This file lay in the bare mount point of litefs-py, held nothing, and was taken away \
                       when the databases were mounted: open the database anew.\n";
 
-/// What is in the directory.
+/// The content of a bare mount point.
 #[derive(Debug, Default, PartialEq, Eq)]
+// RENAME Bare -> BareContents
 pub struct Bare {
     /// Paths of empty databases.
+    // RENAME nothing -> empty_databases
     pub nothing: Vec<PathBuf>,
     /// Names of everything else.
+    // RENAME rest -> other_names
     pub rest: Vec<String>,
 }
 
@@ -40,6 +45,7 @@ pub struct Bare {
 ///
 /// # Errors
 /// The directory cannot be read.
+// RENAME look -> inspect
 pub fn look(directory: &Path) -> io::Result<Bare> {
     let mut bare = Bare::default();
     for entry in std::fs::read_dir(directory)? {
@@ -82,6 +88,7 @@ pub fn clear(directory: &Path) -> io::Result<Left> {
 
 /// What [`clear`] has left in the directory.
 #[derive(Debug, PartialEq, Eq)]
+// RENAME Left -> RemainingFiles
 pub enum Left {
     Nothing,
     /// The names of files with content.
@@ -90,7 +97,7 @@ pub enum Left {
     InUse(String),
 }
 
-/// Removes a file unless it is locked or no longer empty. Returns whether it did.
+/// Removes a file unless a program has locked it or written to it meanwhile. Returns whether it did.
 fn remove_empty(path: &Path) -> io::Result<bool> {
     let file = File::options().read(true).write(true).custom_flags(libc::O_NOFOLLOW).open(path)?;
     // SQLite uses POSIX locks on parts of the file (`unixLock`).
@@ -120,19 +127,18 @@ fn is_blank(file: &File) -> io::Result<bool> {
     if len == 0 {
         return Ok(true);
     }
-    let mut first = [0; FIRST_PAGE];
-    let read = read_full(file, 0, &mut first)?;
-    let Ok(about) = DatabaseHeader::parse(&first) else { return Ok(false) };
-    let (told, page) = first.split_at(header::SIZE);
-    // Numbers that belong to the application: `user_version` and `application_id` (file format
-    // 1.3).
+    let mut headers = [0; HEADERS_LEN];
+    let read = read_full(file, 0, &mut headers)?;
+    let Ok(parsed) = DatabaseHeader::parse(&headers) else { return Ok(false) };
+    let (database_header, btree_header) = headers.split_at(header::SIZE);
+    // `user_version` and `application_id` belong to the application (file format 1.3).
     let has_application_numbers =
-        told.get(60..64).into_iter().chain(told.get(68..72)).flatten().any(|byte| *byte != 0);
-    let cells = page.get(CELLS..CELLS + 2);
-    Ok(read == FIRST_PAGE
-        && len == u64::from(about.page_size)
+        database_header[60..64].iter().chain(&database_header[68..72]).any(|byte| *byte != 0);
+    let cells = btree_header.get(CELL_COUNT_OFFSET..CELL_COUNT_OFFSET + 2);
+    Ok(read == HEADERS_LEN
+        && len == u64::from(parsed.page_size)
         && !has_application_numbers
-        && page.first() == Some(&LEAF)
+        && btree_header.first() == Some(&TABLE_LEAF)
         && cells == Some(&[0, 0]))
 }
 

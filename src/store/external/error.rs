@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use litefs_py_logic::ltx::LtxError;
 use litefs_py_logic::sqlite::HeaderError;
 
-/// Why the database cannot be used.
+/// Why an SQLite file outside the store cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum SqliteFileError {
     #[error("the content of {} cannot be replaced, and is unchanged: {why}", path.display())]

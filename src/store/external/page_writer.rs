@@ -1,6 +1,12 @@
-//! Writes single pages into a database on the mount, in a transaction like that of any program.
+//! Brings a copy of a database up to date with its original, by writing only the pages that differ.
 //!
-//! It uses the table `sqlite_dbpage` as `sqlite3_rsync` does (sqlite.org/dbpage.html). `.cargo/config.toml` turns that on.
+//! `litefs-py app add` copies an application's databases onto the replicated FUSE mount while the application still
+//! runs. [`PageWriter`] then writes what has changed since. It is an ordinary SQLite client of the mount, so its
+//! transaction is replicated like that of any program. It uses the table `sqlite_dbpage` as `sqlite3_rsync` does
+//! (sqlite.org/dbpage.html), which `.cargo/config.toml` turns on.
+//!
+//! The copy is verified by checksums, where that of a database is the XOR of those of its pages. Page 1 is left out
+//! ([`LaterPagesChecksum`]), because some counters in its header differ between a copy and its original.
 
 use std::fs;
 use std::ops::Range;
@@ -17,52 +23,60 @@ use litefs_py_base::Checksum;
 use litefs_py_logic::ltx::{lock_page, page_checksum};
 use litefs_py_logic::sqlite::{DatabaseHeader, header};
 
-/// Only the daemon uses the database too, but the cluster may be electing a leader.
+/// How long to wait for a lock. Nobody but the daemon competes for it, but the cluster may be electing a leader.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The bytes of the header that a copy has for itself: the journal mode, and what SQLite sets at a commit
-/// (`pager_write_changecounter`, pager.c).
+/// The bytes of the header in which a copy may differ from its original: the journal mode, and what SQLite sets at a
+/// commit (`pager_write_changecounter`, pager.c).
 const OWN_BYTES: [Range<usize>; 3] = [18..20, 24..28, 92..100];
 const PAGE_COUNT: Range<usize> = 28..32;
 /// A restore raises this number, so that other connections read the schema again (`sqlite3_backup_step`, backup.c).
 const SCHEMA_COOKIE: Range<usize> = 40..44;
 
-/// The part of a database's checksum that the pages after the first one make.
+/// The XOR of the checksums of pages other than page 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+// RENAME LaterPages -> LaterPagesChecksum
 pub struct LaterPages(Checksum);
 
 impl LaterPages {
+    /// The checksum of no pages.
     pub const NONE: Self = Self(Checksum(Checksum::FLAG));
 
-    /// Of the whole pages that begin at `offset`.
+    /// Computes the checksum of the complete pages in `bytes`, which were read from `offset` of a database.
+    // RENAME of -> from_pages
     pub fn of(page_size: u32, offset: u64, bytes: &[u8]) -> Self {
         let sums = later_pages(page_size, offset, bytes).map(|(at, page)| page_checksum(at, page));
         Self(sums.fold(Self::NONE.0, Checksum::toggle))
     }
 
+    /// Returns the checksum of these pages together with `others`.
     #[must_use]
+    // RENAME and -> combine
     pub fn and(self, others: Self) -> Self {
         Self(self.0.toggle(others.0))
     }
 }
 
-/// Each page with its number, except the first page and the lock page.
+/// Splits `bytes` into numbered pages, and leaves out page 1 and SQLite's lock-byte page.
 fn later_pages(page_size: u32, offset: u64, bytes: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     let numbers = (offset / u64::from(page_size)) as u32 + 1..;
     let pages = numbers.zip(bytes.chunks_exact(page_size as usize));
     pages.filter(move |(number, _)| *number != 1 && *number != lock_page(page_size))
 }
 
-/// One transaction, which is rolled back if this is dropped. The pages need not make a sound database.
+/// An open transaction on the copy, which is rolled back if this is dropped. SQLite does not check that the written
+/// pages make a valid database.
 pub struct PageWriter {
     connection: Connection,
     path: PathBuf,
+    /// Page 1 of the copy when the transaction began.
     first_page: Vec<u8>,
     header: DatabaseHeader,
 }
 
 impl PageWriter {
-    /// On the mount, this makes a database of an ordinary file, which takes as long as a copy.
+    /// Opens the copy and begins the transaction. If the mount has stored `path` as an ordinary file so far, it
+    /// converts it into a database, which takes as long as copying it.
     ///
     /// # Errors
     /// SQLite cannot read the file.
@@ -71,8 +85,9 @@ impl PageWriter {
             let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
             let connection = Connection::open_with_flags(path, flags)?;
             connection.busy_timeout(BUSY_TIMEOUT)?;
-            // With the first setting, SQLite ignores most damage of the schema. A statement on a temporary table does not
-            // read the schema again when the first page has changed, which would fail in the middle of a transaction.
+            // With the first setting, SQLite ignores most damage of the schema. A statement on a temporary table does
+            // not read the schema again when the first page has changed, which would fail in the middle of a
+            // transaction.
             connection.execute_batch(
                 "PRAGMA writable_schema = ON; PRAGMA temp_store = MEMORY;
                  CREATE VIRTUAL TABLE temp.pages USING sqlite_dbpage; BEGIN",
@@ -86,7 +101,8 @@ impl PageWriter {
         Ok(Self { connection, path: path.to_owned(), first_page, header })
     }
 
-    /// Whether it can get the pages of this database.
+    /// Whether the pages of a database with the header `original` can be written into this copy.
+    // RENAME fits -> accepts_pages_of
     pub fn fits(&self, original: &DatabaseHeader) -> bool {
         // An extension may keep a checksum in reserved bytes, which would not cover [`OWN_BYTES`].
         original.page_size == self.header.page_size
@@ -94,7 +110,8 @@ impl PageWriter {
             && (self.header.is_wal() || !original.is_wal())
     }
 
-    /// Writes those of the whole pages from `offset` on that differ, except the first page.
+    /// Writes those pages of `bytes` that differ from the copy's, except page 1. `offset` is where the original has
+    /// them.
     ///
     /// # Errors
     /// SQLite fails.
@@ -107,8 +124,8 @@ impl PageWriter {
         pages.try_for_each(write_page).map_err(failed(&self.path))
     }
 
-    /// Gives the database the first page and the size of an original that [fits](Self::fits), and commits. It commits
-    /// nothing if nothing differs.
+    /// Writes the original's page 1, truncates the copy to `pages` pages, and commits. It commits nothing if nothing
+    /// differs. The original must have passed [`Self::accepts_pages_of`].
     ///
     /// # Errors
     /// SQLite fails.
@@ -119,11 +136,11 @@ impl PageWriter {
         first_page[PAGE_COUNT].copy_from_slice(&pages.to_be_bytes());
         let commit = || {
             let before: u32 =
-                self.connection.pragma_query_value(None, "page_count", |it| it.get(0))?;
+                self.connection.pragma_query_value(None, "page_count", |row| row.get(0))?;
             if first_page != self.first_page {
                 write(&self.connection, 1, Some(&first_page))?;
             }
-            // This comes last, because each write undoes it (`dbpageUpdate`, dbpage.c).
+            // The truncation comes last, because each write cancels it (`dbpageUpdate`, dbpage.c).
             if pages < before {
                 write(&self.connection, pages + 1, None)?;
             }
@@ -132,7 +149,8 @@ impl PageWriter {
         commit().map_err(failed(&self.path))
     }
 
-    /// What the mount knows of the committed pages.
+    /// Returns the checksum of the copy's committed pages without reading them. The mount shows the transaction number
+    /// and the checksum of each database in the file `<name>-pos`.
     ///
     /// # Errors
     /// The file is no database of a mount, or SQLite fails.
@@ -147,56 +165,60 @@ impl PageWriter {
         let first_page = begin().map_err(failed(&self.path))?.unwrap_or_default();
         let path = beside(&self.path, "-pos");
         let position = fs::read_to_string(&path).map_err(SqliteFileError::io("read", &path))?;
-        let sum =
-            position.trim().split_once('/').and_then(|(_, it)| u64::from_str_radix(it, 16).ok());
+        let sum = position
+            .trim()
+            .split_once('/')
+            .and_then(|(_txid, hex)| u64::from_str_radix(hex, 16).ok());
         let why = "it has no position".to_owned();
         let sum = sum.ok_or(SqliteFileError::Damaged { path, why })?;
         Ok(LaterPages(Checksum(sum).toggle(page_checksum(1, &first_page))))
     }
 
-    /// Whether the database has every page of this file, apart from the counters in the header that each commit sets.
+    /// Whether the copy has every page of `file`, apart from the counters in the header that each commit sets.
     ///
     /// # Errors
     /// The database is not on a mount, or one of the two cannot be read.
     pub fn has_content_of(self, file: &SqliteFile) -> Result<bool, SqliteFileError> {
         let first_page = file.page(1)?;
         let later_pages = LaterPages(file.checksum()?.toggle(page_checksum(1, &first_page)));
-        let [own, its] = [self.first_page.clone(), first_page].map(|mut page| {
+        let [copy, original] = [self.first_page.clone(), first_page].map(|mut page| {
             for counter in OWN_BYTES.into_iter().chain([PAGE_COUNT, SCHEMA_COOKIE]) {
                 page[counter].fill(0);
             }
             page
         });
-        Ok(own == its && self.checksum()? == later_pages)
+        Ok(copy == original && self.checksum()? == later_pages)
     }
 
-    /// Gives the header of a file the number of pages that the file has, so that a copy that was made while its original
-    /// grew can be opened.
+    /// Sets the page count in the header of a file to the number of pages that the file has, so that a copy that was
+    /// made while its original grew can be opened.
     ///
     /// # Errors
     /// The file is no database, or cannot be written.
+    // RENAME even_out -> fix_page_count
     pub fn even_out(path: &Path) -> Result<(), SqliteFileError> {
-        let even_out = || {
+        let fix = || {
             let file = fs::File::options().read(true).write(true).open(path)?;
             let mut head = [0; header::SIZE];
             file.read_exact_at(&mut head, 0)?;
             let header = DatabaseHeader::parse(&head).map_err(std::io::Error::other)?;
             let pages = (file.metadata()?.len() / u64::from(header.page_size)) as u32;
-            if header.pages.is_some_and(|said| said != pages) {
+            if header.pages.is_some_and(|in_header| in_header != pages) {
                 file.write_all_at(&pages.to_be_bytes(), PAGE_COUNT.start as u64)?;
             }
             file.sync_all()
         };
-        even_out().map_err(SqliteFileError::io("write", path))
+        fix().map_err(SqliteFileError::io("write", path))
     }
 }
 
+/// Reads a page. Returns `None` beyond the end of the database.
 fn read(connection: &Connection, number: u32) -> rusqlite::Result<Option<Vec<u8>>> {
     let mut select = connection.prepare_cached("SELECT data FROM sqlite_dbpage WHERE pgno = ?")?;
     select.query_row([number], |row| row.get(0)).optional()
 }
 
-/// `None` cuts the database off before this page.
+/// Writes a page. With `None`, truncates the database so that it ends before this page.
 fn write(connection: &Connection, number: u32, page: Option<&[u8]>) -> rusqlite::Result<()> {
     let insert = "INSERT INTO temp.pages(pgno, data) VALUES (?, ?)";
     connection.prepare_cached(insert)?.execute((number, page)).map(drop)

@@ -1,4 +1,7 @@
-//! Replaces the content of a database that programs may have open with that of an SQLite file.
+//! Replaces the content of a database that programs may have open by that of another SQLite file, as a restore does.
+//!
+//! It uses SQLite's online backup API, as an ordinary client. On the replicated FUSE mount, the replacement is
+//! therefore one transaction like any other, and open connections see the new content in their next transaction.
 
 use std::path::Path;
 use std::thread::sleep;
@@ -13,8 +16,10 @@ use super::sqlite_check::read_schema;
 /// The pause between two attempts while other connections use the database.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// Replaces the content in one transaction, as any program would. Creates `into` if it is missing. `before` runs when
-/// the transaction has the write lock. If it fails, nothing is replaced.
+/// Copies the database `from` over `into` in one transaction, and creates `into` if it is missing.
+///
+/// `before` runs when the transaction has the write lock and has changed nothing yet. Its result is the inner result of
+/// this function. If it fails, nothing is replaced.
 ///
 /// # Errors
 /// Other connections use the database for longer than `timeout`, or SQLite fails.
@@ -28,7 +33,8 @@ pub fn replace<T, E>(
         .map_err(|error| SqliteFileError::Replace { path: into.to_owned(), why: error.to_string() })
 }
 
-/// Whether SQLite can read this file as a database. On the mount, that turns an ordinary file into a database.
+/// Whether SQLite can read this file as a database. If the mount has stored it as an ordinary file so far, opening it
+/// makes the mount convert it into a replicated database.
 #[must_use]
 pub fn opens_as_database(path: &Path) -> bool {
     let count = "SELECT count(*) FROM sqlite_schema";
@@ -50,12 +56,13 @@ fn try_replace<T, E>(
     let source = Connection::open(from)?;
     let mut database = Connection::open(into)?;
     database.busy_timeout(timeout)?;
-    let text = |of: &Connection, pragma: &str| {
-        of.pragma_query_value(None, pragma, |row| row.get::<_, rusqlite::types::Value>(0))
+    let pragma = |connection: &Connection, name: &str| {
+        connection.pragma_query_value(None, name, |row| row.get::<_, rusqlite::types::Value>(0))
     };
-    // SQLite refuses another page size in WAL mode (`sqlite3_backup_step`, backup.c).
-    let is_wal = text(&database, "journal_mode")? == "wal".to_owned().into();
-    let leaves_wal = is_wal && text(&source, "page_size")? != text(&database, "page_size")?;
+    // SQLite refuses another page size in WAL mode (`sqlite3_backup_step`, backup.c), so that mode is left for the
+    // copy.
+    let is_wal = pragma(&database, "journal_mode")? == "wal".to_owned().into();
+    let leaves_wal = is_wal && pragma(&source, "page_size")? != pragma(&database, "page_size")?;
     if leaves_wal {
         set_journal_mode(&database, "delete", timeout)?;
     }
@@ -67,7 +74,8 @@ fn try_replace<T, E>(
     copied
 }
 
-/// Changes to or from WAL mode. SQLite takes the exclusive lock for that without its busy handler (`pagerExclusiveLock`, pager.c).
+/// Changes to or from WAL mode, and retries until `timeout`. SQLite takes the exclusive lock for that without its busy
+/// handler (`pagerExclusiveLock`, pager.c).
 fn set_journal_mode(database: &Connection, mode: &str, timeout: Duration) -> rusqlite::Result<()> {
     let deadline = Instant::now() + timeout;
     loop {
@@ -83,6 +91,7 @@ fn set_journal_mode(database: &Connection, mode: &str, timeout: Duration) -> rus
     }
 }
 
+/// Takes the write lock of `into`, runs `before`, and copies all pages if that succeeds.
 fn copy<T, E>(
     source: &Connection,
     into: &mut Connection,
@@ -99,6 +108,7 @@ fn copy<T, E>(
     Ok(outcome)
 }
 
+/// Copies `pages` pages, or all with -1. Retries until `timeout` while the database is locked.
 fn step(copy: &Backup<'_, '_>, pages: i32, timeout: Duration) -> rusqlite::Result<()> {
     let deadline = Instant::now() + timeout;
     loop {

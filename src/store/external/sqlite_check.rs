@@ -1,4 +1,4 @@
-//! Lets the bundled SQLite check a database file, or roll back an unfinished transaction in it.
+//! Lets the bundled SQLite check a database file that no node serves, or roll back an unfinished transaction in it.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -25,8 +25,8 @@ pub fn quick_check(path: &Path) -> Result<(), SqliteFileError> {
     found.map(damaged).map_or(Ok(()), Err)
 }
 
-/// Returns the corruption that [`quick_check`] finds. SQLite cannot check a database that needs a collation or a
-/// function of its application. It then reports `SQLITE_ERROR`, which does not count as corruption.
+/// Returns the corruption that [`quick_check`] finds, if any. SQLite cannot check a database that needs a collation or
+/// a function of its application. It then reports `SQLITE_ERROR`, which does not count as corruption.
 pub fn find_corruption(path: &Path) -> Option<String> {
     run_quick_check(path).unwrap_or_else(|error| {
         let is_unchecked = matches!(error.sqlite_error_code(), None | Some(ErrorCode::Unknown));
@@ -55,6 +55,7 @@ fn open_immutable(path: &Path) -> rusqlite::Result<Connection> {
     Connection::open_with_flags(immutable_uri(path), flags)
 }
 
+/// Returns SQLite's first complaint about the file, or `None` if it has none.
 fn run_quick_check(path: &Path) -> rusqlite::Result<Option<String>> {
     let connection = open_immutable(path)?;
     // A CHECK constraint may call a function that only the application defines.
@@ -99,7 +100,7 @@ pub fn is_hot(journal: &Path) -> Result<bool, SqliteFileError> {
     Ok(read == 1 && first != [0])
 }
 
-/// The path that SQLite gives to a file beside a database. `suffix`: `-wal`, `-shm` or `-journal`.
+/// Returns the path that SQLite gives to a file beside a database. `suffix` is `-wal`, `-shm` or `-journal`.
 pub fn beside(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(suffix);

@@ -1,30 +1,34 @@
-//! An SQLite database file that no node serves, together with its WAL.
+//! Reads an SQLite database together with its WAL, without SQLite and without taking locks.
 //!
-//! It is read as a new SQLite connection would see it: the pages of the database file, replaced by
-//! those in committed frames of the WAL. Nothing is written to either file.
+//! This is for files that no node serves: a database to import, or one in the directory of a stopped node.
+//! [`SqliteFile`] presents it as a new connection would see it, with the pages of the database file replaced by those
+//! in committed frames of the WAL. It can compute the checksum, make a copy, or encode the database as an LTX file, the
+//! format in which transactions are replicated. Only [`SqliteFile::absorb_wal`] writes to the original.
+//!
+//! Another program may write while the files are read. [`SqliteFile::is_unchanged`] detects that afterwards.
 
 use std::borrow::Borrow;
+use std::collections::HashMap;
+use std::fs;
 use std::fs::File;
 use std::io::{self, BufWriter, Read, Write};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use super::committed_frames::CommittedFrames;
 use super::error::SqliteFileError;
 use super::sqlite_check::{beside, is_hot, quick_check};
-use super::stamp::Stamp;
 use crate::Progress;
 use crate::files::bytes::{read_full, read_or_zeros};
 use litefs_py_base::engine::JournalMode;
 use litefs_py_base::{Checksum, Position, Txid};
 use litefs_py_logic::ltx::{Encoder, Header, WalSpan, lock_page, page_checksum};
 use litefs_py_logic::sqlite::wal::{self, FRAME_HEADER_SIZE};
-use litefs_py_logic::sqlite::{DatabaseHeader, header};
+use litefs_py_logic::sqlite::{DatabaseHeader, FrameHeader, WalHeader, WalTip, header};
 
 /// Bytes that are copied at once.
 const COPY_BUFFER: usize = 1 << 20;
 
-/// An open database file.
+/// An open database file, with the committed frames of its WAL.
 pub struct SqliteFile {
     path: PathBuf,
     wal: PathBuf,
@@ -32,14 +36,18 @@ pub struct SqliteFile {
     main: File,
     /// The stamps of the file and its WAL when they were opened.
     stamps: [Option<Stamp>; 2],
+    /// The committed frames of the WAL, or `None` if it has none.
     frames: Option<CommittedFrames>,
     header: DatabaseHeader,
     pages: u32,
+    /// Whether frames after a given offset of the WAL are ignored.
     is_cut: bool,
 }
 
-/// A database that was encoded as the first transaction of its history.
+/// Describes a database that [`SqliteFile::encode`] has written as the first transaction of a new history.
+// RENAME Encoded -> EncodedDatabase
 pub struct Encoded {
+    /// The transaction number, which is 1, and the checksum of the database.
     pub position: Position,
     pub page_size: u32,
     pub pages: u32,
@@ -84,8 +92,10 @@ impl SqliteFile {
             return Err(SqliteFileError::Empty(path.to_owned()));
         }
         let mut first = vec![0; header::SIZE];
-        let in_wal = frames.as_ref().and_then(|frames| Some((frames, *frames.latest.get(&1)?)));
-        if let Some((frames, frame)) = in_wal {
+        // The header is in page 1, of which the WAL may have a newer version.
+        if let Some(frames) = &frames
+            && let Some(&frame) = frames.latest.get(&1)
+        {
             let offset = wal::frame_offset(frames.tip.page_size, frame) + FRAME_HEADER_SIZE as u64;
             let read = frames.file.read_exact_at(&mut first, offset);
             read.map_err(SqliteFileError::io("read", wal))?;
@@ -124,7 +134,8 @@ impl SqliteFile {
         Ok(now == self.stamps && !is_hot(&self.journal)?)
     }
 
-    /// Whether the file ends where its header says. After a commit in the WAL, the next checkpoint sets its size.
+    /// Whether the file ends where its header says. That counts as true if the WAL has a commit, because the next
+    /// checkpoint then sets the size.
     ///
     /// # Errors
     /// The file cannot be examined.
@@ -186,7 +197,8 @@ impl SqliteFile {
         self.header.page_size
     }
 
-    /// Whether it was opened by [`Self::open_until`], which ignores the end of the WAL.
+    /// Whether [`Self::open_until`] was given a limit, so that the end of the WAL is ignored.
+    // RENAME is_cut -> has_wal_limit
     pub fn is_cut(&self) -> bool {
         self.is_cut
     }
@@ -214,8 +226,9 @@ impl SqliteFile {
         Ok(sum)
     }
 
-    /// Encodes the database as the first transaction of a new one. `as_wal` switches it to WAL
-    /// mode; otherwise it keeps its journal mode.
+    /// Writes the database to `to` as an LTX file, which is the first transaction of a new database. `node` and
+    /// `timestamp_ms` go into its header. `as_wal` switches the database to WAL mode; otherwise it keeps its journal
+    /// mode.
     ///
     /// # Errors
     /// The database cannot be read, or `to` cannot be written.
@@ -280,6 +293,7 @@ impl SqliteFile {
         writer.flush().map_err(SqliteFileError::io("write", to))?;
         drop(writer);
         file.sync_all().map_err(SqliteFileError::io("sync", to))?;
+        // The copy has no WAL and no journal, so a path that does not exist stands for both.
         let none = to.with_extension("none");
         let sum = Self::open_parts(to, &none, &none)?.checksum()?;
         if sum != expected {
@@ -293,8 +307,8 @@ impl SqliteFile {
         Ok(sum)
     }
 
-    /// Writes the pages of the WAL into the file itself and removes the WAL, as a checkpoint would. It is for a copy that
-    /// nobody else uses, and syncs nothing.
+    /// Writes the pages of the WAL into the file itself and removes the WAL, as a checkpoint would. It is for a copy
+    /// that nobody else uses, and syncs nothing.
     ///
     /// # Errors
     /// The files cannot be read or written.
@@ -363,6 +377,7 @@ impl SqliteFile {
     }
 }
 
+/// Reads a borrowed or an owned [`SqliteFile`] sequentially.
 struct Reader<D> {
     database: D,
     offset: u64,
@@ -378,4 +393,119 @@ impl<D: Borrow<SqliteFile>> Read for Reader<D> {
 
 fn stamp(path: &Path) -> Result<Option<Stamp>, SqliteFileError> {
     Stamp::of(path).map_err(SqliteFileError::io("read", path))
+}
+
+/// The committed frames of a WAL file, found as SQLite finds them when it recovers one. This takes 8 bytes of memory
+/// for each page that the WAL holds.
+struct CommittedFrames {
+    file: File,
+    path: PathBuf,
+    /// The last committed frame of each page, by page number.
+    latest: HashMap<u32, u32>,
+    /// The end of the last commit.
+    tip: WalTip,
+}
+
+impl CommittedFrames {
+    /// Reads a WAL up to its last commit, or up to the end of `until`. Returns `None` if there is no commit, or if the
+    /// WAL was restarted since `until` was written.
+    fn read(path: &Path, until: Option<WalSpan>) -> Result<Option<Self>, SqliteFileError> {
+        let file = match File::open(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            file => file.map_err(SqliteFileError::io("open", path))?,
+        };
+        let mut reader = io::BufReader::with_capacity(1 << 20, &file);
+        let mut head = [0; wal::HEADER_SIZE];
+        if !fill(&mut reader, &mut head).map_err(SqliteFileError::io("read", path))? {
+            return Ok(None);
+        }
+        let Ok(header) = WalHeader::parse(&head) else { return Ok(None) };
+        if until.is_some_and(|until| until.salts() != header.salts.0) {
+            return Ok(None);
+        }
+        let end = until.map_or(u64::MAX, |until| until.offset.saturating_add(until.size));
+        let mut tip = header.tip();
+        let mut committed = None;
+        let mut latest = HashMap::new();
+        let mut uncommitted = Vec::new();
+        let mut frame = [0; FRAME_HEADER_SIZE];
+        let mut page = vec![0; header.page_size as usize];
+        loop {
+            let reading = |error| SqliteFileError::io("read", path)(error);
+            if !fill(&mut reader, &mut frame).map_err(reading)?
+                || !fill(&mut reader, &mut page).map_err(reading)?
+            {
+                break;
+            }
+            let frame = FrameHeader::parse(&frame);
+            let Some(next) = tip.follow(&frame, &page) else { break };
+            if wal::frame_offset(header.page_size, next.frame + 1) > end {
+                break;
+            }
+            tip = next;
+            uncommitted.push((frame.page, tip.frame));
+            if frame.commit != 0 {
+                latest.extend(uncommitted.drain(..));
+                committed = Some(tip);
+            }
+        }
+        drop(reader);
+        Ok(committed.map(|tip| Self { file, path: path.to_owned(), latest, tip }))
+    }
+
+    /// Where the last commit ends, in bytes from the beginning of the WAL.
+    fn end(&self) -> u64 {
+        wal::frame_offset(self.tip.page_size, self.tip.frame + 1)
+    }
+}
+
+/// Fills the buffer. Returns false if the file ends before that.
+fn fill(reader: &mut impl Read, buffer: &mut [u8]) -> io::Result<bool> {
+    match reader.read_exact(buffer) {
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
+        read => read.map(|()| true),
+    }
+}
+
+/// The size, modification time and change time of a file. Any write changes one of them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+// RENAME Stamp -> FileStamp
+pub struct Stamp {
+    pub bytes: u64,
+    /// The two times are in seconds and nanoseconds.
+    modified: (i64, i64),
+    changed: (i64, i64),
+}
+
+impl Stamp {
+    /// Reads the stamp of a file. Returns `None` if the file does not exist.
+    ///
+    /// # Errors
+    /// The file's attributes cannot be read.
+    // RENAME of -> for_path
+    pub fn of(path: &Path) -> io::Result<Option<Self>> {
+        match fs::metadata(path) {
+            Ok(found) => Ok(Some(Self {
+                bytes: found.len(),
+                modified: (found.mtime(), found.mtime_nsec()),
+                changed: (found.ctime(), found.ctime_nsec()),
+            })),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_that_cannot_be_examined_does_not_count_as_missing() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("wal");
+        assert_eq!(Stamp::of(&path).unwrap(), None);
+        std::os::unix::fs::symlink(&path, &path).unwrap();
+        assert!(Stamp::of(&path).is_err());
+    }
 }

@@ -1,4 +1,4 @@
-//! Small helpers around [`File`].
+//! Helpers for reading, removing, preallocating and syncing files.
 
 use std::fs::{self, File};
 use std::io;
@@ -8,6 +8,7 @@ use std::path::Path;
 use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::error::{StoreError, io_at};
+use litefs_py_base::durable::sync_error;
 
 /// A removed file of at least this many bytes is freed by a separate thread.
 const LARGE: u64 = 64 << 20;
@@ -61,7 +62,7 @@ fn large_content(path: &Path) -> Option<File> {
 }
 
 /// Reserves disk space without changing the size of the file, so that a full disk cannot refuse what the cluster has
-/// committed (Rule 7). Does nothing on file systems that cannot reserve space.
+/// committed. Does nothing on file systems that cannot reserve space.
 pub fn reserve_space(file: &File, offset: u64, len: u64) -> io::Result<()> {
     if len == 0 || file.metadata()?.len() >= offset.saturating_add(len) {
         return Ok(());
@@ -69,5 +70,36 @@ pub fn reserve_space(file: &File, offset: u64, len: u64) -> io::Result<()> {
     match fallocate(file, FallocateFlags::KEEP_SIZE, offset, len) {
         Ok(()) | Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => Ok(()),
         Err(e) => Err(e.into()),
+    }
+}
+
+/// Syncs a file each time [`Self::INTERVAL_BYTES`] more were written.
+///
+/// Otherwise gigabytes would wait in memory for a single sync at the end. Every other sync on the
+/// machine, above all that of the Raft log, would have to wait for it.
+pub struct PeriodicSync<'a> {
+    file: &'a File,
+    unsynced: usize,
+}
+
+impl<'a> PeriodicSync<'a> {
+    /// Bytes between two syncs.
+    pub const INTERVAL_BYTES: usize = 64 << 20;
+
+    pub fn new(file: &'a File) -> Self {
+        Self { file, unsynced: 0 }
+    }
+
+    /// Call this after each write, with the number of bytes written.
+    ///
+    /// # Errors
+    /// The file system reports an error.
+    pub fn wrote(&mut self, bytes: usize) -> io::Result<()> {
+        self.unsynced += bytes;
+        if self.unsynced >= Self::INTERVAL_BYTES {
+            self.file.sync_data().map_err(sync_error)?;
+            self.unsynced = 0;
+        }
+        Ok(())
     }
 }

@@ -1,4 +1,9 @@
 //! The database file, the WAL and the wal-index of one database, while they are open.
+//!
+//! These are the real files in the node's data directory, from which the FUSE mount serves applications. Each time they
+//! are opened, the daemon creates a new wal-index `shm-<generation>` and a [`RestartFile`] `live-<generation>`, where
+//! the *generation* is a rising number. If the daemon restarts while applications have the database open, the next one
+//! reopens the same generation.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -9,7 +14,7 @@ use parking_lot::{RwLock, RwLockReadGuard};
 
 use super::bytes::{file_len, read_full, remove_if_there, reserve_space};
 use super::restart_file::RestartFile;
-use super::shm::{Shm, View};
+use super::shm::{Shm, ShmView};
 use super::shown_frames::ShownFrames;
 use crate::error::{StoreError, io_at};
 use litefs_py_base::JournalMode;
@@ -27,9 +32,12 @@ pub struct OpenFiles {
     /// The database file.
     pub(crate) main: File,
     pub(crate) wal: File,
-    /// The WAL has disk space up to here. It only changes under the write lock.
+    /// The offset up to which the WAL has disk space. It only changes under the WAL write lock.
     wal_reserved_bytes: AtomicU64,
+    /// The wal-index.
     pub(crate) shm: Shm,
+    /// The frames that the mount overlays on the database file, so that the file alone looks complete to a program that
+    /// copies it.
     pub(crate) shown: RwLock<ShownFrames>,
     /// The state that the next daemon needs to resume with these files.
     pub(crate) restart: RestartFile,
@@ -37,14 +45,14 @@ pub struct OpenFiles {
 
 /// What is remembered of files that are closed. Their WAL is empty.
 #[derive(Debug, Clone, Copy)]
-pub struct Closed {
+pub struct ClosedFiles {
     pub mode: JournalMode,
     /// Size of the database file, in bytes.
     pub len: u64,
 }
 
 impl OpenFiles {
-    /// Opens the files. The WAL must be empty; the wal-index is created.
+    /// Opens the files, and creates the wal-index and the restart file of this generation. The WAL must be empty.
     pub(crate) fn open(directory: &Path, generation: u64) -> Result<Self, StoreError> {
         let main = open(&directory.join("database"))?;
         let wal = open(&directory.join("wal"))?;
@@ -52,10 +60,10 @@ impl OpenFiles {
         let path = directory.join(format!("shm-{generation}"));
         let making = |e| io_at("making the wal-index", &path)(e);
         let shm = Shm::create(&path).map_err(making)?;
-        init(&shm.view().map_err(making)?, page_size(&main), len).map_err(making)?;
+        init_wal_index(&shm.view().map_err(making)?, page_size(&main), len).map_err(making)?;
         let path = restart_file_path(directory, generation);
         let restart = RestartFile::create(&path).map_err(io_at("making", &path))?;
-        Ok(Self::of(main, wal, shm, restart))
+        Ok(Self::new(main, wal, shm, restart))
     }
 
     /// Opens the files that the previous daemon left. Applications still have them open.
@@ -66,15 +74,15 @@ impl OpenFiles {
         let shm = Shm::reopen(&path).map_err(io_at("opening the wal-index", &path))?;
         let path = restart_file_path(directory, generation);
         let restart = RestartFile::reopen(&path).map_err(io_at("opening", &path))?;
-        Ok(Self::of(main, wal, shm, restart))
+        Ok(Self::new(main, wal, shm, restart))
     }
 
-    fn of(main: File, wal: File, shm: Shm, restart: RestartFile) -> Self {
+    fn new(main: File, wal: File, shm: Shm, restart: RestartFile) -> Self {
         let wal_reserved_bytes = AtomicU64::new(0);
         Self { main, wal, wal_reserved_bytes, shm, shown: RwLock::default(), restart }
     }
 
-    /// The frames that programs see in the database file. No checkpoint ends while the guard is held.
+    /// Locks the frames that the mount overlays on the database file. No checkpoint ends while the guard is held.
     pub fn shown_frames(&self) -> RwLockReadGuard<'_, ShownFrames> {
         self.shown.read()
     }
@@ -95,7 +103,7 @@ impl OpenFiles {
         Ok(())
     }
 
-    /// The database file has all frames.
+    /// Stops overlaying frames on the database file, because it has all of them.
     pub(crate) fn forget_shown_frames(&self) {
         *self.shown.write() = ShownFrames::default();
     }
@@ -130,7 +138,7 @@ impl OpenFiles {
     }
 
     /// Reserves disk space for `len` bytes after the last frame, which ends at `offset`, so that a full disk cannot
-    /// refuse a committed transaction (Rule 7).
+    /// refuse a committed transaction.
     pub(crate) fn reserve_wal(&self, offset: u64, len: u64) -> std::io::Result<()> {
         let end = offset.saturating_add(len);
         if end <= self.wal_reserved_bytes.load(Ordering::Acquire) {
@@ -140,6 +148,7 @@ impl OpenFiles {
             let reserved = reserve_space(&self.wal, offset, len.saturating_add(ahead));
             reserved.map(|()| end.saturating_add(ahead))
         };
+        // Reserve more than asked for, in proportion to the WAL's size.
         // A disk that is nearly full may still have room for the transaction itself.
         let reserved = reserve(end.min(WAL_AHEAD_BYTES_MAX)).or_else(|_| reserve(0))?;
         self.wal_reserved_bytes.store(reserved, Ordering::Release);
@@ -183,10 +192,10 @@ pub fn journal_mode(main: &File) -> std::io::Result<JournalMode> {
     Ok(if bytes == [2, 2] { JournalMode::Wal } else { JournalMode::Rollback })
 }
 
-/// Writes the wal-index of an empty WAL. Only the daemon does this, before anybody else has it open, so that no
-/// application has to recover it (Rule 3). `len` is the size of the database file in bytes. Without the number of
-/// pages, SQLite would ask for the size of the file in each transaction (`pagerPagecount`).
-fn init(view: &View, page_size: u32, len: u64) -> Result<(), std::io::Error> {
+/// Writes the wal-index of an empty WAL. The daemon does this before anybody else has it open, so that no application
+/// has to recover it. `len` is the size of the database file in bytes. Without the number of pages, SQLite would ask
+/// for the size of the file in each transaction (`pagerPagecount`).
+fn init_wal_index(view: &ShmView, page_size: u32, len: u64) -> Result<(), std::io::Error> {
     let header = IndexHeader {
         change: rand::random(),
         big_endian: false,

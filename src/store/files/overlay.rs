@@ -1,8 +1,11 @@
-//! Uncommitted writes, kept beside a file that does not change, so that a dead writer leaves nothing in it to roll back
-//! (Rule 8).
+//! A copy-on-write layer over a file, which holds the writes of a transaction until it is committed.
 //!
-//! Changed blocks are kept in memory, or in a temporary file if there are many. Reads take a block
-//! from there, or from the file if the block has not changed.
+//! The database file must only ever have committed pages, so that a dead writer leaves nothing in it to roll back.
+//! Writes and truncations therefore go into an [`Overlay`], in blocks of 4 KiB. These are kept in memory, or in a
+//! temporary file if there are many. Reads take a block from there, or from the file if the block has not changed.
+//! [`Overlay::flush_into`] applies the changes to the file, and dropping the overlay discards them.
+//!
+//! The overlay does not own the file. Each method gets it as the parameter `below`.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -26,18 +29,19 @@ const WRITE_MAX: usize = 1 << 20;
 pub struct Overlay {
     /// Size of the file with these writes, in bytes.
     size: u64,
-    /// Unchanged blocks before this byte are read from the file. Later ones were truncated and are
-    /// zeros.
+    /// The lowest size to which the file was truncated. Unchanged blocks before this byte are read from the file, and
+    /// later ones are zeros.
     base: u64,
     /// Size of the file itself, in bytes.
     original: u64,
-    /// Block number to the index at which the block is kept.
+    /// The index in `storage` of each changed block, by block number.
     blocks: BTreeMap<u64, u32>,
     /// The next free index. Indexes of truncated blocks are not used again.
     next: u32,
     storage: Storage,
 }
 
+/// Where the changed blocks are, one after the other.
 enum Storage {
     Memory(Vec<u8>),
     Spilled(File),
@@ -71,17 +75,17 @@ impl Overlay {
         let mut rest = data;
         while !rest.is_empty() {
             let within = (at % BLOCK as u64) as usize;
-            let (now, later) = rest.split_at(rest.len().min(BLOCK - within));
+            let (piece, remaining) = rest.split_at(rest.len().min(BLOCK - within));
             let mut block = [0; BLOCK];
-            if now.len() < BLOCK {
+            if piece.len() < BLOCK {
                 self.read_block(below, at / BLOCK as u64, &mut block)?;
             }
-            if let Some(part) = block.get_mut(within..within + now.len()) {
-                part.copy_from_slice(now);
+            if let Some(part) = block.get_mut(within..within + piece.len()) {
+                part.copy_from_slice(piece);
             }
-            self.keep(directory, at / BLOCK as u64, &block)?;
-            at += now.len() as u64;
-            rest = later;
+            self.store_block(directory, at / BLOCK as u64, &block)?;
+            at += piece.len() as u64;
+            rest = remaining;
         }
         if !data.is_empty() {
             self.size = self.size.max(end);
@@ -101,7 +105,7 @@ impl Overlay {
                 let mut block = [0; BLOCK];
                 self.read_block(below, edge, &mut block)?;
                 block.iter_mut().skip(within).for_each(|byte| *byte = 0);
-                self.keep(directory, edge, &block)?;
+                self.store_block(directory, edge, &block)?;
             }
             self.base = self.base.min(len);
         }
@@ -112,8 +116,8 @@ impl Overlay {
     /// Reads from `offset`. Returns the number of bytes read, which is less than asked only at the
     /// end.
     pub fn read(&self, below: &File, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
-        let there = usize::try_from(self.size.saturating_sub(offset)).unwrap_or(usize::MAX);
-        let len = buffer.len().min(there);
+        let available = usize::try_from(self.size.saturating_sub(offset)).unwrap_or(usize::MAX);
+        let len = buffer.len().min(available);
         let mut done = 0;
         while done < len {
             let at = offset + done as u64;
@@ -132,11 +136,11 @@ impl Overlay {
     }
 
     /// Writes all changed blocks into the file, and sets its size.
-    pub fn write_down(&self, below: &File, progress: Progress<'_>) -> io::Result<()> {
-        let cut = self.cut();
-        if cut < self.original {
+    pub fn flush_into(&self, below: &File, progress: Progress<'_>) -> io::Result<()> {
+        let truncation_size = self.truncation_size();
+        if truncation_size < self.original {
             // Old bytes beyond a truncation must not come back when the file grows again.
-            below.set_len(cut)?;
+            below.set_len(truncation_size)?;
         }
         let mut run: Vec<u8> = Vec::new();
         let mut start = 0;
@@ -160,16 +164,15 @@ impl Overlay {
     /// The size to which the file is truncated before the blocks are written. Bytes that the blocks overwrite anyway
     /// are not cut off, because a program that finds the file empty for a moment removes the WAL
     /// (`pagerOpenWalIfPresent`, pager.c).
-    fn cut(&self) -> u64 {
-        let mut cut = self.base;
-        while self.blocks.contains_key(&(cut / BLOCK as u64)) {
-            cut = (cut / BLOCK as u64 + 1) * BLOCK as u64;
+    fn truncation_size(&self) -> u64 {
+        let mut truncation_size = self.base;
+        while self.blocks.contains_key(&(truncation_size / BLOCK as u64)) {
+            truncation_size = (truncation_size / BLOCK as u64 + 1) * BLOCK as u64;
         }
-        cut
+        truncation_size
     }
 
-    /// The byte ranges that differ from the file, as offset and length. Length 0 means up to the
-    /// end.
+    /// Returns the byte ranges that differ from the file, as offset and length. A length of 0 means up to the end.
     pub fn ranges(&self) -> Vec<(u64, u64)> {
         let mut ranges: Vec<(u64, u64)> = Vec::new();
         for &number in self.blocks.keys() {
@@ -185,9 +188,10 @@ impl Overlay {
         ranges
     }
 
+    /// Reads a block as it is with these writes.
     fn read_block(&self, below: &File, number: u64, block: &mut [u8; BLOCK]) -> io::Result<()> {
-        if let Some(&place) = self.blocks.get(&number) {
-            let at = place as usize * BLOCK;
+        if let Some(&index) = self.blocks.get(&number) {
+            let at = index as usize * BLOCK;
             return match &self.storage {
                 Storage::Memory(bytes) => {
                     if let Some(from) = bytes.get(at..at + BLOCK) {
@@ -199,14 +203,21 @@ impl Overlay {
             };
         }
         let offset = number * BLOCK as u64;
-        let shown = usize::try_from(self.base.saturating_sub(offset)).unwrap_or(BLOCK).min(BLOCK);
+        let from_file =
+            usize::try_from(self.base.saturating_sub(offset)).unwrap_or(BLOCK).min(BLOCK);
         block.fill(0);
-        read_or_zeros(below, block.get_mut(..shown).unwrap_or_default(), offset)
+        read_or_zeros(below, block.get_mut(..from_file).unwrap_or_default(), offset)
     }
 
-    fn keep(&mut self, directory: &Path, number: u64, block: &[u8; BLOCK]) -> io::Result<()> {
-        let place = self.blocks.get(&number).copied().unwrap_or(self.next);
-        let at = place as usize * BLOCK;
+    /// Stores a changed block, and moves all blocks to a temporary file once they exceed [`MEMORY_MAX`].
+    fn store_block(
+        &mut self,
+        directory: &Path,
+        number: u64,
+        block: &[u8; BLOCK],
+    ) -> io::Result<()> {
+        let index = self.blocks.get(&number).copied().unwrap_or(self.next);
+        let at = index as usize * BLOCK;
         match &mut self.storage {
             Storage::Spilled(file) => file.write_all_at(block, at as u64)?,
             Storage::Memory(bytes) => {
@@ -218,8 +229,8 @@ impl Overlay {
                 }
             }
         }
-        if place == self.next {
-            self.blocks.insert(number, place);
+        if index == self.next {
+            self.blocks.insert(number, index);
             self.next += 1;
         }
         if let Storage::Memory(bytes) = &self.storage
@@ -233,7 +244,7 @@ impl Overlay {
     }
 }
 
-/// A file that disappears when it is closed.
+/// Creates a file that disappears when it is closed.
 fn temporary_file(directory: &Path) -> io::Result<File> {
     let path = directory.join("overlay");
     let file = File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
@@ -279,8 +290,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(128))]
 
-        /// Rule 8: reads return what a plain file would hold. The file itself does not change
-        /// before `write_down`, and is equal to that plain file afterwards.
+        /// Reads return what a plain file would hold. The file itself does not change before `flush_into`, and is equal
+        /// to that plain file afterwards.
         #[test]
         fn an_overlay_is_like_a_file(
             len in 0_usize..50_000,
@@ -319,7 +330,7 @@ mod tests {
                 prop_assert_eq!(overlay.size(), model.metadata().unwrap().len());
             }
             prop_assert_eq!(content(&below), before);
-            overlay.write_down(&below, &|_, _| Ok(())).unwrap();
+            overlay.flush_into(&below, &|_, _| Ok(())).unwrap();
             prop_assert_eq!(content(&below), content(&model));
         }
     }
@@ -331,7 +342,7 @@ mod tests {
         let mut overlay = Overlay::new(3 * BLOCK as u64);
         overlay.truncate(&below, dir.path(), 0).unwrap();
         overlay.write(&below, dir.path(), 0, &[2; 2 * BLOCK]).unwrap();
-        assert_eq!(overlay.cut(), 2 * BLOCK as u64);
+        assert_eq!(overlay.truncation_size(), 2 * BLOCK as u64);
     }
 
     #[test]
@@ -348,7 +359,7 @@ mod tests {
         let mut read = vec![0; data.len()];
         assert_eq!(overlay.read(&below, 0, &mut read).unwrap(), data.len());
         assert!(read == data);
-        overlay.write_down(&below, &|_, _| Ok(())).unwrap();
+        overlay.flush_into(&below, &|_, _| Ok(())).unwrap();
         assert!(content(&below) == data);
     }
 }

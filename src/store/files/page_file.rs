@@ -11,39 +11,41 @@ use litefs_py_logic::ltx::{Header, LtxError, WalSpan, lock_page};
 /// Bytes that are read at once.
 const READ_AHEAD: usize = 1 << 20;
 
-/// Page `n` is at byte `(n - 1) * page_size`. The file must be complete.
+/// A complete snapshot of a database in a file. Page `n` is at byte `(n - 1) * page_size`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PageFile {
     pub path: PathBuf,
-    /// In bytes.
+    /// The page size in bytes.
     pub page_size: u32,
     pub pages: u32,
+    /// The transaction number and the checksum that the sender named.
     pub position: Position,
 }
 
 impl PageFile {
-    pub(crate) fn read(&self, file: File) -> Pages {
-        Pages { file, of: self.clone(), next: 1, run: Vec::new(), first: 1 }
+    pub(crate) fn read(&self, file: File) -> PageFileReader {
+        PageFileReader { file, source_file: self.clone(), next: 1, buffer: Vec::new(), first: 1 }
     }
 }
 
 /// Reads the pages of a [`PageFile`] in order.
-pub struct Pages {
+pub struct PageFileReader {
     file: File,
-    of: PageFile,
+    source_file: PageFile,
     next: u32,
     /// Pages that were read ahead, from page `first` on.
-    run: Vec<u8>,
+    buffer: Vec<u8>,
     first: u32,
 }
 
-impl Pages {
+impl PageFileReader {
+    /// Returns the header that the snapshot would have as an LTX file.
     pub fn header(&self) -> Header {
         Header {
-            page_size: self.of.page_size,
-            commit: self.of.pages,
+            page_size: self.source_file.page_size,
+            commit: self.source_file.pages,
             min_txid: Txid(1),
-            max_txid: self.of.position.txid,
+            max_txid: self.source_file.position.txid,
             timestamp_ms: 0,
             pre_apply: Checksum(0),
             node_id: 0,
@@ -52,42 +54,43 @@ impl Pages {
     }
 
     pub fn next_page(&mut self, page: &mut Vec<u8>) -> Result<Option<u32>, LtxError> {
-        if self.next == lock_page(self.of.page_size) {
+        if self.next == lock_page(self.source_file.page_size) {
             self.next += 1;
         }
         let pgno = self.next;
-        if pgno > self.of.pages {
+        if pgno > self.source_file.pages {
             return Ok(None);
         }
-        let size = self.of.page_size as usize;
-        if self.within(pgno).is_none() {
+        let size = self.source_file.page_size as usize;
+        if self.buffered_page(pgno).is_none() {
             self.read_ahead(pgno).map_err(|source| {
                 let offset = u64::from(pgno - 1) * size as u64;
                 LtxError::Read { what: "a file of pages", offset, source }
             })?;
         }
         page.clear();
-        page.extend_from_slice(self.within(pgno).unwrap_or_default());
+        page.extend_from_slice(self.buffered_page(pgno).unwrap_or_default());
         self.next += 1;
         Ok(Some(pgno))
     }
 
     /// The checksum that the sender named. The caller compares it with that of the pages.
     pub fn checksum(&self) -> Checksum {
-        self.of.position.checksum
+        self.source_file.position.checksum
     }
 
-    fn within(&self, pgno: u32) -> Option<&[u8]> {
-        let size = self.of.page_size as usize;
+    /// Returns a page if it is among those that were read ahead.
+    fn buffered_page(&self, pgno: u32) -> Option<&[u8]> {
+        let size = self.source_file.page_size as usize;
         let at = pgno.checked_sub(self.first)? as usize * size;
-        self.run.get(at..at + size)
+        self.buffer.get(at..at + size)
     }
 
     fn read_ahead(&mut self, pgno: u32) -> io::Result<()> {
-        let size = self.of.page_size;
-        let count = (READ_AHEAD as u32 / size.max(1)).max(1).min(self.of.pages - pgno + 1);
-        self.run.resize(count as usize * size as usize, 0);
+        let size = self.source_file.page_size;
+        let count = (READ_AHEAD as u32 / size.max(1)).max(1).min(self.source_file.pages - pgno + 1);
+        self.buffer.resize(count as usize * size as usize, 0);
         self.first = pgno;
-        read_or_zeros(&self.file, &mut self.run, u64::from(pgno - 1) * u64::from(size))
+        read_or_zeros(&self.file, &mut self.buffer, u64::from(pgno - 1) * u64::from(size))
     }
 }

@@ -1,8 +1,18 @@
-//! The state that must survive a restart of the daemon while applications have a database open.
+//! A small memory-mapped file in which the daemon leaves the state of an open database for its successor.
 //!
-//! The file is mapped into memory, so a stored value survives even if the process is killed at the next instruction.
-//! The file is meaningless after a power loss. Each value has two places, which are written alternately, so that one of
-//! them is always complete. The users can be followed by changes, each of which is either complete or ignored.
+//! The FUSE mount outlives the daemon, so applications keep their files and locks while it restarts. The next daemon
+//! reads what it needs to go on serving them from this file ([`RestartValue`]). The values are opaque bytes here. A
+//! store into the mapping survives even if the process is killed at the next instruction. The file is never synced, and
+//! is meaningless after a power loss.
+//!
+//! # Layout
+//!
+//! The file consists of 32-bit words, in regions of 32 KiB. Each value is double-buffered: a write goes to the older of
+//! its two buffers, so that the other one is always complete. A buffer begins with an *item*, which is a sequence
+//! number, a length, a checksum and the bytes. A reader takes the valid item with the higher sequence number.
+//!
+//! The value [`RestartValue::Users`] changes with every lock, so further items with small *changes* can be appended to
+//! it. They repeat its sequence number, and each is either complete or ignored.
 
 use std::io;
 use std::ops::Range;
@@ -11,18 +21,18 @@ use std::path::Path;
 use crc_fast::{CrcAlgorithm, Digest};
 use parking_lot::Mutex;
 
-use super::shm::{Shm, View};
+use super::shm::{Shm, ShmView};
 use litefs_py_logic::sqlite::IndexMemory;
 use litefs_py_logic::sqlite::wal_index::REGION_SIZE;
 
 /// 32-bit words of a region.
 const WORDS: usize = REGION_SIZE / 4;
 
-/// The words that precede a value: its sequence number, its length in bytes, and a checksum over both and the value.
+/// The number of words before the bytes of an item: its sequence number, its length in bytes, and a checksum over all.
 const HEAD: usize = 3;
 
-/// The changes may take as many words as the users, and so many more. So writing the users again costs no more than
-/// the changes did.
+/// Appended changes may take as many words as the users' item itself, plus this many. Then the users are written whole
+/// again, which therefore costs no more than the changes did.
 const CHANGE_WORDS_MIN: usize = 1024;
 
 /// A value in the file.
@@ -30,7 +40,7 @@ const CHANGE_WORDS_MIN: usize = 1024;
 pub enum RestartValue {
     /// The last transaction that was applied to the database.
     Progress,
-    /// The transaction that was last proposed.
+    /// The transaction that was last proposed to the Raft log.
     Proposal,
     /// The open files and locks of applications. This value has no maximum length.
     Users,
@@ -38,122 +48,157 @@ pub enum RestartValue {
 
 /// What the previous daemon saved about the applications that have the database open, still encoded.
 #[derive(Debug)]
+// RENAME Inherited -> InheritedRestartState
 pub struct Inherited {
+    /// The open files and locks of the applications. It is empty if none has the database open.
     pub users: Vec<u8>,
-    /// What it has appended to the users, in that order.
+    /// The changes that were appended to `users`, oldest first.
     pub changes_of_users: Vec<Vec<u8>>,
     /// The last transaction that the previous daemon proposed.
     pub proposal: Option<Vec<u8>>,
 }
 
 impl RestartValue {
-    /// The word at which the value's first place begins, and the length of each of its two places in words.
-    fn place(self) -> (usize, usize) {
+    /// Where the two buffers of this value are in region 0.
+    fn layout(self) -> Layout {
         match self {
-            Self::Progress => (0, 256),
-            Self::Proposal => (512, 64),
-            Self::Users => (640, (WORDS - 640) / 2),
+            Self::Progress => Layout { start: 0, buffer_words: 256 },
+            Self::Proposal => Layout { start: 512, buffer_words: 64 },
+            Self::Users => Layout { start: 640, buffer_words: (WORDS - 640) / 2 },
         }
     }
 
-    /// The region and the word in it that hold a word of a place. A value that is longer than its place continues in
-    /// further regions, which alternate between the two places.
-    fn word(self, place: usize, word: usize) -> (usize, usize) {
-        let (start, len) = self.place();
-        match word.checked_sub(len) {
-            None => (0, start + place * len + word),
-            Some(beyond) => (1 + place + beyond / WORDS * 2, beyond % WORDS),
+    /// Translates a word of buffer 0 or 1 to a region of the file and a word in that. A value that is longer than its
+    /// buffer continues in further regions, which alternate between the two buffers.
+    fn word(self, buffer: usize, word: usize) -> (usize, usize) {
+        let Layout { start, buffer_words } = self.layout();
+        match word.checked_sub(buffer_words) {
+            None => (0, start + buffer * buffer_words + word),
+            Some(beyond) => (1 + buffer + beyond / WORDS * 2, beyond % WORDS),
         }
     }
 }
 
+/// The location of a value's two adjacent buffers.
+struct Layout {
+    /// The word at which the first buffer begins.
+    start: usize,
+    buffer_words: usize,
+}
+
+/// Where an item is: in one of the two buffers of a value, from the word `start` of that buffer on.
+#[derive(Clone, Copy)]
+struct Address {
+    value: RestartValue,
+    buffer: usize,
+    start: usize,
+}
+
+/// An item that was read, and whose checksum is right.
+#[derive(Default)]
+struct Item {
+    sequence: u32,
+    buffer: usize,
+    bytes: Vec<u8>,
+}
+
+/// The restart file of one open database.
 pub struct RestartFile {
     shm: Shm,
-    written: Mutex<Written>,
+    writer: Mutex<Writer>,
 }
 
-struct Written {
-    view: View,
-    /// The sequence number of the last value that was written.
-    last: u32,
-    /// Where a change of the users can go, if this daemon has written them.
+/// The mapping, and what the next write has to know.
+struct Writer {
+    view: ShmView,
+    /// The sequence number of the last value that was written. 0 marks a buffer that was never written.
+    last_sequence: u32,
+    /// Where the next change of the users can go. It is `None` if they have to be written whole first.
     room: Option<Room>,
 }
 
-/// The words of a place that follow the users and their changes.
+/// The free words of a buffer after the users and their changes.
 struct Room {
-    place: usize,
+    buffer: usize,
     words: Range<usize>,
 }
 
 impl RestartFile {
     /// Makes the file, which must not exist.
     pub fn create(path: &Path) -> io::Result<Self> {
-        Self::of(Shm::create(path)?)
+        Self::new(Shm::create(path)?)
     }
 
     /// Opens the file that the previous daemon left.
     pub fn reopen(path: &Path) -> io::Result<Self> {
-        Self::of(Shm::reopen(path)?)
+        Self::new(Shm::reopen(path)?)
     }
 
-    fn of(shm: Shm) -> io::Result<Self> {
+    fn new(shm: Shm) -> io::Result<Self> {
         let view = shm.view()?;
         let all = [RestartValue::Progress, RestartValue::Proposal, RestartValue::Users];
-        let numbers = all.iter().flat_map(|value| [0, 1].map(|place| number(&view, *value, place)));
-        let last = numbers.max().unwrap_or(0);
-        Ok(Self { shm, written: Mutex::new(Written { view, last, room: None }) })
+        let sequences =
+            all.iter().flat_map(|value| [0, 1].map(|buffer| sequence_in(&view, *value, buffer)));
+        let last_sequence = sequences.max().unwrap_or(0);
+        Ok(Self { shm, writer: Mutex::new(Writer { view, last_sequence, room: None }) })
     }
 
     pub fn path(&self) -> &Path {
         self.shm.path()
     }
 
+    /// Replaces a value, by writing the older of its two buffers.
+    ///
     /// # Errors
     /// The disk is full. The previous value then stays.
     pub fn write(&self, value: RestartValue, bytes: &[u8]) -> io::Result<()> {
-        let written = &mut *self.written.lock();
+        let writer = &mut *self.writer.lock();
         if value == RestartValue::Users {
-            written.room = None;
+            writer.room = None;
         }
-        let older = usize::from(number(&written.view, value, 0) > number(&written.view, value, 1));
-        written.last = written.last.wrapping_add(1).max(1);
-        let number = written.last;
-        let end = self.store(&mut written.view, (value, older, 0), number, bytes)?;
+        let older =
+            usize::from(sequence_in(&writer.view, value, 0) > sequence_in(&writer.view, value, 1));
+        writer.last_sequence = writer.last_sequence.wrapping_add(1).max(1);
+        let address = Address { value, buffer: older, start: 0 };
+        let end = self.store(&mut writer.view, address, writer.last_sequence, bytes)?;
         if value == RestartValue::Users && !bytes.is_empty() {
-            written.room = Some(Room { place: older, words: end..2 * end + CHANGE_WORDS_MIN });
+            writer.room = Some(Room { buffer: older, words: end..2 * end + CHANGE_WORDS_MIN });
         }
         Ok(())
     }
 
-    /// Appends a change to the users. Returns false if the caller has to write them whole instead.
+    /// Appends a change to the users. Returns false if the caller has to write them whole instead. No further change is
+    /// accepted until it has.
     pub fn append(&self, change: &[u8]) -> bool {
-        let Written { view, room, .. } = &mut *self.written.lock();
-        let fits = |room: &Room| room.words.len() >= words_of(change.len());
-        *room = room.take().filter(fits).and_then(|Room { place, words }| {
-            // The number tells it from the changes of earlier users in this place.
-            let number = number(view, RestartValue::Users, place);
-            let at = (RestartValue::Users, place, words.start);
-            Some(Room { place, words: self.store(view, at, number, change).ok()?..words.end })
-        });
-        room.is_some()
+        let Writer { view, room, .. } = &mut *self.writer.lock();
+        let Some(Room { buffer, words }) = room.take() else { return false };
+        if words.len() < item_words(change.len()) {
+            return false;
+        }
+        // The sequence number tells this change from those that earlier users have left in this buffer.
+        let sequence = sequence_in(view, RestartValue::Users, buffer);
+        let address = Address { value: RestartValue::Users, buffer, start: words.start };
+        let Ok(end) = self.store(view, address, sequence, change) else { return false };
+        *room = Some(Room { buffer, words: end..words.end });
+        true
     }
 
-    /// Writes bytes with their head, and returns the word that follows them.
+    /// Writes an item, and returns the word that follows it. Grows the file if necessary.
     fn store(
         &self,
-        view: &mut View,
-        (value, place, start): Address,
-        number: u32,
+        view: &mut ShmView,
+        address: Address,
+        sequence: u32,
         bytes: &[u8],
     ) -> io::Result<usize> {
-        let end = start + words_of(bytes.len());
+        let Address { value, buffer, start } = address;
+        let end = start + item_words(bytes.len());
         let (region, _) = value.word(1, end);
         if region >= view.regions() {
             *view = self.shm.grow(region + 1)?;
         }
         let store = |at: usize, word: u32| {
-            let (region, at) = value.word(place, start + at);
+            let (region, at) = value.word(buffer, start + at);
             view.store(region, at, word);
         };
         let (words, rest) = bytes.as_chunks::<4>();
@@ -165,68 +210,72 @@ impl RestartFile {
             word[..rest.len()].copy_from_slice(rest);
             store(HEAD + words.len(), u32::from_ne_bytes(word));
         }
-        store(2, checksum(number, bytes));
+        // The sequence number comes last, so this buffer stays the older one until the item is complete.
+        store(2, checksum(sequence, bytes));
         store(1, bytes.len() as u32);
-        store(0, number);
+        store(0, sequence);
         Ok(end)
     }
 
-    /// Reads the last value that was written completely.
+    /// Reads the last version of a value that was written completely. Returns `None` if there is none.
     pub fn read(&self, value: RestartValue) -> Option<Vec<u8>> {
-        newest(&self.written.lock().view, value).map(|(_, _, bytes)| bytes)
+        newest(&self.writer.lock().view, value).map(|item| item.bytes)
     }
 
-    /// Reads all that concerns the applications.
+    /// Reads the users with their changes, and the last proposal.
     pub fn inherited(&self) -> Inherited {
         let proposal = self.read(RestartValue::Proposal);
-        let view = &self.written.lock().view;
-        let (number, place, users) = newest(view, RestartValue::Users).unwrap_or_default();
-        let mut start = words_of(users.len());
-        let next_change = || {
-            let (of, change) = load(view, (RestartValue::Users, place, start))?;
-            start += words_of(change.len());
-            (of == number).then_some(change)
-        };
-        Inherited { changes_of_users: std::iter::from_fn(next_change).collect(), users, proposal }
+        let view = &self.writer.lock().view;
+        let users = newest(view, RestartValue::Users).unwrap_or_default();
+        let start = item_words(users.bytes.len());
+        let mut address = Address { value: RestartValue::Users, buffer: users.buffer, start };
+        let mut changes_of_users = Vec::new();
+        while let Some(change) = load(view, address)
+            && change.sequence == users.sequence
+        {
+            address.start += item_words(change.bytes.len());
+            changes_of_users.push(change.bytes);
+        }
+        Inherited { users: users.bytes, changes_of_users, proposal }
     }
 }
 
-/// A value, one of its places, and a word of that.
-type Address = (RestartValue, usize, usize);
-
-/// The words that so many bytes take with their head.
-fn words_of(bytes: usize) -> usize {
+/// The number of words that an item with so many bytes takes.
+fn item_words(bytes: usize) -> usize {
     HEAD + bytes.div_ceil(4)
 }
 
-/// The sequence number, the place and the bytes of the last complete value.
-fn newest(view: &View, value: RestartValue) -> Option<(u32, usize, Vec<u8>)> {
-    let whole = |place| load(view, (value, place, 0)).map(|(number, bytes)| (number, place, bytes));
-    [0, 1].into_iter().filter_map(whole).max_by_key(|(number, ..)| *number)
+/// Reads the newer of the complete items with which the two buffers of a value begin.
+fn newest(view: &ShmView, value: RestartValue) -> Option<Item> {
+    let items =
+        [0, 1].into_iter().filter_map(|buffer| load(view, Address { value, buffer, start: 0 }));
+    items.max_by_key(|item| item.sequence)
 }
 
-/// The sequence number and the bytes, if they are complete.
-fn load(view: &View, (value, place, start): Address) -> Option<(u32, Vec<u8>)> {
+/// Reads an item. Returns `None` if none was written there, or if it is incomplete.
+fn load(view: &ShmView, Address { value, buffer, start }: Address) -> Option<Item> {
     let load = |at: usize| {
-        let (region, at) = value.word(place, start + at);
+        let (region, at) = value.word(buffer, start + at);
         (region < view.regions()).then(|| view.load(region, at))
     };
-    let number = load(0).filter(|number| *number != 0)?;
+    let sequence = load(0).filter(|sequence| *sequence != 0)?;
     let len = load(1)? as usize;
-    load(words_of(len))?;
-    let words = (HEAD..words_of(len)).filter_map(load).flat_map(u32::to_ne_bytes);
+    // A length that reaches beyond the file is garbage.
+    load(item_words(len))?;
+    let words = (HEAD..item_words(len)).filter_map(load).flat_map(u32::to_ne_bytes);
     let bytes: Vec<u8> = words.take(len).collect();
-    (load(2)? == checksum(number, &bytes)).then_some((number, bytes))
+    (load(2)? == checksum(sequence, &bytes)).then_some(Item { sequence, buffer, bytes })
 }
 
-fn number(view: &View, value: RestartValue, place: usize) -> u32 {
-    let (region, word) = value.word(place, 0);
+/// Reads the sequence number with which a buffer begins.
+fn sequence_in(view: &ShmView, value: RestartValue, buffer: usize) -> u32 {
+    let (region, word) = value.word(buffer, 0);
     view.load(region, word)
 }
 
-fn checksum(number: u32, bytes: &[u8]) -> u32 {
+fn checksum(sequence: u32, bytes: &[u8]) -> u32 {
     let mut digest = Digest::new(CrcAlgorithm::Crc32Iscsi);
-    digest.update(&number.to_ne_bytes());
+    digest.update(&sequence.to_ne_bytes());
     digest.update(&(bytes.len() as u64).to_ne_bytes());
     digest.update(bytes);
     digest.finalize() as u32
@@ -262,7 +311,7 @@ mod tests {
         }
         // The process is killed after it has written one word of a third value over the first value.
         let (region, word) = RestartValue::Users.word(0, HEAD);
-        file.written.lock().view.store(region, word, 7);
+        file.writer.lock().view.store(region, word, 7);
         assert_eq!(file.read(RestartValue::Users).as_deref(), Some(&b"other"[..]));
     }
 
@@ -278,15 +327,15 @@ mod tests {
             assert!(changes().is_empty(), "{len}");
             let all = (0..).map(|number: u32| number.to_ne_bytes().repeat(9)[1..].to_vec());
             let appended: Vec<_> = all.take_while(|change| file.append(change)).collect();
-            assert_eq!(appended.len(), (words_of(len) + CHANGE_WORDS_MIN) / 12);
+            assert_eq!(appended.len(), (item_words(len) + CHANGE_WORDS_MIN) / 12);
             assert!(changes() == appended && !file.append(b""), "{len}");
         }
         file.write(RestartValue::Users, b"last").unwrap();
         assert!(file.append(b"kept") && file.append(b"torn"));
-        let written = file.written.lock();
-        let room = written.room.as_ref().unwrap();
-        let (region, word) = RestartValue::Users.word(room.place, room.words.start - 1);
-        written.view.store(region, word, 7);
+        let writer = file.writer.lock();
+        let room = writer.room.as_ref().unwrap();
+        let (region, word) = RestartValue::Users.word(room.buffer, room.words.start - 1);
+        writer.view.store(region, word, 7);
         assert_eq!(changes(), [b"kept"]);
         assert!(!RestartFile::reopen(&path).unwrap().append(b"by another daemon"));
     }

@@ -1,10 +1,20 @@
-//! The shm file with the live wal-index, mapped into memory and shared with SQLite in other
-//! processes.
+//! Maps the `-shm` file with a database's wal-index into the daemon, which shares it with SQLite in other processes.
 //!
-//! The file consists of regions of 32 KiB, as SQLite maps it. It only ever grows.
+//! The file consists of regions of 32 KiB, as SQLite maps it. [`Shm`] owns the file and its mappings, and a [`ShmView`]
+//! gives atomic access to their words. Other small files that the daemon keeps mapped use [`Shm`] too.
 //!
-//! `unsafe`: memory that other processes write to can only be reached through pointers. All access
-//! is atomic, and the file never gets shorter (Rule 3), so no access can fault.
+//! Applications map the file through the FUSE mount. With FUSE passthrough, that is the same memory as that of the real
+//! file. Without it, the daemon has to map the file *through the mount* too. A page fault then waits for one of the
+//! daemon's own FUSE worker threads, which explains most of the precautions below.
+//!
+//! # Rules
+//!
+//! - **The daemon maintains the wal-index.** Only the daemon initialises and repairs wal-indexes, and it never
+//!   truncates one. Without that, a writer that dies between the two copies of the header makes all readers ask for the
+//!   recovery lock, and none can start.
+//!
+//! `unsafe`: memory that other processes write to can only be reached through pointers. All access is atomic, and the
+//! file never gets shorter, so no access can fault.
 #![allow(unsafe_code)]
 // Mappings begin at a page, so words and slots in them are aligned.
 #![allow(clippy::cast_ptr_alignment)]
@@ -23,7 +33,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 use litefs_py_logic::sqlite::IndexMemory;
 use litefs_py_logic::sqlite::wal_index::{self, REGION_SIZE, SLOTS, slot_offset};
 
-/// The prefix of a lock cache's file name. A lock cache is an [`Shm`] file, too.
+/// The prefix of the files in which programs with the native library cache their locks. These are [`Shm`] files too.
 pub const LOCK_CACHE: &str = "locks-";
 
 /// 32-bit words of a region.
@@ -44,6 +54,7 @@ pub struct Shm {
     mapped: Mutex<Mapped>,
 }
 
+/// The regions that are mapped so far, and the file from which they are mapped.
 struct Mapped {
     /// The same file, opened through the mount if the kernel has no FUSE passthrough.
     file: File,
@@ -51,7 +62,7 @@ struct Mapped {
     regions: Vec<Region>,
 }
 
-/// A region. Several regions share a mapping, because a process can have only about 65,000 mappings
+/// One mapped region of 32 KiB. Several regions share a mapping, because a process can have only about 65,000 mappings
 /// (`vm.max_map_count`).
 #[derive(Clone)]
 struct Region {
@@ -66,20 +77,20 @@ impl Region {
     }
 }
 
-/// The regions that existed at one moment. They stay mapped as long as this exists.
+/// Access to the regions that were mapped when the view was made. They stay mapped as long as it exists.
 #[derive(Clone)]
-pub struct View(Vec<Region>);
+pub struct ShmView(Vec<Region>);
 
 /// How many regions fit into a page of memory. SQLite maps whole pages. If the file ends within
 /// one, SQLite believes that the region does not exist (`unixShmRegionPerMap` and `unixShmMap` in
 /// `os_unix.c`).
-fn regions_a_page(page_size: usize) -> usize {
+fn regions_per_page(page_size: usize) -> usize {
     (page_size / REGION_SIZE).max(1)
 }
 
 impl Shm {
     /// Creates the file, as short as SQLite allows. It must not exist: every mount uses new ones, because applications
-    /// may still map the old ones (Rule 3).
+    /// may still map the old ones.
     pub fn create(path: &Path) -> io::Result<Self> {
         Self::create_for(path, rustix::param::page_size())
     }
@@ -89,7 +100,7 @@ impl Shm {
         let file = File::options().read(true).write(true).create_new(true).open(path)?;
         let backing = file.try_clone()?;
         let mapped = Mutex::new(Mapped { file, through_mount: false, regions: Vec::new() });
-        let step = regions_a_page(page_size);
+        let step = regions_per_page(page_size);
         let shm = Self { path: path.to_owned(), step, backing, mapped };
         match shm.grow(1) {
             Ok(_) => Ok(shm),
@@ -106,7 +117,7 @@ impl Shm {
         let file = File::options().read(true).write(true).open(path)?;
         let backing = file.try_clone()?;
         let mapped = Mutex::new(Mapped { file, through_mount: false, regions: Vec::new() });
-        let step = regions_a_page(rustix::param::page_size());
+        let step = regions_per_page(rustix::param::page_size());
         Ok(Self { path: path.to_owned(), step, backing, mapped })
     }
 
@@ -114,8 +125,8 @@ impl Shm {
         &self.path
     }
 
-    /// The file itself. Takes no lock, because a FUSE worker calls this for a thread that may hold
-    /// it.
+    /// The real file, below the mount. This takes no lock, because a FUSE worker calls it while it serves a thread that
+    /// may hold the lock on the mappings.
     pub fn file(&self) -> &File {
         &self.backing
     }
@@ -124,14 +135,15 @@ impl Shm {
         self.mapped.lock().through_mount
     }
 
-    /// Whether anybody has a [`View`], or the regions are mapped through the mount.
+    /// Whether anybody has a [`ShmView`], or the regions are mapped through the mount.
     pub fn is_used(&self) -> bool {
         let mapped = self.mapped.lock();
         let mut maps = mapped.regions.chunk_by(|a, b| Arc::ptr_eq(&a.map, &b.map));
-        let is_seen = maps.any(|regions| {
+        // Each region holds one reference to its mapping. Any further reference is that of a view.
+        let has_view = maps.any(|regions| {
             regions.first().is_some_and(|region| Arc::strong_count(&region.map) > regions.len())
         });
-        mapped.through_mount || is_seen
+        mapped.through_mount || has_view
     }
 
     /// Maps `file` from now on, which is the same file opened through the mount. Call this before
@@ -141,28 +153,28 @@ impl Shm {
         let len = (REGIONS_IN_ADVANCE * REGION_SIZE) as u64;
         extend(&self.backing, self.backing.metadata()?.len(), len)?;
         // Reading the size through the mount also tells it to the kernel.
-        let there = regions_of(file.metadata()?.len());
+        let in_file = regions_of(file.metadata()?.len());
         let mut mapped = Mapped { file, through_mount: true, regions: Vec::new() };
-        mapped.map(there)?;
+        mapped.map(in_file)?;
         *self.mapped.lock() = mapped;
         Ok(())
     }
 
-    /// All regions that exist now. Applications add regions, too, so the size of the file counts.
-    pub fn view(&self) -> io::Result<View> {
+    /// Returns a view of all regions in the file, and maps those that applications have added.
+    pub fn view(&self) -> io::Result<ShmView> {
         let mut mapped = self.mapped.lock();
         mapped.map(regions_of(self.backing.metadata()?.len()))?;
-        Ok(View(mapped.regions.clone()))
+        Ok(ShmView(mapped.regions.clone()))
     }
 
-    /// Makes the file at least this many regions long, and reserves the disk space, so that no
-    /// write to a mapping can fail afterwards (Rule 7). Never shortens the file. If these regions are mapped
-    /// already, it makes no system call, and the view may lack later ones.
-    pub fn grow(&self, regions: usize) -> io::Result<View> {
+    /// Makes the file at least this many regions long, and reserves the disk space, so that no write to a mapping can
+    /// fail afterwards. Never shortens the file. If these regions are mapped already, it makes no system call, and the
+    /// view may lack later ones.
+    pub fn grow(&self, regions: usize) -> io::Result<ShmView> {
         {
             let mapped = self.mapped.lock();
             if mapped.regions.len() >= regions.next_multiple_of(self.step) {
-                return Ok(View(mapped.regions.clone()));
+                return Ok(ShmView(mapped.regions.clone()));
             }
             let want = (regions.next_multiple_of(self.step) * REGION_SIZE) as u64;
             let have = self.backing.metadata()?.len();
@@ -171,7 +183,8 @@ impl Shm {
         self.view()
     }
 
-    /// Copies the wal-index, and closes this one. Nobody may write or checkpoint meanwhile.
+    /// Copies this wal-index into `other`, and invalidates this one ([`close`]). Nobody may write or checkpoint
+    /// meanwhile.
     pub fn move_to(&self, other: &Self) -> io::Result<()> {
         let from = self.view()?;
         let to = other.grow(from.regions())?;
@@ -186,19 +199,20 @@ impl Shm {
 }
 
 impl Mapped {
-    fn map(&mut self, there: usize) -> io::Result<()> {
+    /// Maps the missing regions of a file that has `in_file` of them.
+    fn map(&mut self, in_file: usize) -> io::Result<()> {
         let have = self.regions.len();
-        if have >= there {
+        if have >= in_file {
             return Ok(());
         }
         let offset = (have * REGION_SIZE) as u64;
-        let len = (there - have) * REGION_SIZE;
+        let len = (in_file - have) * REGION_SIZE;
         // Read it into the page cache first. If the file is opened through the mount, a page fault
         // waits for one of the daemon's own threads, and must not happen while this thread holds
         // what that one needs.
         self.file.read_exact_at(&mut vec![0; len], offset)?;
         let map = Arc::new(MmapOptions::new().offset(offset).len(len).map_raw(&self.file)?);
-        let new = (0..there - have).map(|n| Region { map: map.clone(), at: n * REGION_SIZE });
+        let new = (0..in_file - have).map(|n| Region { map: map.clone(), at: n * REGION_SIZE });
         self.regions.extend(new);
         Ok(())
     }
@@ -216,7 +230,7 @@ impl Drop for Mapped {
 
 /// Invalidates the wal-index of a previous daemon, which applications may still have mapped although their mount is
 /// dead. Otherwise a connection that was reading at that time would see the old state for ever, and its writes would
-/// fail with "database is busy" (readers-go-on).
+/// fail with "database is busy".
 pub fn close(path: &Path) -> io::Result<()> {
     let file = File::options().write(true).open(path)?;
     // The file is mapped, so its size must not change.
@@ -247,7 +261,7 @@ fn regions_of(len: u64) -> usize {
     usize::try_from(len).unwrap_or(usize::MAX) / REGION_SIZE
 }
 
-impl View {
+impl ShmView {
     /// Like [`close`], for a wal-index that is mapped.
     pub fn close(&self) {
         for (word, bytes) in wal_index::closed().as_chunks().0.iter().enumerate() {
@@ -261,23 +275,31 @@ impl View {
         self.0.get(region).map(Region::start)
     }
 
+    /// Returns a 32-bit word of a region, or `None` if that is out of range.
     pub fn word(&self, region: usize, word: usize) -> Option<&AtomicU32> {
-        let region = self.0.get(region).filter(|_| word < WORDS)?;
+        if word >= WORDS {
+            return None;
+        }
+        let region = self.0.get(region)?;
         // SAFETY: the region is REGION_SIZE bytes of a mapping that begins at a multiple of that in
         // the file, which is as good as page-aligned for words, and lives as long as `self`; `word`
         // lies within it. Other processes use aligned 32-bit accesses, too.
         Some(unsafe { AtomicU32::from_ptr(region.start().cast::<u32>().add(word)) })
     }
 
+    /// Returns a slot of the wal-index's hash table in a region, or `None` if that is out of range.
     fn slot(&self, region: usize, slot: usize) -> Option<&AtomicU16> {
-        let region = self.0.get(region).filter(|_| slot < SLOTS)?;
+        if slot >= SLOTS {
+            return None;
+        }
+        let region = self.0.get(region)?;
         // SAFETY: as above: the hash table is the region's second half, so the slot lies within
         // it, at an even byte.
         Some(unsafe { AtomicU16::from_ptr(region.start().add(slot_offset(slot)).cast::<u16>()) })
     }
 }
 
-impl IndexMemory for View {
+impl IndexMemory for ShmView {
     fn regions(&self) -> usize {
         self.0.len()
     }

@@ -1,8 +1,8 @@
 //! Frames of the WAL that programs see in the database file, although no checkpoint has copied them yet.
 //!
 //! On a local disk, the last connection copies the WAL into the file when it closes, so that the file alone is the
-//! database (database-is-a-file). A checkpoint would sync the log, and cannot pass a backup that reads an earlier state.
-//! So the mount only shows the file as that checkpoint would leave it.
+//! database (the promise database-is-a-file). Here a checkpoint would sync the Raft log, and cannot pass a backup that
+//! reads an earlier state. So the mount only shows the file as that checkpoint would leave it.
 //!
 //! SQLite cannot tell. Frames are shown while no program holds a lock, so each later reader takes these pages from the
 //! WAL until a checkpoint has copied them. From that moment the page comes from the file again.
@@ -17,10 +17,11 @@ use litefs_py_logic::sqlite::wal::{FRAME_HEADER_SIZE, frame_offset};
 /// The offset and the length of pages in the database file.
 pub(crate) type PageRanges = Vec<(u64, u64)>;
 
+/// The frames that the mount overlays on the database file when a program reads it.
 #[derive(Default)]
 pub struct ShownFrames {
     page_size: u32,
-    /// The size of the file that they make, in bytes.
+    /// The size of the database after these frames, in bytes.
     file_bytes: u64,
     /// The frame of each page, by the page's offset in the file.
     frames: BTreeMap<u64, u32>,
@@ -29,7 +30,8 @@ pub struct ShownFrames {
 }
 
 impl ShownFrames {
-    /// Adds frames, each with its page, in the order of the WAL. `pages` is the size of the database after them.
+    /// Adds frames, each given as frame number and page number, in the order of the WAL. `pages` is the size of the
+    /// database after them. Returns the ranges of the file that change.
     pub(crate) fn add(&mut self, frames: &[(u32, u32)], page_size: u32, pages: u32) -> PageRanges {
         let page_bytes = u64::from(page_size);
         let offset_of = |pgno: u32| u64::from(pgno.saturating_sub(1)) * page_bytes;
@@ -41,17 +43,18 @@ impl ShownFrames {
         added.into_keys().map(|offset| (offset, page_bytes)).collect()
     }
 
-    /// A checkpoint has written this page, or a later version of it, into the file.
+    /// Stops overlaying a page, because a checkpoint has written it, or a later version of it, into the file.
     pub(crate) fn note_copied(&mut self, offset: u64) {
         self.frames.remove(&offset);
     }
 
-    /// The file is at least this long.
+    /// The size that the file has at least with these frames, in bytes.
     pub fn file_bytes(&self) -> u64 {
         self.file_bytes
     }
 
-    /// Puts the frames over `bytes`, which the file has from `offset` on, where `len` bytes were asked for.
+    /// Overlays the frames on `bytes`, the result of reading `len` bytes from `offset` of the file. Extends a short
+    /// read.
     ///
     /// # Errors
     /// The WAL cannot be read.

@@ -21,9 +21,18 @@ pub struct WalWriter<'a> {
     offset: u64,
 }
 
+/// What a [`WalWriter`] has appended, as the wal-index needs to know it.
+pub struct WrittenFrames {
+    /// The new end of the WAL.
+    pub tip: WalTip,
+    pub first_frame: u32,
+    /// The page number of each frame.
+    pub page_numbers: Vec<u32>,
+}
+
 impl<'a> WalWriter<'a> {
     /// Continues after the last committed frame. `tip` comes from the live wal-index, so that a restart of the WAL is
-    /// not missed (Rule 4).
+    /// not missed.
     pub fn after(file: &'a File, tip: WalTip) -> Self {
         let offset = wal::frame_offset(tip.page_size, tip.frame.saturating_add(1));
         let first = tip.frame.saturating_add(1);
@@ -38,8 +47,8 @@ impl<'a> WalWriter<'a> {
         writer
     }
 
-    /// Appends a frame. `commit`: size of the database in pages for the last frame of a
-    /// transaction, otherwise 0.
+    /// Appends a frame. `commit` is the size of the database in pages for the last frame of a transaction, and
+    /// otherwise 0.
     pub fn frame(&mut self, pgno: u32, page: &[u8], commit: u32) -> io::Result<()> {
         let (header, tip) = self
             .tip
@@ -52,11 +61,10 @@ impl<'a> WalWriter<'a> {
         if self.buffer.len() >= BUFFER { self.flush() } else { Ok(()) }
     }
 
-    /// Writes what is still buffered. Returns the end of the WAL, the first frame, and the page of
-    /// each frame.
-    pub fn finish(mut self) -> io::Result<(WalTip, u32, Vec<u32>)> {
+    /// Writes what is still buffered.
+    pub fn finish(mut self) -> io::Result<WrittenFrames> {
         self.flush()?;
-        Ok((self.tip, self.first, self.pages))
+        Ok(WrittenFrames { tip: self.tip, first_frame: self.first, page_numbers: self.pages })
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -1,4 +1,17 @@
-//! An SQLite connection inside the daemon, and the transactions that it makes.
+//! An SQLite connection with which the daemon itself reads and changes a replicated database, without the FUSE mount.
+//!
+//! The daemon keeps the directories and small files of the mount in such a database. This connection never writes to
+//! the database's files. It works on a [`DatabaseView`], which has three layers:
+//!
+//! 1. The *base* is the stored database at one *position* (transaction number and checksum), held like a reader holds
+//!    it.
+//! 2. The *overlay* ([`OwnPages`]) has the pages of earlier SQL transactions that are only in memory so far.
+//! 3. The *written* pages are those that SQLite has written since.
+//!
+//! A caller runs [`OwnConnection::begin`] and [`OwnConnection::set_overlay`], then its SQL, and at last
+//! [`OwnConnection::end`]. Before the end, it can move what SQLite has written into the overlay, or take both upper
+//! layers as an [`OwnTransaction`] to propose to the Raft log. The stored database changes only when that entry is
+//! applied.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -9,27 +22,40 @@ use parking_lot::Mutex;
 use rusqlite::Connection;
 
 use super::vfs::connect;
-use super::view::{OwnPages, PAGE_SIZE, View};
 use crate::database::Database;
 use crate::error::StoreError;
+use crate::read::point::ReadPoint;
 use litefs_py_base::{Incarnation, Position, Txid};
 use litefs_py_logic::ltx::{Encoder, Header, LtxError, WalSpan, lock_page, page_checksum};
 
+/// The last serial number that was given to the content of an [`OwnPages`].
 static LAST_SERIAL: AtomicU64 = AtomicU64::new(0);
 
+/// An SQLite connection inside the daemon, whose writes stay in memory. It can be reused for many transactions.
 pub struct OwnConnection {
     pub sql: Connection,
-    view: Arc<Mutex<View>>,
-    /// The position whose pages SQLite has in its cache, and the serial number of the [`OwnPages`] on top of it.
-    cached: Option<(Position, u64)>,
+    view: Arc<Mutex<DatabaseView>>,
+    /// The state whose pages SQLite has in its page cache, or `None` if that cache must not be used again.
+    cached: Option<CachedState>,
 }
 
+/// Identifies the content of a database with an overlay.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct CachedState {
+    position: Position,
+    overlay_serial: u64,
+}
+
+/// The pages that an [`OwnConnection`] has changed, ready to be proposed to the Raft log.
 pub struct OwnTransaction {
-    /// `None` if the transaction creates the database.
+    /// Which life of the database name the transaction belongs to. It is `None` if the transaction creates the
+    /// database.
     pub incarnation: Option<Incarnation>,
+    /// The position that the transaction builds on.
     pub base: Position,
+    /// The position that it leads to.
     pub new: Position,
-    /// The size of the database afterwards.
+    /// The size of the database afterwards, in pages.
     pub pages: u32,
     pub grows: bool,
     written: BTreeMap<u32, Vec<u8>>,
@@ -41,81 +67,92 @@ impl OwnConnection {
         Ok(Self { sql: connect(&view)?, view, cached: None })
     }
 
-    /// Holds the database as it is now, until [`Self::end`]. Without a database, SQLite sees an empty file. Call
-    /// [`Self::show`] next.
+    /// Takes the present state of the database as the base, and holds it until [`Self::end`]. Without a database,
+    /// SQLite sees an empty file. Call [`Self::set_overlay`] next.
     pub fn begin(&mut self, database: Option<&Arc<Database>>) -> Result<(), StoreError> {
-        let point = database.map(|database| database.readers().begin_read()).transpose()?;
+        let base = match database {
+            Some(database) => {
+                let point = database.readers().begin_read()?;
+                Some(Base { database: Arc::clone(database), point })
+            }
+            None => None,
+        };
         let mut view = self.view.lock();
-        *view =
-            View { base: database.cloned().zip(point), counter: view.counter, ..View::default() };
+        *view = DatabaseView { base, counter: view.counter, ..DatabaseView::default() };
         Ok(())
     }
 
+    /// The position of the base.
     pub fn position(&self) -> Position {
-        self.view.lock().base.as_ref().map_or(Position::EMPTY, |(_, point)| point.position)
+        self.view.lock().base.as_ref().map_or(Position::EMPTY, |base| base.point.position)
     }
 
-    /// The size of the database that SQLite sees.
+    /// The size of the database that SQLite sees, in pages.
     pub fn pages(&self) -> u32 {
         self.view.lock().pages
     }
 
-    /// Shows SQLite the database with these pages, which must have been made at the same position.
-    pub fn show(&mut self, kept: &OwnPages) {
-        let shown = Some((self.position(), kept.serial));
+    /// Lays these pages over the base. They must have been made at the base's position.
+    // RENAME show -> set_overlay
+    pub fn show(&mut self, overlay: &OwnPages) {
+        let state = Some(CachedState { position: self.position(), overlay_serial: overlay.serial });
         let mut view = self.view.lock();
-        let base_pages = view.base.as_ref().map_or(0, |(_, point)| point.pages);
-        view.pages = if kept.serial == 0 { base_pages } else { kept.database_pages };
-        view.kept = kept.clone();
-        if std::mem::replace(&mut self.cached, shown) != shown {
+        let base_pages = view.base.as_ref().map_or(0, |base| base.point.pages);
+        view.pages = if overlay.serial == 0 { base_pages } else { overlay.database_pages };
+        view.overlay = overlay.clone();
+        // A new change counter makes SQLite drop its page cache.
+        if std::mem::replace(&mut self.cached, state) != state {
             view.counter = view.counter.wrapping_add(1);
         }
     }
 
-    /// Adds what SQLite has committed to the pages that it was shown. Returns whether that is anything.
-    pub fn keep(&mut self, kept: &mut OwnPages) -> bool {
+    /// Moves the pages that SQLite has committed into `overlay`, which is the one that was set. Returns whether there
+    /// were any.
+    // RENAME keep -> move_writes_into
+    pub fn keep(&mut self, overlay: &mut OwnPages) -> bool {
         let position = self.position();
         let mut view = self.view.lock();
         if view.written.is_empty() {
             return false;
         }
         // Without this reference, the map usually has no other owner, and is not copied.
-        view.kept = OwnPages::default();
+        view.overlay = OwnPages::default();
         let written = std::mem::take(&mut view.written);
-        let by_number = Arc::make_mut(&mut kept.by_number);
+        let by_number = Arc::make_mut(&mut overlay.by_number);
         by_number.extend(written.into_iter().map(|(pgno, page)| (pgno, page.into())));
-        kept.database_pages = view.pages;
-        kept.serial = LAST_SERIAL.fetch_add(1, Ordering::Relaxed) + 1;
-        view.kept = kept.clone();
-        self.cached = Some((position, kept.serial));
+        overlay.database_pages = view.pages;
+        overlay.serial = LAST_SERIAL.fetch_add(1, Ordering::Relaxed) + 1;
+        view.overlay = overlay.clone();
+        self.cached = Some(CachedState { position, overlay_serial: overlay.serial });
         true
     }
 
-    /// Whether SQLite sees anything else than the stored database.
+    /// Whether there is an overlay or a written page, so that SQLite sees something else than the stored database.
     pub fn has_written(&self) -> bool {
         let view = self.view.lock();
-        !view.written.is_empty() || view.kept.serial != 0
+        !view.written.is_empty() || view.overlay.serial != 0
     }
 
-    /// Takes the transaction that SQLite has committed. Returns `None` if the database has changed in the meantime,
-    /// because the log would refuse the transaction.
+    /// Takes the overlay and the written pages as one transaction. Returns `None` if the stored database has moved past
+    /// the base in the meantime, because the Raft log would refuse the transaction.
     pub fn take_transaction(&mut self) -> Option<OwnTransaction> {
         let mut view = self.view.lock();
         let mut written = view.take_written();
         let pages = view.pages;
         self.cached = None;
-        let (incarnation, base, base_pages) =
-            view.base.as_ref().map_or((None, Position::EMPTY, 0), |(_, point)| {
-                (point.incarnation, point.position, point.pages)
-            });
+        let (incarnation, base, base_pages) = match &view.base {
+            Some(Base { point, .. }) => (point.incarnation, point.position, point.pages),
+            None => (None, Position::EMPTY, 0),
+        };
         // SQLite does not write a new page that it has freed again (`sqlite3PagerDontWrite`).
         for pgno in (base_pages + 1..=pages).filter(|pgno| *pgno != lock_page(PAGE_SIZE)) {
             written.entry(pgno).or_insert_with(|| vec![0; PAGE_SIZE as usize]);
         }
+        // The checksum is the XOR of those of all pages. Add the written pages, and take out those that they replace.
         let mut checksum = written
             .iter()
             .fold(base.checksum, |sum, (pgno, page)| sum.toggle(page_checksum(*pgno, page)));
-        if let Some((database, _)) = &view.base {
+        if let Some(Base { database, .. }) = &view.base {
             let state = database.history().state();
             if state.head.position != base {
                 return None;
@@ -127,18 +164,18 @@ impl OwnConnection {
                 .fold(checksum, |sum, pgno| sum.toggle(state.table.get(pgno)));
         }
         let new = Position { txid: Txid(base.txid.0 + 1), checksum };
-        self.cached = Some((new, 0));
+        self.cached = Some(CachedState { position: new, overlay_serial: 0 });
         Some(OwnTransaction { incarnation, base, new, pages, grows: pages > base_pages, written })
     }
 
-    /// Releases the database. Returns the number of a corrupt page if SQLite has read one.
+    /// Releases the base, and drops the written pages. Returns the number of a corrupt page if SQLite has read one.
     pub fn end(&mut self) -> Option<u32> {
         let mut view = self.view.lock();
         if !std::mem::take(&mut view.written).is_empty() {
             self.cached = None;
         }
         view.base = None;
-        view.kept = OwnPages::default();
+        view.overlay = OwnPages::default();
         view.corrupt.take()
     }
 }
@@ -146,10 +183,12 @@ impl OwnConnection {
 impl OwnTransaction {
     pub const PAGE_SIZE: u32 = PAGE_SIZE;
 
+    /// The size of the changed pages, in bytes.
     pub fn bytes(&self) -> u64 {
         self.written.len() as u64 * u64::from(PAGE_SIZE)
     }
 
+    /// Writes the transaction as an LTX file, the format in which transactions are replicated.
     pub fn encode<W: Write>(&self, to: W, node_id: u64, timestamp_ms: i64) -> Result<W, LtxError> {
         let header = Header {
             page_size: PAGE_SIZE,
@@ -166,5 +205,113 @@ impl OwnTransaction {
             encoder.page(*pgno, page)?;
         }
         Ok(encoder.finish(self.new.checksum)?.0)
+    }
+}
+
+/// The page size of the databases that the daemon writes itself.
+pub const PAGE_SIZE: u32 = 4096;
+
+/// Changed pages that only this daemon has, on top of one position of a database. A clone shares them.
+#[derive(Clone, Default)]
+pub struct OwnPages {
+    pub(super) by_number: Arc<BTreeMap<u32, Arc<[u8]>>>,
+    /// The size of the database with these pages, in pages.
+    pub(super) database_pages: u32,
+    /// A number that identifies this content within the process. It is 0 if there are no pages.
+    pub(super) serial: u64,
+}
+
+impl OwnPages {
+    pub fn bytes(&self) -> u64 {
+        self.by_number.len() as u64 * u64::from(PAGE_SIZE)
+    }
+}
+
+/// The stored database that a view is based on, and the read transaction that holds it at one position.
+pub struct Base {
+    database: Arc<Database>,
+    point: ReadPoint,
+}
+
+/// The database file as an [`OwnConnection`]'s SQLite sees it.
+#[derive(Default)]
+pub struct DatabaseView {
+    /// The lowest layer, or `None` if the database does not exist yet.
+    pub base: Option<Base>,
+    /// The pages that lie between `base` and `written`.
+    pub overlay: OwnPages,
+    pub written: BTreeMap<u32, Vec<u8>>,
+    /// The size of the file, in pages.
+    pub pages: u32,
+    /// The change counter that SQLite sees. SQLite keeps its cache until this changes (`sqlite3PagerSharedLock`,
+    /// pager.c).
+    pub counter: u32,
+    /// The number of a corrupt page that was read.
+    pub corrupt: Option<u32>,
+}
+
+impl DatabaseView {
+    /// Reads a page from the highest layer that has it. Returns `None` if it cannot be read or is corrupt.
+    pub fn read(&mut self, pgno: u32) -> Option<Vec<u8>> {
+        let overlay = || self.overlay.by_number.get(&pgno).map(|page| page.to_vec());
+        let changed = self.written.get(&pgno).cloned().or_else(overlay);
+        let mut page = changed.or_else(|| self.read_base(pgno))?;
+        if pgno == 1 {
+            // File format 1.3: show rollback-journal mode, and set the change counter and the version-valid-for number.
+            page[18..20].fill(1);
+            page[24..28].copy_from_slice(&self.counter.to_be_bytes());
+            page[92..96].copy_from_slice(&self.counter.to_be_bytes());
+        }
+        Some(page)
+    }
+
+    /// Takes the pages of the overlay and the written ones. SQLite raises the change counter in page 1 with each
+    /// transaction, but nothing reads the stored one. So that page is left out unless it has other changes, or is the
+    /// only one.
+    pub fn take_written(&mut self) -> BTreeMap<u32, Vec<u8>> {
+        let mut written = std::mem::take(&mut self.written);
+        for (pgno, page) in self.overlay.by_number.range(..=self.pages) {
+            written.entry(*pgno).or_insert_with(|| page.to_vec());
+        }
+        if let (Some(new), Some(old)) = (written.get(&1), self.read_base(1))
+            && [0..24, 28..92, 96..PAGE_SIZE as usize]
+                .into_iter()
+                .all(|at| new[at.clone()] == old[at])
+            && written.len() > 1
+        {
+            written.remove(&1);
+        }
+        written
+    }
+
+    /// Reads a page of the stored database and verifies its checksum. Pages beyond its end are zeros.
+    fn read_base(&mut self, pgno: u32) -> Option<Vec<u8>> {
+        let mut page = vec![0; PAGE_SIZE as usize];
+        let Some(Base { database, point }) = &self.base else { return Some(page) };
+        if pgno > point.pages {
+            return Some(page);
+        }
+        point.locations.read_page(pgno, &mut page).ok()?;
+        let found = page_checksum(pgno, &page);
+        if database.history().state().table.get(pgno) != found {
+            // A corrupt page must not get into a transaction, which would spread it to all nodes. If it is not corrupt,
+            // a later transaction has changed it, or it was just repaired.
+            if database.scrubber().is_corrupt(pgno).unwrap_or(false) {
+                self.corrupt = Some(pgno);
+                return None;
+            }
+            point.locations.read_page(pgno, &mut page).ok()?;
+        }
+        Some(page)
+    }
+
+    pub fn write(&mut self, pgno: u32, mut page: Vec<u8>) {
+        if pgno == 1 {
+            self.counter = u32::from_be_bytes([page[24], page[25], page[26], page[27]]);
+            // The stored database is in WAL mode, so that readers never wait.
+            page[18..20].fill(2);
+        }
+        self.written.insert(pgno, page);
+        self.pages = self.pages.max(pgno);
     }
 }

@@ -1,4 +1,9 @@
-//! A VFS whose one file is a [`View`]. It has no locks and no journal.
+//! The SQLite VFS for the daemon's own connections to a replicated database.
+//!
+//! Such a connection must not write to the database's files, because a change has to go through the Raft log first. So
+//! the only file of this VFS is a [`DatabaseView`], which reads the stored pages and collects written ones in memory.
+//! Each connection has a view of its own, which already holds the stored database like a reader. Locks and syncs
+//! therefore do nothing, the journal stays in memory, and no other file exists.
 //!
 //! `unsafe`: SQLite calls these functions by pointers, with memory that it allocated.
 #![allow(unsafe_code)]
@@ -13,22 +18,24 @@ use rusqlite::config::DbConfig;
 use rusqlite::ffi::{self, SQLITE_OK, sqlite3_file, sqlite3_vfs};
 use rusqlite::{Connection, OpenFlags};
 
-use super::view::{PAGE_SIZE, View};
+use super::connection::{DatabaseView, PAGE_SIZE};
 
 const NAME: &CStr = c"litefs-py-view";
 
 thread_local! {
-    /// The view of the connection that this thread is opening.
-    static OPENING: Cell<Option<Arc<Mutex<View>>>> = const { Cell::new(None) };
+    /// The view of the connection that this thread is opening. This is how [`connect`] passes it to [`open`].
+    static OPENING: Cell<Option<Arc<Mutex<DatabaseView>>>> = const { Cell::new(None) };
 }
 
+/// SQLite's `sqlite3_file`, extended by the view.
 #[repr(C)]
 struct ViewFile {
     base: sqlite3_file,
-    view: Arc<Mutex<View>>,
+    view: Arc<Mutex<DatabaseView>>,
 }
 
-pub fn connect(view: &Arc<Mutex<View>>) -> rusqlite::Result<Connection> {
+/// Opens a connection whose database file is `view`.
+pub fn connect(view: &Arc<Mutex<DatabaseView>>) -> rusqlite::Result<Connection> {
     static REGISTERED: Once = Once::new();
     REGISTERED.call_once(register);
     OPENING.set(Some(Arc::clone(view)));
@@ -42,6 +49,7 @@ pub fn connect(view: &Arc<Mutex<View>>) -> rusqlite::Result<Connection> {
     Ok(connection)
 }
 
+/// Registers the VFS as a copy of the default one, with other functions for files.
 fn register() {
     // SAFETY: the default VFS is never freed, and its other functions do not use its fields. SQLite keeps the leaked
     // pointer.
@@ -82,14 +90,16 @@ static METHODS: ffi::sqlite3_io_methods = ffi::sqlite3_io_methods {
     xUnfetch: None,
 };
 
+/// Locks the view of an open file.
+///
 /// # Safety
 /// [`open`] has opened the file, and it stays open while the guard lives.
-unsafe fn view_of<'a>(file: *mut sqlite3_file) -> MutexGuard<'a, View> {
+unsafe fn view_of<'a>(file: *mut sqlite3_file) -> MutexGuard<'a, DatabaseView> {
     // SAFETY: the caller guarantees that `file` is an open `ViewFile`.
     unsafe { &*file.cast::<ViewFile>() }.view.lock()
 }
 
-/// The page that has this offset, and the offset within it.
+/// Returns the number of the page that contains this file offset, and the offset within that page.
 fn locate(offset: i64) -> (u32, usize) {
     let offset = offset.cast_unsigned();
     let size = u64::from(PAGE_SIZE);
@@ -149,6 +159,7 @@ unsafe extern "C" fn write(
     len: c_int,
     offset: i64,
 ) -> c_int {
+    // Only whole pages can be written.
     let ((pgno, 0), PAGE_SIZE) = (locate(offset), len.cast_unsigned()) else {
         return ffi::SQLITE_IOERR_WRITE;
     };
@@ -181,6 +192,7 @@ unsafe extern "C" fn is_reserved(_: *mut sqlite3_file, answer: *mut c_int) -> c_
     SQLITE_OK
 }
 
+/// Reports that no file exists, so SQLite never finds a journal or a WAL.
 unsafe extern "C" fn access(
     _: *mut sqlite3_vfs,
     _: *const c_char,
@@ -196,6 +208,7 @@ extern "C" fn delete(_: *mut sqlite3_vfs, _: *const c_char, _: c_int) -> c_int {
     SQLITE_OK
 }
 
+/// Serves as `xSync`, `xLock` and `xUnlock`.
 extern "C" fn succeed(_: *mut sqlite3_file, _: c_int) -> c_int {
     SQLITE_OK
 }
@@ -204,6 +217,7 @@ extern "C" fn control(_: *mut sqlite3_file, _: c_int, _: *mut c_void) -> c_int {
     ffi::SQLITE_NOTFOUND
 }
 
+/// Serves as `xSectorSize` and `xDeviceCharacteristics`, and so promises nothing about the device.
 extern "C" fn zero(_: *mut sqlite3_file) -> c_int {
     0
 }

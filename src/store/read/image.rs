@@ -1,4 +1,4 @@
-//! Reads a database as an SQLite file while it is in use.
+//! Streams a database as an ordinary SQLite file while it is in use, for an export.
 
 use std::io::{self, Read};
 
@@ -14,18 +14,20 @@ const READ_AHEAD: usize = 256 << 10;
 /// The bytes of the database file as of one transaction. The database is locked for reading until
 /// this is dropped: the WAL is not restarted, and a rollback-journal writer waits.
 pub struct Image {
-    /// The position of the image.
+    /// The transaction number and the checksum of the image.
     pub position: Position,
-    /// The log entry that led to this position.
+    /// The Raft log entry that led to this position.
     pub entry: EntryId,
     pub mode: JournalMode,
     pages: u32,
     locations: PageLocations,
+    /// The number of the next page to read.
     next: u32,
     /// The checksum of the pages so far.
     sum: Checksum,
-    run: Vec<u8>,
-    given: usize,
+    /// The pages that were read ahead, of which `consumed` bytes were returned already.
+    buffer: Vec<u8>,
+    consumed: usize,
     page: Vec<u8>,
     failed: bool,
     /// This field is last, so that the locks are released after the other fields are dropped.
@@ -48,8 +50,8 @@ impl Image {
             locations,
             next: 1,
             sum: Checksum(Checksum::FLAG),
-            run: Vec::with_capacity(READ_AHEAD),
-            given: 0,
+            buffer: Vec::with_capacity(READ_AHEAD),
+            consumed: 0,
             page: Vec::new(),
             failed: false,
             _locks: locks,
@@ -61,13 +63,13 @@ impl Image {
         u64::from(self.pages) * u64::from(self.locations.page_size)
     }
 
-    /// Reads the next pages. The last ones are returned only if the checksum of all pages matches
-    /// the position (one-history).
+    /// Reads the next pages. The last ones are returned only if the checksum of all pages matches the position, so a
+    /// damaged database never yields a complete file.
     fn fill(&mut self) -> io::Result<()> {
-        self.run.clear();
-        self.given = 0;
+        self.buffer.clear();
+        self.consumed = 0;
         let lock = lock_page(self.locations.page_size);
-        while self.next <= self.pages && self.run.len() < READ_AHEAD {
+        while self.next <= self.pages && self.buffer.len() < READ_AHEAD {
             if self.next == lock {
                 // SQLite never reads or writes the lock page, and no checksum includes it.
                 self.page.clear();
@@ -77,7 +79,7 @@ impl Image {
                 read.map_err(io::Error::other)?;
                 self.sum = self.sum.toggle(page_checksum(self.next, &self.page));
             }
-            self.run.extend_from_slice(&self.page);
+            self.buffer.extend_from_slice(&self.page);
             self.next += 1;
         }
         if self.next > self.pages && self.sum != self.position.checksum {
@@ -96,19 +98,19 @@ impl Image {
 impl Read for Image {
     /// After an error the stream has ended.
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.given >= self.run.len() {
+        if self.consumed >= self.buffer.len() {
             if self.failed || self.next > self.pages {
                 return Ok(0);
             }
             self.fill().inspect_err(|_| {
                 self.failed = true;
-                self.run.clear();
+                self.buffer.clear();
             })?;
         }
-        let rest = self.run.get(self.given..).unwrap_or_default();
+        let rest = self.buffer.get(self.consumed..).unwrap_or_default();
         let len = rest.len().min(buffer.len());
         buffer.iter_mut().zip(rest).for_each(|(to, from)| *to = *from);
-        self.given += len;
+        self.consumed += len;
         Ok(len)
     }
 }

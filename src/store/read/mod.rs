@@ -1,15 +1,16 @@
-//! Reads a whole database at one position while it is in use, and finds pages that the disk has
-//! corrupted.
+//! Reads a whole database in one consistent state while it is in use, and finds pages that the disk has corrupted.
+//!
+//! [`reader::Readers`] begins a read transaction ([`point::ReadPoint`]) and wraps it for its purpose: an [`Image`] is
+//! an SQLite file, a [`Snapshot`] is an LTX file, and an `IncrementalRead` gives single pages. [`scrub::Scrubber`]
+//! compares the pages with their checksums.
 
-mod changes;
-pub mod committed_pages;
 mod image;
 pub mod point;
 pub mod reader;
 pub mod scrub;
 mod snapshot;
 
-pub use changes::Reading;
 pub use image::Image;
+pub use reader::Reading;
 pub use scrub::Scrubbed;
 pub use snapshot::Snapshot;

@@ -1,24 +1,31 @@
-//! Begins readers inside the daemon, each of which sees the database as of one transaction.
+//! Begins read transactions inside the daemon, for exports, for the backup, and for snapshots that go to other nodes.
 //!
-//! A reader takes the same locks as an SQLite reader ([`HeldLock`]). Until they are released, the WAL is
-//! not restarted, and a rollback-journal writer waits.
+//! Each sees the database at one *position*, which is a transaction number with the checksum after it. It reads pages
+//! without SQLite, but takes the same locks as an SQLite reader, in the daemon's table of the locks on the FUSE mount.
+//! Until they are released, the WAL is not restarted, and a rollback-journal writer waits. Where writers must not wait,
+//! a reader takes no lock and verifies each page by its checksum instead.
+//!
+//! Only transactions that the Raft log has committed are read. The WAL may end with a *tail* of pending commits, which
+//! the Raft log has not accepted yet, and a reader stops before it. The error `Unpublished` means that a local writer
+//! has yet to add its committed transaction to the wal-index.
 
-use super::changes::Reading;
 use super::image::Image;
-use super::point::{PageLocations, ReadPoint};
+use super::point::{FrameRange, PageLocations, ReadPoint};
 use super::snapshot::Snapshot;
 use crate::apply::rollback_overlay::RollbackOverlay;
 use crate::changed_pages::{PageSet, PageWatch};
+use crate::database::Database;
 use crate::error::StoreError;
 use crate::file_handles::FileHandles;
-use crate::files::shm::View;
+use crate::files::shm::ShmView;
 use crate::history::History;
 use crate::journal_choice::JournalChoice;
 use crate::live_wal::LiveWal;
 use crate::location::Location;
 use crate::ports::{HeldLock, Ports, new_lock_owner};
-use litefs_py_base::JournalMode;
 use litefs_py_base::ports::{ByteRange, DaemonLocks, LockFile, LockKind};
+use litefs_py_base::{Incarnation, JournalMode, Position};
+use litefs_py_logic::ltx::page_checksum;
 use litefs_py_logic::sqlite::locks::{PENDING, READ0, READERS, SHARED_FIRST, SHARED_SIZE};
 use litefs_py_logic::sqlite::{IndexMemory, wal_index};
 
@@ -37,25 +44,19 @@ pub struct Readers<'a> {
 }
 
 impl<'a> Readers<'a> {
-    pub(crate) fn new(
-        handles: &'a FileHandles,
-        ports: &'a Ports,
-        history: &'a History,
-        choice: &'a JournalChoice,
-        overlay: &'a RollbackOverlay,
-    ) -> Self {
+    pub(crate) fn new(database: &'a Database) -> Self {
         Self {
-            location: handles.location(),
-            wal: LiveWal::new(handles),
-            handles,
-            ports,
-            history,
-            choice,
-            overlay,
+            location: database.handles().location(),
+            wal: database.wal(),
+            handles: database.handles(),
+            ports: database.ports(),
+            history: database.history(),
+            choice: database.journal_choice(),
+            overlay: database.overlay(),
         }
     }
 
-    /// Begins to read what new readers see.
+    /// Begins to stream the present state as an ordinary SQLite file.
     ///
     /// # Errors
     /// `Busy` or `Unpublished`: try again in a moment. `Invalid`: the database is empty.
@@ -64,7 +65,8 @@ impl<'a> Readers<'a> {
         Image::new(self.begin_read()?, mode)
     }
 
-    /// Begins a snapshot of what new readers see. `node` and `timestamp_ms` go into the LTX header.
+    /// Begins to stream the present state as an LTX file, the format of replicated pages. `node` and `timestamp_ms` go
+    /// into its header.
     ///
     /// # Errors
     /// `Busy` or `Unpublished`: try again in a moment. `Invalid`: the database is empty.
@@ -80,7 +82,7 @@ impl<'a> Readers<'a> {
         for _ in 0..ATTEMPTS {
             let snapshot = self.snapshot(0, 0)?;
             let state = self.history.state();
-            // Otherwise a transaction was applied since the snapshot began.
+            // The checksums are those of the last commit, so try again if one was applied since the snapshot began.
             if state.head.position == snapshot.position {
                 return Ok((snapshot, state.table.sums().to_vec()));
             }
@@ -101,8 +103,8 @@ impl<'a> Readers<'a> {
         Ok((Snapshot::new(point, 0, 0)?, sums))
     }
 
-    /// Begins to read the last committed state. Adds to `changed` the pages that have changed since the last call with
-    /// this watch. If `sums` is given, it receives the checksum of each page.
+    /// Begins to read the last committed state. Adds to `changed` the pages that `watch` has collected since the last
+    /// call. If `sums` is given, it receives the checksum of each page.
     ///
     /// # Errors
     /// After `Busy` or `Unpublished`, try again in a moment. The pages that were added to `changed` remain valid.
@@ -122,7 +124,8 @@ impl<'a> Readers<'a> {
             };
             let state = self.history.state();
             changed.add(&watch.take());
-            // Otherwise the set has pages of a transaction that the reader does not see, and would lack them next time.
+            // If a transaction came in between, `changed` has its pages although the reader does not see them, and the
+            // next call would miss them. So try again.
             if state.head.position == reading.position() {
                 if let Some(sums) = sums {
                     sums.extend_from_slice(state.table.sums());
@@ -141,8 +144,8 @@ impl<'a> Readers<'a> {
         }
     }
 
-    /// Begins to read in WAL mode, with the locks that `walTryBeginRead` takes. Rule 207: it reads no pending commit, so no
-    /// copy has a state that the log may never have.
+    /// Begins to read in WAL mode, with the steps and the locks of `walTryBeginRead`. It reads no pending commit, so
+    /// that no copy has a state that the Raft log may never have.
     fn begin_wal_read(&self) -> Result<ReadPoint, StoreError> {
         let locks = self.ports.locks();
         let files = self.handles.files()?;
@@ -161,6 +164,7 @@ impl<'a> Readers<'a> {
             let end = before_tail.unwrap_or(live.max_frame);
             let info =
                 wal_index::checkpoint_info(&view).map_err(|e| self.location.index_error(e))?;
+            // A reader needs a read mark at `end`, unless the database file has all frames up to there.
             let reader = if info.backfill == end {
                 None
             } else {
@@ -170,6 +174,7 @@ impl<'a> Readers<'a> {
             // Mark 0 means the database file alone.
             let Some(lock) = lock_reader(reader.unwrap_or(0)) else { continue };
             view.barrier();
+            // Check that nobody has moved the mark before its lock was granted.
             let frames = match reader {
                 None => None,
                 Some(reader) => {
@@ -178,14 +183,18 @@ impl<'a> Readers<'a> {
                     if info.read_marks.get(reader) != Some(&end) {
                         continue;
                     }
-                    Some((view.clone(), info.backfill.saturating_add(1), end))
+                    Some(FrameRange {
+                        index: view.clone(),
+                        first: info.backfill.saturating_add(1),
+                        last: end,
+                    })
                 }
             };
             view.barrier();
             let state = self.history.fresh_state();
             self.history.check_published(&state)?;
-            // If the wal-index has not changed, and every commit is visible, this reader sees
-            // `visible`.
+            // The frames up to `end` are the state `state.visible` only if no commit and no restart of the WAL came in
+            // between.
             let is_visible = match state.tail {
                 Some(tail) => tail.base_frame == end && (end == 0 || tail.tip.salts == live.salts),
                 None => end == live.max_frame && wal_index::read_header(&view) == Ok(live),
@@ -207,18 +216,19 @@ impl<'a> Readers<'a> {
         Err(self.location.busy("writers and checkpoints keep a reader from starting"))
     }
 
-    /// Finds a read mark at the frame `end`, or sets one that nobody uses.
+    /// Finds a read mark at the frame `end`, or sets one that nobody uses. Returns its index, or `None` if all are in
+    /// use.
     fn read_mark(
         &self,
-        view: &View,
+        view: &ShmView,
         end: u32,
         locks: &dyn DaemonLocks,
         owner: u64,
     ) -> Result<Option<usize>, StoreError> {
         let info = wal_index::checkpoint_info(view).map_err(|e| self.location.index_error(e))?;
-        let there = (1..READERS).find(|r| info.read_marks.get(*r) == Some(&end));
-        if there.is_some() {
-            return Ok(there);
+        let existing = (1..READERS).find(|r| info.read_marks.get(*r) == Some(&end));
+        if existing.is_some() {
+            return Ok(existing);
         }
         for reader in 1..READERS {
             let byte = READ0 + reader as u64;
@@ -255,6 +265,7 @@ impl<'a> Readers<'a> {
     /// each with the checksums that this returns.
     pub(crate) fn begin_unlocked_read(&self) -> Result<(ReadPoint, Vec<u64>), StoreError> {
         let files = self.handles.files()?;
+        // No local COMMIT may be half written into the file while this reader registers for the overwritten pages.
         let _no_commit = self.overlay.pause();
         let (state, old) = self.history.state_with_old_pages();
         let head = state.head;
@@ -288,6 +299,64 @@ impl<'a> Readers<'a> {
         } else {
             Err(self.location.busy("a writer holds it"))
         }
+    }
+}
+
+/// Reads single pages of the database at one position, for an incremental copy ([`Readers::read_changed`]).
+///
+/// In WAL mode this is an ordinary read transaction. With a rollback journal, a read transaction would block writers,
+/// and could never begin while a program has exclusive use of the database. So the file is read without a lock. That is
+/// safe because the file holds only committed pages, transactions save the pages that they overwrite (`OldPages`), and
+/// each page is compared with the checksum that it had at the beginning.
+// RENAME Reading -> IncrementalRead
+pub struct Reading<'a> {
+    history: &'a History,
+    watch: &'a PageWatch,
+    point: ReadPoint,
+    /// The checksum of each page, if the file is read without a lock.
+    unlocked: Option<Vec<u64>>,
+}
+
+impl<'a> Reading<'a> {
+    fn new(
+        history: &'a History,
+        watch: &'a PageWatch,
+        point: ReadPoint,
+        unlocked: Option<Vec<u64>>,
+    ) -> Self {
+        Self { history, watch, point, unlocked }
+    }
+
+    pub fn position(&self) -> Position {
+        self.point.position
+    }
+
+    pub fn incarnation(&self) -> Option<Incarnation> {
+        self.point.incarnation
+    }
+
+    pub fn pages(&self) -> u32 {
+        self.point.pages
+    }
+
+    pub fn page_size(&self) -> u32 {
+        self.point.locations.page_size
+    }
+
+    /// Reads a page. Returns false if its checksum is wrong. Then the page is corrupt, or a transaction has changed it
+    /// during a read without a lock. `Scrubber::is_corrupt` tells the two apart.
+    ///
+    /// # Errors
+    /// The file system reports an error.
+    pub fn page(&self, pgno: u32, page: &mut Vec<u8>) -> Result<bool, StoreError> {
+        self.point.locations.read_page(pgno, page)?;
+        if let Some(sums) = &self.unlocked {
+            return Ok(sums.get(pgno as usize - 1) == Some(&page_checksum(pgno, page).0));
+        }
+        let found = page_checksum(pgno, page);
+        let state = self.history.state();
+        // A page that a transaction has changed since cannot be verified.
+        Ok(state.table.get(pgno) == found || pgno > state.table.pages() || self.watch.has(pgno))
     }
 }
 

@@ -1,14 +1,19 @@
 //! Finds pages that the disk has corrupted, and repairs them with the bytes of another node.
 //!
-//! The checksum of every page is in memory, so reading all pages finds the corrupted ("rotten")
-//! ones. A replacement is written only if it has the checksum that this node expects (one-history).
+//! The daemon has the checksum of every page in memory. [`Scrubber`] compares pages with them when an application reads
+//! the database file through the mount, and in a *scrub*, the periodic reading of all pages. The caller fetches a
+//! corrupt page from another node. The replacement is written only if it has the checksum that this node expects.
 //!
-//! A corrupted page does not spread. A `Snapshot` with one fails, because its checksum is wrong.
+//! Pages are read in a `Snapshot`, which is a read transaction of the daemon. The checksums are always those of the
+//! last commit, so a page that a transaction has just changed looks corrupt too. Suspects are therefore read again.
+//!
+//! A corrupted page does not spread to other nodes, because sending a snapshot with one fails at its checksum.
 
 use std::os::unix::fs::FileExt;
 
 use super::reader::Readers;
 use crate::apply::rollback_overlay::RollbackOverlay;
+use crate::database::Database;
 use crate::error::StoreError;
 use crate::file_handles::FileHandles;
 use crate::history::History;
@@ -27,11 +32,14 @@ const CONFIRMATIONS: u32 = 5;
 
 /// The result of reading all pages.
 #[derive(Debug, Clone, PartialEq, Eq)]
+// RENAME Scrubbed -> ScrubFindings
 pub struct Scrubbed {
+    /// The transaction number and the checksum of the state that was read.
     pub position: Position,
-    /// Pages that were read.
+    /// How many pages were read.
     pub pages: u32,
     /// The numbers of the corrupted pages.
+    // RENAME rotten -> corrupt_pages
     pub rotten: Vec<u32>,
 }
 
@@ -48,34 +56,31 @@ pub struct Scrubber<'a> {
 }
 
 impl<'a> Scrubber<'a> {
-    pub(crate) fn new(
-        handles: &'a FileHandles,
-        ports: &'a Ports,
-        history: &'a History,
-        choice: &'a JournalChoice,
-        overlay: &'a RollbackOverlay,
-    ) -> Self {
+    pub(crate) fn new(database: &'a Database) -> Self {
         Self {
-            location: handles.location(),
-            wal: LiveWal::new(handles),
-            readers: Readers::new(handles, ports, history, choice, overlay),
-            handles,
-            ports,
-            history,
-            choice,
-            overlay,
+            location: database.handles().location(),
+            wal: database.wal(),
+            readers: database.readers(),
+            handles: database.handles(),
+            ports: database.ports(),
+            history: database.history(),
+            choice: database.journal_choice(),
+            overlay: database.overlay(),
         }
     }
 
-    /// Looks for a corrupted page in `bytes`, which were read from `offset`. Only complete pages
-    /// are checked. A page that a transaction is changing at this moment looks corrupted, too;
-    /// [`Self::is_corrupt`] tells them apart.
+    /// Returns the first page in `bytes` with a wrong checksum. They were read from `offset` of the database file, and
+    /// only complete pages are checked. A page that a transaction is changing at this moment looks corrupted too, so
+    /// the caller confirms with [`Self::is_corrupt`].
     ///
     /// The kernel caches pages, so only the first read of a page comes through here. A page is skipped if the WAL has a
     /// newer frame of it: SQLite then reads the frame, which has its own checksum.
+    // RENAME suspect -> find_suspect_page
     pub fn suspect(&self, offset: u64, bytes: &[u8]) -> Option<u32> {
         let (size, pages) = {
             let state = self.history.state();
+            // The file and the checksums need not agree during a replay of the Raft log, or in the middle of a local
+            // transaction.
             if state.recovering || !state.is_published() {
                 return None;
             }
@@ -116,7 +121,7 @@ impl<'a> Scrubber<'a> {
         let mut suspects = Vec::new();
         let each_mib = (1 << 20) / snapshot.page_size().max(512);
         for pgno in 1..=pages {
-            if !snapshot.is_sound(pgno, self.history)? {
+            if !snapshot.is_intact(pgno, self.history)? {
                 suspects.push(pgno);
             }
             if pgno % each_mib == 0 {
@@ -130,13 +135,14 @@ impl<'a> Scrubber<'a> {
         Ok(Scrubbed { position, pages, rotten })
     }
 
+    /// Returns the suspects that have a wrong checksum in each of [`CONFIRMATIONS`] new read transactions.
     fn still_corrupt(&self, mut suspects: Vec<u32>) -> Result<Vec<u32>, StoreError> {
         for _ in 0..CONFIRMATIONS {
             let mut snapshot = self.readers.snapshot(0, 0)?;
             let mut left = Vec::new();
             for pgno in suspects {
                 // A truncated page no longer exists.
-                if pgno <= snapshot.pages && !snapshot.is_sound(pgno, self.history)? {
+                if pgno <= snapshot.pages && !snapshot.is_intact(pgno, self.history)? {
                     left.push(pgno);
                 }
             }
@@ -145,13 +151,14 @@ impl<'a> Scrubber<'a> {
         Ok(suspects)
     }
 
-    /// Reads a page. `None`: it is corrupted, or does not exist.
+    /// Reads a page for another node's repair. Returns `None` if it is corrupted here too, or does not exist.
     ///
     /// # Errors
     /// As [`Self::scrub`].
+    // RENAME sound_page -> read_intact_page
     pub fn sound_page(&self, pgno: u32) -> Result<Option<Vec<u8>>, StoreError> {
         let mut snapshot = self.readers.snapshot(0, 0)?;
-        if pgno == 0 || pgno > snapshot.pages || !snapshot.is_sound(pgno, self.history)? {
+        if pgno == 0 || pgno > snapshot.pages || !snapshot.is_intact(pgno, self.history)? {
             return Ok(None);
         }
         Ok(Some(snapshot.into_page()))
@@ -172,13 +179,13 @@ impl<'a> Scrubber<'a> {
         };
         let snapshot = self.readers.snapshot(0, 0)?;
         let size = snapshot.page_size();
-        let fits = pgno >= 1
+        let is_replaceable = pgno >= 1
             && pgno <= snapshot.pages
             && pgno != lock_page(size)
             && bytes.len() == size as usize
             && !snapshot.is_in_wal(pgno)?
             && self.history.checksum_of(pgno) == Some(page_checksum(pgno, bytes));
-        if !fits {
+        if !is_replaceable {
             return Ok(false);
         }
         let offset = u64::from(pgno - 1) * u64::from(size);
@@ -191,6 +198,7 @@ impl<'a> Scrubber<'a> {
         Ok(true)
     }
 
+    /// Takes SQLite's checkpoint lock.
     fn keep_checkpoints_out(&self) -> Result<HeldLock, StoreError> {
         let locks = self.ports.locks();
         let owner = new_lock_owner();

@@ -1,4 +1,8 @@
-//! Encodes a database as an LTX snapshot while it is in use.
+//! Streams all pages of a database that is in use as an LTX file, the format in which pages are replicated.
+//!
+//! An LTX file that begins at transaction 1 has every page, and is called a *snapshot*. [`Snapshot`] holds a read
+//! transaction ([`ReadPoint`]) and implements [`Read`], so the file is encoded page by page and is never whole in
+//! memory. Callers that need only some pages use it as a plain read transaction, with [`Snapshot::page`].
 
 use std::io::{self, Read, Write};
 use std::mem;
@@ -16,19 +20,24 @@ use litefs_py_logic::ltx::{Encoder, Header, WalSpan, lock_page, page_checksum};
 /// An LTX snapshot that is encoded while it is read. The database is locked for reading until this
 /// is dropped: the WAL is not restarted, and a rollback-journal writer waits.
 pub struct Snapshot {
-    /// The position of the snapshot.
+    /// The transaction number and the checksum of the state that is read.
     pub position: Position,
-    /// The log entry that led to this position.
+    /// The entry of the Raft log that led to this position.
     pub entry: EntryId,
+    /// Tells the database from earlier ones with the same name.
     pub incarnation: Option<Incarnation>,
     /// Size of the database, in pages.
     pub pages: u32,
     locations: PageLocations,
+    /// The number of the next page to encode.
     next: u32,
+    /// The encoder, which is `None` after the end of the file or an error.
     encoder: Option<Encoder<EncodedBytes>>,
     encoded: EncodedBytes,
+    /// The output that was taken from `encoded`, of which `consumed` bytes were returned already.
     ready: Vec<u8>,
-    given: usize,
+    consumed: usize,
+    /// The buffer for the page that was read last.
     page: Vec<u8>,
     /// This field is last, so that the locks are released after the other fields are dropped.
     _locks: Vec<HeldLock>,
@@ -50,6 +59,7 @@ impl Write for EncodedBytes {
 }
 
 impl Snapshot {
+    /// Begins a snapshot of `point`. `node` and `timestamp_ms` go into the LTX header. Fails if the database is empty.
     pub(super) fn new(point: ReadPoint, node: u64, timestamp_ms: i64) -> Result<Self, StoreError> {
         let ReadPoint { locations, position, entry, incarnation, pages, locks } = point;
         let header = Header {
@@ -78,7 +88,7 @@ impl Snapshot {
             encoder: Some(encoder),
             encoded,
             ready: Vec::new(),
-            given: 0,
+            consumed: 0,
             page: Vec::new(),
             _locks: locks,
         })
@@ -97,8 +107,9 @@ impl Snapshot {
         self.locations.read_page(pgno, page)
     }
 
-    /// Reads a page and compares it with its checksum. The lock page has no content and is always sound.
-    pub(super) fn is_sound(&mut self, pgno: u32, history: &History) -> Result<bool, StoreError> {
+    /// Reads a page, and returns whether it has the checksum that `history` expects. SQLite's lock-byte page has no
+    /// content and always counts as intact.
+    pub(super) fn is_intact(&mut self, pgno: u32, history: &History) -> Result<bool, StoreError> {
         self.locations.read_page(pgno, &mut self.page)?;
         if pgno == lock_page(self.locations.page_size) {
             return Ok(true);
@@ -106,7 +117,7 @@ impl Snapshot {
         Ok(history.checksum_of(pgno) == Some(page_checksum(pgno, &self.page)))
     }
 
-    /// The page that [`Self::is_sound`] has read last.
+    /// The page that [`Self::is_intact`] has read last.
     pub(super) fn into_page(mut self) -> Vec<u8> {
         mem::take(&mut self.page)
     }
@@ -118,7 +129,7 @@ impl Snapshot {
     /// Encodes the next bytes into `ready`, which stays empty at the end of the snapshot.
     fn fill(&mut self) -> io::Result<()> {
         self.ready.clear();
-        self.given = 0;
+        self.consumed = 0;
         let Some(encoder) = &mut self.encoder else { return Ok(()) };
         if self.next == lock_page(self.locations.page_size) {
             self.next += 1;
@@ -128,7 +139,7 @@ impl Snapshot {
             encoder.page(self.next, &self.page).map_err(io::Error::other)?;
             self.next += 1;
         } else if let Some(encoder) = self.encoder.take() {
-            // one-history: fails if the checksum of the pages differs from the position.
+            // This fails if the checksum of the pages differs from the position, so a damaged database does not spread.
             encoder.finish(self.position.checksum).map_err(io::Error::other)?;
         }
         let mut made = self.encoded.0.lock();
@@ -140,7 +151,7 @@ impl Snapshot {
 impl Read for Snapshot {
     /// After an error the stream has ended.
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.given >= self.ready.len() {
+        while self.consumed >= self.ready.len() {
             if self.encoder.is_none() {
                 return Ok(0);
             }
@@ -149,10 +160,10 @@ impl Read for Snapshot {
                 return Err(e);
             }
         }
-        let rest = self.ready.get(self.given..).unwrap_or_default();
+        let rest = self.ready.get(self.consumed..).unwrap_or_default();
         let len = rest.len().min(buffer.len());
         buffer.iter_mut().zip(rest).for_each(|(to, from)| *to = *from);
-        self.given += len;
+        self.consumed += len;
         Ok(len)
     }
 }

@@ -1,6 +1,7 @@
 //! Tests of applying transactions from other nodes while unmodified SQLite reads.
 
 use super::*;
+use crate::read::point::{FrameRange, PageLocations};
 use litefs_py_logic::sqlite::wal_index;
 
 /// readers-go-on, one-history: 3,000 transactions are appended while two stock connections read:
@@ -165,7 +166,7 @@ fn pages_left_out_are_zeros() {
     grown[512 * 2..512 * 8].fill(0);
     // The LTX file holds only the pages that are not zero.
     let pages: Vec<_> = [1, 2, 9].map(|p: u32| (p, &grown[(p as usize - 1) * 512..][..512])).into();
-    let mut changes = Changes::new(512, 9);
+    let mut changes = PageChanges::new(512, 9);
     for (pgno, page) in &pages {
         changes.page(*pgno, page).unwrap();
     }
@@ -176,7 +177,7 @@ fn pages_left_out_are_zeros() {
     node.check_file(&grown);
 }
 
-/// Rule 4: a backfilled WAL restarts. SQLite's writer then continues where the store stopped, and the store continues
+/// A backfilled WAL restarts. SQLite's writer then continues where the store stopped, and the store continues
 /// where SQLite stopped.
 #[test]
 fn sqlite_and_the_store_append_to_the_same_wal_in_turns() {
@@ -195,13 +196,13 @@ fn sqlite_and_the_store_append_to_the_same_wal_in_turns() {
         // Describe SQLite's commit as the write path would have captured it.
         let view = node.database.wal().view().unwrap();
         let live = wal_index::read_header(&view).unwrap();
-        let mut changes = Changes::new(4096, live.pages);
-        let source = crate::read::point::PageLocations {
+        let mut changes = PageChanges::new(4096, live.pages);
+        let source = PageLocations {
             database: node.database.handles().location().clone(),
             overwritten: None,
             files: node.database.files().unwrap(),
             page_size: 4096,
-            frames: Some((view.clone(), 1, live.max_frame)),
+            frames: Some(FrameRange { index: view.clone(), first: 1, last: live.max_frame }),
         };
         let mut pages = Vec::new();
         for pgno in 1..=live.pages {

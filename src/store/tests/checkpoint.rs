@@ -118,7 +118,7 @@ impl KernelCache for Watch {
     }
 }
 
-/// Rule 16: every page written is invalidated, and the file's end, before `nBackfill` says that
+/// Every page written is invalidated, and the file's end, before `nBackfill` says that
 /// readers may take them from the file.
 #[test]
 fn pages_are_invalidated_before_they_are_reachable() {
@@ -157,7 +157,7 @@ fn pages_are_invalidated_before_they_are_reachable() {
     node.check_file(&origin.image);
 }
 
-/// Rule 16: an application opens the database for the first time while a checkpoint runs, and reads page 1 before that
+/// An application opens the database for the first time while a checkpoint runs, and reads page 1 before that
 /// is written.
 #[test]
 fn an_application_that_opens_during_a_checkpoint_reads_no_stale_pages() {
@@ -182,7 +182,7 @@ fn an_application_that_opens_during_a_checkpoint_reads_no_stale_pages() {
     assert!(calls.iter().any(|(offset, len, _)| *offset == 0 && *len >= 4096), "{calls:?}");
 }
 
-/// Rule 10: the log's mark is synced after a checkpoint has chosen its frames, and before it writes the first page. If
+/// The Raft log's mark is synced after a checkpoint has chosen its frames, and before it writes the first page. If
 /// the sync fails, no page is written.
 #[test]
 fn the_mark_is_durable_before_the_file_changes() {
@@ -216,7 +216,7 @@ fn the_mark_is_durable_before_the_file_changes() {
     node.check_file(&origin.image);
 }
 
-/// Space is reserved for the frames and the wal-index entries of a transaction (Rule 7).
+/// Space is reserved for the frames and the wal-index entries of a transaction.
 #[test]
 fn space_is_reserved() {
     let mut origin = Origin::wal(4096);

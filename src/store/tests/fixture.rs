@@ -7,7 +7,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::{Origin, Transaction, entry, name};
-use crate::checksums::{Changes, Preview};
+use crate::checksums::{PageChanges, Preview};
 use crate::{Database, Record};
 use litefs_py_base::ports::{ByteRange, DaemonLocks, KernelCache, LockFile, LockKind};
 use litefs_py_base::{EntryId, JournalMode, Position};
@@ -99,7 +99,7 @@ impl Fixture {
 
     /// Previews a local transaction that leads to the content of the origin.
     pub fn preview(&self) -> Preview {
-        let mut changes = Changes::new(PAGE_BYTES as u32, 2);
+        let mut changes = PageChanges::new(PAGE_BYTES as u32, 2);
         for (pgno, page) in (1..).zip(self.origin.image.chunks(PAGE_BYTES)) {
             changes.page(pgno, page).unwrap();
         }

@@ -24,7 +24,7 @@ use std::time::{Duration, SystemTime};
 
 use kernel_locks::KernelLocks;
 
-use super::checksums::{Changes, ChecksumTable};
+use super::checksums::{ChecksumTable, PageChanges};
 use super::*;
 use litefs_py_base::JournalMode;
 use litefs_py_base::ports::{
@@ -37,7 +37,7 @@ use litefs_py_logic::sqlite::locks;
 /// A test that waits for longer than this is hanging.
 const DEADLINE: Duration = Duration::from_mins(1);
 
-/// The lock owner under which a test holds byte 120 or the database.
+/// The lock owner under which a test holds the WAL write lock or the database.
 const WRITER: u64 = 2;
 
 /// A committed mark whose sync always fails.
@@ -137,7 +137,7 @@ impl Origin {
     fn transaction(&mut self, image: Vec<u8>) -> Transaction {
         let size = self.page_size as usize;
         let pages = (image.len() / size) as u32;
-        let mut changes = Changes::new(self.page_size, pages);
+        let mut changes = PageChanges::new(self.page_size, pages);
         let mut pages_changed = Vec::new();
         for (pgno, page) in (1..).zip(image.chunks(size)) {
             let offset = (pgno as usize - 1) * size;
@@ -231,7 +231,7 @@ impl Node {
         self.locks.lock(WRITER, LockFile::Shm, range, kind)
     }
 
-    /// Takes byte 120, as the applier does.
+    /// Takes the WAL write lock, as the applier does.
     fn lock_write(&self) {
         wait(|| self.lock(LockKind::Exclusive));
     }
@@ -266,7 +266,7 @@ impl Node {
         Client::open(&self.path())
     }
 
-    /// Rule 13: the table equals a fresh scan of the file. Everything must be backfilled.
+    /// The table equals a fresh scan of the file. Everything must be backfilled.
     fn check_table(&self) {
         let database = &self.database;
         let main = &database.files().unwrap().main;

@@ -1,6 +1,7 @@
-//! Tests of Rules 2 and 3, which cover writers that die.
+//! Tests that the daemon makes a dead writer's commit visible, and repairs the wal-index that it has left.
 
 use super::*;
+use crate::read::point::{FrameRange, PageLocations};
 use litefs_py_logic::sqlite::wal_index::REGION_SIZE;
 use litefs_py_logic::sqlite::{IndexMemory, WalTip};
 
@@ -22,11 +23,11 @@ fn commit(node: &mut Node, sql: &str) -> (WalTip, Position) {
     let tip = node.database.wal_tip().unwrap().unwrap();
     let view = node.database.wal().view().unwrap();
     let page_size = tip.page_size;
-    let frames = Some((view, 1, tip.frame));
+    let frames = Some(FrameRange { index: view, first: 1, last: tip.frame });
     let files = node.database.files().unwrap();
     let location = node.database.handles().location();
-    let source = crate::read::point::PageLocations::new(location, files, page_size, frames);
-    let mut changes = Changes::new(page_size, tip.pages);
+    let source = PageLocations::new(location, files, page_size, frames);
+    let mut changes = PageChanges::new(page_size, tip.pages);
     for pgno in 1..=tip.pages {
         let mut page = Vec::new();
         source.read_page(pgno, &mut page).unwrap();

@@ -23,7 +23,7 @@ pub(super) fn open(dir: &Path) -> (Store, Recovered) {
     Store::open(dir, SystemTime::UNIX_EPOCH + Duration::from_secs(1000)).unwrap()
 }
 
-/// Opens a copy and replays the log, of which entry `i + 1` is `log[i]`.
+/// Opens a copy and replays the Raft log, of which entry `i + 1` is `log[i]`.
 pub(super) fn restart(dir: tempfile::TempDir, log: &[Transaction]) -> Node {
     let (store, mut recovered) = open(dir.path());
     assert!(recovered.set_aside.is_empty());
@@ -33,7 +33,7 @@ pub(super) fn restart(dir: tempfile::TempDir, log: &[Transaction]) -> Node {
         database.apply_in_place(&transaction.ltx[..], entry(index)).unwrap();
     }
     assert_eq!(database.history().finish_recovery().unwrap(), log.last().unwrap().position);
-    // Rule 9: the local WAL and journal do not survive a start.
+    // The local WAL and journal do not survive a start.
     assert_eq!(database.sizes().unwrap().wal, 0);
     assert!(!database.directory().join("journal").exists());
     let node = Node::with(dir, store, database);
@@ -69,8 +69,8 @@ fn step() -> impl Strategy<Value = Step> {
 proptest! {
     #![proptest_config(ProptestConfig { max_shrink_iters: 40, ..ProptestConfig::with_cases(10) })]
 
-    /// no-lost-ack, Rules 9 to 13: whatever was checkpointed and whenever the process dies, the
-    /// record, the file and the log after it give exactly the database.
+    /// Whatever was checkpointed and whenever the process dies, the metadata, the file and the Raft log after it give
+    /// exactly the database (no-lost-ack).
     #[test]
     fn a_crash_loses_nothing(steps in prop::collection::vec(step(), 1..40), wal in any::<bool>()) {
         let mut origin = Origin::new(1024, if wal { JournalMode::Wal } else { JournalMode::Rollback });
@@ -121,8 +121,8 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig { max_shrink_iters: 40, ..ProptestConfig::with_cases(12) })]
 
-    /// Rule 11 while the log is replayed: a database becomes durable between two entries, the
-    /// process dies some entries later, and the log from the record on gives exactly the database.
+    /// While the Raft log is replayed, a database becomes durable between two entries, and the process dies some
+    /// entries later. The Raft log from the durable entry on then gives exactly the database.
     #[test]
     fn a_replay_becomes_durable(
         sizes in prop::collection::vec(0_u16..6000, 3..30),
@@ -162,7 +162,7 @@ proptest! {
     }
 }
 
-/// Rule 10 while the log is replayed: the mark is synced before the pages are written.
+/// While the Raft log is replayed, its committed mark is synced before the pages are written.
 #[test]
 fn the_mark_is_durable_before_an_entry_is_replayed() {
     let mut origin = Origin::wal(4096);
@@ -200,8 +200,8 @@ fn a_wal_that_is_truncated_while_it_is_pinned_becomes_durable() {
     assert_eq!(application.run("PRAGMA wal_checkpoint(TRUNCATE)"), "0,0,0");
     std::io::copy(&mut pipe, &mut std::io::sink()).unwrap();
     assert_eq!(durable.join().unwrap().map_err(|error| error.to_string()), Ok(()));
-    let record = node.database.record();
-    assert_eq!((record.applied, record.pinned), (last, None));
+    let metadata = node.database.record();
+    assert_eq!((metadata.applied, metadata.pinned), (last, None));
 }
 
 /// If a reader blocks checkpoints, the pages go into a pinned file, up to a size limit.
@@ -222,12 +222,12 @@ fn a_pinned_wal_becomes_durable_beside_the_file() {
     assert!(matches!(refused, Err(StoreError::Busy { .. })));
     assert_eq!(node.database.record().applied, EntryId::default());
     node.database.checkpoints().make_durable(last, 1 << 20).unwrap();
-    let record = node.database.record();
-    assert_eq!((record.applied, record.pinned), (last, Some(last.index)));
+    let metadata = node.database.record();
+    assert_eq!((metadata.applied, metadata.pinned), (last, Some(last.index)));
     let pinned = node.database.directory().join(format!("pinned-{}.ltx", last.index));
     assert!(pinned.exists());
 
-    // The log is purged up to there, so recovery has only the database file and the pinned file.
+    // The Raft log is purged up to there, so recovery has only the database file and the pinned file.
     let crashed = restart(copy(&node), &log);
     assert_eq!(crashed.client().run("SELECT count(*) FROM t"), "5");
 
@@ -240,8 +240,8 @@ fn a_pinned_wal_becomes_durable_beside_the_file() {
     restart(copy(&node), &log);
 }
 
-/// Rule 13, nothing-discarded: a file that does not match its position is set aside completely, and a second one does
-/// not overwrite it.
+/// A file that does not match its position is set aside completely, and a second one does not overwrite it
+/// (nothing-discarded).
 #[test]
 fn a_damaged_file_is_found_and_set_aside() {
     cov_mark::check!(recovered_checksum_differs);
@@ -290,7 +290,7 @@ fn what_is_set_aside_opens_with_its_wal() {
     assert_eq!(client.run("SELECT v FROM t"), "kept");
 }
 
-/// An unreadable record does not keep the other databases from starting.
+/// An unreadable metadata file does not keep the other databases from starting.
 #[test]
 fn a_damaged_record_sets_one_database_aside() {
     let dir = tempfile::tempdir().unwrap();
@@ -317,7 +317,7 @@ fn a_damaged_record_sets_one_database_aside() {
     assert_eq!(recovered.databases.len(), 1);
     assert_eq!(recovered.databases[0].name().as_str(), "b");
     recovered.databases[0].history().finish_recovery().unwrap();
-    // Rule 3: each start creates a new wal-index.
+    // Each start creates a new wal-index.
     assert!(!shm.exists());
     recovered.databases[0].files().unwrap();
     assert!(shm.with_file_name("shm-2").exists());

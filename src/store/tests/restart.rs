@@ -38,7 +38,7 @@ fn a_start_does_not_read_a_large_database() {
     assert!(node.database.history().has_checksums_from_file());
 }
 
-/// Rule 13: stale checksums must not make a sound database look damaged.
+/// Stale checksums must not make a sound database look damaged.
 #[test]
 fn checksums_that_do_not_match_are_recomputed() {
     let (log, node) = large();
@@ -48,7 +48,7 @@ fn checksums_that_do_not_match_are_recomputed() {
     assert!(!node.database.history().has_checksums_from_file());
 }
 
-/// Rule 13: a damaged page must not be served or spread.
+/// A damaged page must not be served or spread.
 #[test]
 fn a_page_that_was_damaged_meanwhile_is_found() {
     let (_, node) = large();
@@ -92,7 +92,7 @@ fn next_start(dir: &TempDir, start: Start) -> Arc<Database> {
     recovered.databases.pop().unwrap()
 }
 
-/// A node that is two transactions ahead of its record; no application has the database open.
+/// A node that is two transactions ahead of its metadata; no application has the database open.
 fn unused() -> (Origin, Node) {
     let mut origin = Origin::wal(4096);
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
@@ -125,7 +125,7 @@ fn the_log_is_not_replayed_into_a_database_whose_files_are_closed() {
     }
 }
 
-/// Rule 13: a damaged file must not be served. All pages are in the WAL, but SQLite would not look for the WAL, so the
+/// A damaged file must not be served. All pages are in the WAL, but SQLite would not look for the WAL, so the
 /// database would seem empty.
 #[test]
 fn a_database_file_that_was_emptied_is_found() {
@@ -138,7 +138,7 @@ fn a_database_file_that_was_emptied_is_found() {
     assert!(database.history().finish_recovery().is_err());
 }
 
-/// Rule 9: after a power loss, the files may be older than the saved progress.
+/// After a power loss, the files may be older than the saved progress.
 #[test]
 fn a_fresh_start_ignores_the_saved_progress() {
     let (_, node) = unused();
@@ -150,8 +150,8 @@ fn a_fresh_start_ignores_the_saved_progress() {
     assert_eq!(next_start(&dir, Start::Resume).applied(), entry(1), "nothing is left of it");
 }
 
-/// The daemon was killed while it wrote a transaction into a database file that applications have open. The log has the
-/// transaction.
+/// The daemon was killed while it wrote a transaction into a database file that applications have open. The Raft log
+/// has the transaction.
 #[test]
 fn a_partly_written_transaction_is_completed_from_the_log() {
     let mut origin = Origin::rollback(4096);

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Rule 8 on the writer's node: writes stay in the overlay until they are committed.
+/// On the writer's node, writes stay in the overlay until they are committed.
 #[test]
 fn an_overlay_is_committed_or_dropped() {
     let mut origin = Origin::rollback(4096);
@@ -11,7 +11,7 @@ fn an_overlay_is_committed_or_dropped() {
     let before = origin.image.clone();
     let next = origin.run("INSERT INTO t VALUES(randomblob(30000))");
     for commit in [false, true] {
-        let mut changes = Changes::new(4096, (next.image.len() / 4096) as u32);
+        let mut changes = PageChanges::new(4096, (next.image.len() / 4096) as u32);
         for (pgno, page) in (1_u32..).zip(next.image.chunks(4096)) {
             node.database.overlay().write(u64::from(pgno - 1) * 4096, page).unwrap();
             changes.page(pgno, page).unwrap();
@@ -45,7 +45,7 @@ fn an_overlay_is_committed_or_dropped() {
     node.check_file(&origin.image);
 }
 
-/// Rule 10: the log's mark is durable before a local or a remote transaction changes a page in place. If the sync
+/// The Raft log's mark is durable before a local or a remote transaction changes a page in place. If the sync
 /// fails, no page is changed.
 #[test]
 fn the_mark_is_durable_before_pages_change_in_place() {
@@ -56,7 +56,7 @@ fn the_mark_is_durable_before_pages_change_in_place() {
     node.database.ports().use_mark(Arc::new(FailingMark));
     assert!(matches!(node.in_place(&next), Err(StoreError::Io { .. })));
     node.check_file(&before);
-    let mut changes = Changes::new(4096, (next.image.len() / 4096) as u32);
+    let mut changes = PageChanges::new(4096, (next.image.len() / 4096) as u32);
     for (pgno, page) in (1_u32..).zip(next.image.chunks(4096)) {
         node.database.overlay().write(u64::from(pgno - 1) * 4096, page).unwrap();
         changes.page(pgno, page).unwrap();

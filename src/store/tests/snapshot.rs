@@ -208,7 +208,7 @@ fn a_file_of_pages_becomes_a_database() {
     assert_eq!(node.store.databases().len(), slots);
 }
 
-/// Rules 9 and 13: the node's log does not reach the snapshot. However much of the snapshot is in the file when the
+/// The node's log does not reach the snapshot. However much of the snapshot is in the file when the
 /// process ends, the next start has either the old or the new state completely.
 #[test]
 fn a_snapshot_that_is_cut_short_is_whole_at_the_next_start() {

@@ -1,4 +1,4 @@
-//! Tests of Rule 7: disk space is reserved before a transaction is proposed.
+//! Tests that disk space is reserved before a transaction is proposed, so that a full disk cannot fail it afterwards.
 
 use std::os::unix::fs::{FileExt, MetadataExt};
 

@@ -1,4 +1,10 @@
-//! The record of a database: the file that says up to which transaction the database is durable.
+//! The metadata file of a database, which says up to which transaction the database is durable without the Raft log.
+//!
+//! A commit syncs only the Raft log. From time to time the node syncs the database file too, and then replaces this
+//! file, which is named `record`. The Raft log may be purged up to the entry that it names, and a start replays the
+//! Raft log from there.
+//!
+//! The file has a magic number, a version, a CRC-32C, and then [`DatabaseMetadata`] in the `postcard` encoding.
 
 use std::fs;
 use std::path::Path;
@@ -11,34 +17,34 @@ use litefs_py_base::binary;
 use litefs_py_base::durable;
 use litefs_py_base::{DatabaseName, EntryId, Incarnation, Position};
 
-/// The first bytes of a record file. The version follows.
+/// The first bytes of a metadata file. The version follows.
 const MAGIC: [u8; 8] = *b"lfpy-rec";
 const VERSION: u32 = 1;
 /// Bytes of the magic number, the version, and the CRC-32C of the rest.
 const HEAD: usize = 16;
 
-/// The durable state of one database, which keeps the log from dropping entries that the file lacks (Rule 11). The
-/// database file, together with the pinned file if there is one, has every transaction up to `applied`. It may have
-/// parts of later ones, which the log will replay.
+/// The durable state of one database. The database file, together with the pinned file if there is one, has every
+/// transaction up to `applied`. It may have parts of later ones, which the Raft log will replay.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+// RENAME Record -> DatabaseMetadata
 pub struct Record {
     pub name: DatabaseName,
-    /// `None` until the first commit.
+    /// Tells this database from earlier ones with the same name. It is `None` until the first commit.
     pub incarnation: Option<Incarnation>,
-    /// The log entry of the last durable transaction.
+    /// The Raft log entry of the last durable transaction.
     pub applied: EntryId,
-    /// The position after this transaction.
+    /// The number of this transaction, and the checksum of the database after it.
     pub position: Position,
     /// The page size in bytes, or 0 while the database is empty.
     pub page_size: u32,
-    /// Size of the database after this transaction.
+    /// Size of the database after this transaction, in pages.
     pub pages: u32,
-    /// The log index in the name of the pinned file, which has pages that are missing in the
-    /// database file.
+    /// The Raft log index in the name of the *pinned file*, if there is one. It has durable pages that the database
+    /// file lacks: those that a reader kept a checkpoint from copying, or a snapshot that is being installed.
     pub pinned: Option<u64>,
 }
 
-/// Why the bytes of a record file cannot be used.
+/// Why the bytes of a metadata file cannot be used.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum DecodeError {
     #[error("it is cut short")]
@@ -56,7 +62,7 @@ pub(super) enum DecodeError {
 }
 
 impl Record {
-    /// The record of an empty database.
+    /// The metadata of an empty database.
     pub fn empty(name: DatabaseName) -> Self {
         Self {
             name,
@@ -92,18 +98,18 @@ impl Record {
         if u32::from_be_bytes([c0, c1, c2, c3]) != crc(body) {
             return Err(DecodeError::Checksum);
         }
-        let record: Self = postcard::from_bytes(body)?;
-        let page_size = record.page_size;
-        let pages = record.pages;
+        let metadata: Self = postcard::from_bytes(body)?;
+        let page_size = metadata.page_size;
+        let pages = metadata.pages;
         if (page_size == 0) != (pages == 0)
             || (page_size != 0 && !litefs_py_logic::sqlite::is_page_size(page_size))
         {
             return Err(DecodeError::Size { pages, page_size });
         }
-        Ok(record)
+        Ok(metadata)
     }
 
-    /// Writes the record durably.
+    /// Writes the metadata durably.
     pub fn write(&self, path: &Path) -> Result<(), StoreError> {
         let bytes = self
             .encode()
@@ -111,7 +117,7 @@ impl Record {
         durable::write(path, &bytes).map_err(io_at("writing the record", path))
     }
 
-    /// Reads a record. `None`: the file does not exist.
+    /// Reads a metadata file. Returns `None` if it does not exist.
     pub fn read(path: &Path) -> Result<Option<Self>, StoreError> {
         let bytes = match fs::read(path) {
             Ok(bytes) => bytes,
@@ -165,7 +171,7 @@ mod tests {
         }
     }
 
-    /// Later versions of the program must read records of version 1.
+    /// Later versions of the program must read metadata files of version 1.
     #[test]
     fn version_1_is_read() {
         let kept = [
