@@ -1,7 +1,9 @@
-//! The users and the groups of this machine, by their names and their numbers. All calls block.
+//! Translates between the names and the numbers of this machine's users and groups. All calls block.
 //!
-//! They are read from the system's own files, because a static program has no NSS modules. An account that only a directory
-//! service knows has the same number on all machines, and has to be configured as that number.
+//! A service's account can have another number on each machine of a cluster, so the description of an application
+//! refers to it by name. The accounts are read from the system's own files, because a static program has no NSS
+//! modules. An account that only a directory service knows has the same number on all machines, and has to be
+//! configured as that number.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -20,14 +22,18 @@ pub const FIRST_PERSON: u32 = 1000;
 
 /// A package makes an account with one of these numbers for its own service. The lower ones, such as that of `www-data`, are
 /// on every machine, and unrelated services share them (Debian Policy, 9.2.2).
+// RENAME OF_ONE_PACKAGE -> PACKAGE_ACCOUNT_NUMBERS
 pub const OF_ONE_PACKAGE: std::ops::Range<u32> = 100..FIRST_PERSON;
 
 /// The users or the groups of this machine (passwd(5), group(5)).
 pub struct Accounts(Vec<Account>);
 
+/// One user or one group.
 pub struct Account {
     pub name: String,
+    /// The uid or the gid.
     pub number: u32,
+    /// The home directory, which is empty for a group.
     pub home: PathBuf,
 }
 
@@ -40,6 +46,8 @@ impl Accounts {
         Self::read(GROUPS_FILE)
     }
 
+    /// Parses a file in the format of passwd(5) or group(5). Invalid lines are skipped, and an unreadable file has
+    /// none.
     fn read(file: &str) -> Self {
         let parse = |line: &str| {
             let fields: Vec<_> = line.split(':').collect();
@@ -58,8 +66,9 @@ impl Accounts {
         )
     }
 
+    /// The home directories of all users that are not system accounts.
     pub fn homes_of_persons(&self) -> impl Iterator<Item = &PathBuf> {
-        self.0.iter().filter(|it| it.number >= FIRST_PERSON).map(|it| &it.home)
+        self.0.iter().filter(|account| account.number >= FIRST_PERSON).map(|account| &account.home)
     }
 
     pub fn home_of(&self, number: u32) -> Option<&PathBuf> {
@@ -70,21 +79,28 @@ impl Accounts {
         self.0.iter().find(|account| account.name == name)
     }
 
-    /// Returns `None` for a number that means the same on every machine.
+    /// Finds the account with this number. Returns `None` also for root, nobody and systemd's dynamic users, whose
+    /// numbers need no translation between machines.
     pub fn numbered(&self, number: u32) -> Option<&Account> {
         let is_fixed = number == 0 || number == NOBODY || DYNAMIC_NUMBERS.contains(&number);
-        self.0.iter().find(|account| account.number == number).filter(|_| !is_fixed)
+        if is_fixed {
+            return None;
+        }
+        self.0.iter().find(|account| account.number == number)
     }
 
+    /// Returns the names of these numbers, and skips those that [`Self::numbered`] does not find.
     pub fn names_of(&self, numbers: impl IntoIterator<Item = u32>) -> BTreeSet<String> {
         numbers.into_iter().filter_map(|number| Some(self.numbered(number)?.name.clone())).collect()
     }
 
+    /// Returns the number of each of these names that this machine knows.
     pub fn numbers_of(&self, names: &BTreeSet<String>) -> BTreeMap<String, u32> {
         names.iter().filter_map(|name| Some((name.clone(), self.named(name)?.number))).collect()
     }
 }
 
+/// A configured user or group does not exist on this machine.
 #[derive(Debug, thiserror::Error)]
 #[error("there is no {kind} {name:?} in {file}; give its number instead")]
 pub struct UnknownAccount {
@@ -93,12 +109,12 @@ pub struct UnknownAccount {
     file: &'static str,
 }
 
-/// A user's number, by name or number.
+/// Returns the uid for a text that is a user's name or a number.
 pub fn user(name: &str) -> Result<u32, UnknownAccount> {
     find("user", name, USERS_FILE)
 }
 
-/// A group's number, by name or number.
+/// Returns the gid for a text that is a group's name or a number, or `None` without a text.
 pub fn group(name: Option<&str>) -> Result<Option<u32>, UnknownAccount> {
     name.map(|name| find("group", name, GROUPS_FILE)).transpose()
 }

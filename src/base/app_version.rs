@@ -1,5 +1,6 @@
 //! Orders the versions of an application.
 
+/// A run of letters or of digits in a version. The variants are in the order in which they sort.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Part {
     /// A word sorts before the end, so `2.0-rc1` is older than `2.0`.
@@ -20,7 +21,7 @@ fn parts(version: &str) -> Vec<Part> {
     parts.chain([Part::End]).collect()
 }
 
-/// Numbers are compared by their value, so `1.9` is older than `1.10`.
+/// Whether `version` is older than `than`. Numbers are compared by their value, so `1.9` is older than `1.10`.
 pub fn is_older(version: &str, than: &str) -> bool {
     parts(version) < parts(than)
 }

@@ -1,8 +1,10 @@
-//! Rule 80: the definitions of applications that root has approved.
+//! The *approvals* by which root allows the machines of a cluster to run the definitions of applications.
 //!
-//! A definition runs code as root. Its content is on the mount, which the API can change by a restore. Its approval is in
-//! the log, and gets there only with a [`RootTicket`](crate::root_ticket::RootTicket). The node keeps a copy of all approvals
-//! in its data directory, so that the guards need neither a quorum nor the API to read them.
+//! A *definition* describes how to run an application, and runs code as root. Its content is on the mount, which
+//! anybody can change who may restore a file through the API. So a machine runs a definition only if its hash is in an
+//! approval. That is in the Raft log, and gets there only with a [`RootTicket`](crate::root_ticket::RootTicket). The
+//! node keeps a copy of all approvals in its data directory, so that the *guards*, which supervise the applications,
+//! need neither a quorum nor the API to read them.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -28,9 +30,10 @@ pub struct Approval {
     pub definition: Option<String>,
 }
 
-/// By the names of the applications.
+/// The approval of each application, by the application's name.
 pub type Approvals = BTreeMap<String, Approval>;
 
+/// Reads the node's copy. Without the file, there are no approvals.
 pub fn read(data_dir: &Path) -> io::Result<Approvals> {
     match fs::read(data_dir.join(FILE)) {
         Ok(bytes) => Ok(serde_json::from_slice(&bytes)?),

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rustix::time::{ClockId, clock_gettime};
 
+/// A source of time, which is the machine's clock or a simulated one.
 pub trait Clock: Send + Sync {
     /// Monotonic time since some fixed moment of this process.
     fn now(&self) -> Duration;
@@ -32,8 +33,8 @@ impl Clock for SystemClock {
 }
 
 /// The time since the machine was started. It also runs while the machine is suspended, and it is the same in all of the
-/// machine's processes, so leases count by it. A holder that was paused then knows that its lease is over (Rule 37,
-/// Rule 57).
+/// machine's processes, so leases count by it. A holder that was paused then knows that its lease is over, and does not
+/// work beside its successor.
 #[must_use]
 pub fn since_boot() -> Duration {
     clock_gettime(ClockId::Boottime).try_into().unwrap_or_default()

@@ -12,11 +12,13 @@ use serde::{Deserialize, Serialize};
 pub struct ClusterVersion(pub u32);
 
 impl ClusterVersion {
-    /// That of a log in which no entry has raised it. Such a cluster keeps some of its state in files beside the log.
+    /// The version of a Raft log in which no entry has raised it. Such a cluster keeps some of its state in files
+    /// beside the log.
     pub const V4: Self = Self(4);
-    /// That of release 0.5.0.
+    /// The version of release 0.5.0.
     pub const V5: Self = Self(5);
-    /// That of release 0.6.0, whose operations name the state that they have saved.
+    /// The version of release 0.6.0, in which an update or a rollback of an application names the state that it has
+    /// saved.
     pub const V6: Self = Self(6);
 
     /// The newest version that this program knows.

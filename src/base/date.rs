@@ -1,28 +1,32 @@
-//! Dates and times, as users and other programs read and write them.
+//! Formats and parses dates, times and durations, as users and other programs read and write them.
+//!
+//! The project stores a point in time as milliseconds since 1970. This module converts that for logs, reports and the
+//! backup, and reads the times that users type, for example to say which state to restore.
 
 use jiff::SignedDuration;
 use jiff::civil::{Date, DateTime, Time};
 use jiff::tz::Offset;
 
-/// Moments are counted from here without `jiff::Timestamp`, which lacks the last day of the year 9999.
+/// Times are counted from here without `jiff::Timestamp`, which lacks the last day of the year 9999.
 const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 
 const NANOS_PER_MS: i32 = 1_000_000;
 
-/// What a clock with this offset shows at a moment in milliseconds since 1970. The result is clamped to the years -9999
-/// to 9999, like all times that this module formats.
+/// Converts milliseconds since 1970 to the local date and time at this offset from UTC. The result is clamped to the
+/// years -9999 to 9999, like all times that this module formats.
 #[must_use]
+// RENAME clock_at -> civil_time_at
 pub fn clock_at(ms: i64, offset: Offset) -> DateTime {
     EPOCH.saturating_add(SignedDuration::from_millis(ms.saturating_add(millis_of(offset))))
 }
 
-/// The moment at which a clock in UTC shows this, in milliseconds since 1970.
+/// Converts a date and time in UTC to milliseconds since 1970.
 #[must_use]
-pub fn unix_ms_of(clock: DateTime) -> i64 {
-    clock.duration_since(EPOCH).as_millis() as i64
+pub fn unix_ms_of(civil: DateTime) -> i64 {
+    civil.duration_since(EPOCH).as_millis() as i64
 }
 
-/// By how many milliseconds a clock with this offset is ahead of UTC.
+/// Converts an offset from UTC to milliseconds.
 #[must_use]
 pub fn millis_of(offset: Offset) -> i64 {
     i64::from(offset.seconds()) * 1000
@@ -55,8 +59,9 @@ pub fn utc_seconds(seconds: u64) -> String {
     format!("{} UTC", whole_seconds(clock_at(ms, Offset::UTC), ' '))
 }
 
-/// A duration in its two largest units, such as `1m 30s`.
+/// Formats a duration in its two largest units, such as `1m 30s`.
 #[must_use]
+// RENAME time -> format_duration
 pub fn time(seconds: u64) -> String {
     match seconds {
         0..60 => format!("{seconds}s"),
@@ -89,19 +94,20 @@ fn whole_seconds(at: DateTime, separator: char) -> String {
     format!("{date}{separator}{:02}:{:02}:{:02}", at.hour(), at.minute(), at.second())
 }
 
-/// The moment that a text names, in milliseconds since 1970: a date, or a date and a time. It is in UTC unless it ends
-/// in an offset, such as `+02:00`.
+/// Parses a date, or a date and a time, into milliseconds since 1970. It is in UTC unless it ends in an offset, such as
+/// `+02:00`. Returns `None` for any other text.
 ///
 /// jiff's own parser would refuse some of these texts, such as `2026-1-5 9:30`.
 #[must_use]
 pub fn parse_utc(text: &str) -> Option<i64> {
     let text = without_z(text);
-    let time = text.find(':').unwrap_or(text.len());
-    let Some(sign) = text.rfind(['+', '-']).filter(|at| *at > time) else {
-        return parse_clock(text).map(unix_ms_of);
+    // A sign begins an offset only after the time's first colon. Before that, it is a hyphen of the date.
+    let first_colon = text.find(':').unwrap_or(text.len());
+    let Some(sign) = text.rfind(['+', '-']).filter(|at| *at > first_colon) else {
+        return parse_civil_time(text).map(unix_ms_of);
     };
-    let (clock, offset) = text.split_at(sign);
-    Some(unix_ms_of(parse_clock(clock.trim_end())?) - millis_of(parse_signed_offset(offset)?))
+    let (civil, offset) = text.split_at(sign);
+    Some(unix_ms_of(parse_civil_time(civil.trim_end())?) - millis_of(parse_signed_offset(offset)?))
 }
 
 /// Reads an offset such as `+02:00`, `-0530` or `+02`.
@@ -127,7 +133,8 @@ fn parse_signed_offset(text: &str) -> Option<Offset> {
     Some(if text.starts_with('-') { -offset } else { offset })
 }
 
-fn parse_clock(text: &str) -> Option<DateTime> {
+/// Parses `year-month-day`, optionally with `hour:minute[:second[.fraction]]`, without an offset.
+fn parse_civil_time(text: &str) -> Option<DateTime> {
     let is_part = |c: char| c.is_ascii_digit() || matches!(c, '-' | ':' | '.' | ' ' | 'T' | 't');
     if !text.chars().all(is_part) {
         return None;

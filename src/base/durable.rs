@@ -1,4 +1,6 @@
-//! Durable changes to files and directories: they survive a power loss once the call has returned.
+//! Durable changes to files and directories, which survive a power loss once the call has returned.
+//!
+//! A file is replaced by writing a temporary one, syncing it, renaming it and syncing the directory. All calls block.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
@@ -8,8 +10,8 @@ use std::path::Path;
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 use rustix::io::Errno;
 
-/// For `map_err` on a sync. EIO keeps its message but loses its number, which callers take as a sign of a damaged file.
-/// From a sync it only means that recent writes have failed (fsync(2), "ERRORS").
+/// Converts the error of a sync, for `map_err`. EIO keeps its message but loses its number, because callers take that
+/// number as a sign of a damaged file. From a sync it only means that recent writes have failed (fsync(2), "ERRORS").
 pub fn sync_error(error: io::Error) -> io::Error {
     if Errno::from_io_error(&error) == Some(Errno::IO) { io::Error::other(error) } else { error }
 }
@@ -51,6 +53,7 @@ pub fn write_with_mode(directory: &Path, name: &str, mode: u32, bytes: &[u8]) ->
 }
 
 /// Syncs a file and moves it, durably. Copies the file if `to` is on another file system.
+// RENAME take -> move_file
 pub fn take(from: &Path, to: &Path) -> io::Result<()> {
     File::open(from)?.sync_all().map_err(sync_error)?;
     match fs::rename(from, to) {
@@ -74,9 +77,11 @@ pub fn make_directory(path: &Path) -> io::Result<()> {
 /// Like [`make_directory`]. Each directory that is made gets the permissions `mode`, less the umask.
 pub fn make_directory_with_mode(path: &Path, mode: u32) -> io::Result<()> {
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-    let there = path.is_dir();
-    if !there {
-        parent.map_or(Ok(()), |parent| make_directory_with_mode(parent, mode))?;
+    let exists = path.is_dir();
+    if !exists {
+        if let Some(parent) = parent {
+            make_directory_with_mode(parent, mode)?;
+        }
         match DirBuilder::new().mode(mode).create(path) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
@@ -84,17 +89,16 @@ pub fn make_directory_with_mode(path: &Path, mode: u32) -> io::Result<()> {
     }
     match sync_parent(path) {
         // The user may not be allowed to open the parent of a directory that exists.
-        Err(error) if there && error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
+        Err(error) if exists && error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         synced => synced,
     }
 }
 
 /// Tells btrfs to overwrite new files in this directory in place (`chattr +C`).
 ///
-/// Otherwise btrfs writes every change to a new place. On a full disk that fails even where space
-/// was reserved, and a process that writes to a memory mapping gets a SIGBUS (Rule 7). btrfs then
-/// has no checksums of these files, but the daemon does. Other file systems overwrite in place
-/// anyway, or ignore this.
+/// Otherwise btrfs writes every change to a new place. On a full disk that fails even where space was reserved, and a
+/// process that writes to a memory mapping gets a SIGBUS. btrfs then has no checksums of these files, but the daemon
+/// does. Other file systems overwrite in place anyway, or ignore this.
 pub fn overwrite_in_place(directory: &Path) {
     let Ok(directory) = File::open(directory) else { return };
     if let Ok(flags) = ioctl_getflags(&directory)

@@ -1,4 +1,7 @@
-//! Identifiers of nodes, databases, transactions and log entries.
+//! Identifiers of nodes, databases, transactions and entries of the Raft log, which all crates share.
+//!
+//! Most are plain numbers. [`DatabaseName`] is a validated path on the FUSE mount through which applications reach the
+//! replicated databases. The mount is compatible with that of LiteFS, and so reserves the same file names.
 
 use std::fmt;
 
@@ -53,15 +56,17 @@ pub struct Boot(pub u64);
 pub struct Incarnation(pub u64);
 
 impl Incarnation {
-    /// Marks files that `litefs-py convert` made, which no log entry has created. The database of
-    /// that name in the log replaces them, and keeps equal pages. No database has this incarnation,
-    /// because entry 0 begins the group.
+    /// Marks files that `litefs-py convert` has made, which no log entry has created. The database of that name in the
+    /// log replaces them, and keeps equal pages. No database has this incarnation, because entry 0 begins the Raft
+    /// group.
     pub const UNNAMED: Self = Self(0);
 
-    /// Whether files of this incarnation must be set aside for a database of incarnation `life`.
+    /// Whether local files of this incarnation belong to another database than that of `current`. They must then be
+    /// moved out of the way, and not overwritten.
     #[must_use]
-    pub fn is_another_than(self, life: Self) -> bool {
-        self != life && self != Self::UNNAMED
+    // RENAME is_another_than -> conflicts_with
+    pub fn is_another_than(self, current: Self) -> bool {
+        self != current && self != Self::UNNAMED
     }
 }
 
@@ -71,9 +76,8 @@ impl fmt::Display for Incarnation {
     }
 }
 
-/// Identifies a transaction (Rule 5): the node that proposed it, the run of that node's process,
-/// and a counter. A position would not do, because two nodes can make the same one, and
-/// both would report success.
+/// Identifies a transaction by the node that proposed it, the run of that node's process, and a counter. Its number and
+/// checksum would not do, because two nodes can make equal transactions, and both would report success.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TransactionId {
     pub node: NodeId,
@@ -133,7 +137,7 @@ impl DatabaseName {
     /// Suffixes of files that accompany a database.
     pub const SUFFIXES: [&'static str; 5] = ["-journal", "-wal", "-shm", "-pos", "-lock"];
 
-    /// The database that stores the directories and the ordinary files.
+    /// The name of the *tree*, the internal database that stores the mount's directories and ordinary files.
     pub const TREE: &'static str = ".litefs-files";
 
     /// SQLite opens no longer path (`MAX_PATHNAME`, `os_unix.c`).
@@ -152,6 +156,7 @@ impl DatabaseName {
     }
 
     /// Checks a name that may be a path with directories.
+    // RENAME of_path -> from_path
     pub fn of_path(path: impl Into<String>) -> Result<Self, NameError> {
         let name = Self(path.into());
         let len = name.split().1.len();
@@ -170,7 +175,8 @@ impl DatabaseName {
         {
             return Err(NameError::Path(name));
         }
-        // The backup has its catalog beside the directories of the databases.
+        // The mount has these names itself, except `.catalog`, which the backup keeps beside the directories of the
+        // databases.
         if matches!(name.split('/').next(), Some(".primary" | ".lag" | ".catalog" | Self::TREE))
             && name != Self::TREE
         {
@@ -182,6 +188,8 @@ impl DatabaseName {
         Ok(Self(name))
     }
 
+    /// Returns the name [`Self::TREE`].
+    // RENAME of_tree -> tree
     pub fn of_tree() -> Self {
         Self(Self::TREE.to_owned())
     }
@@ -190,7 +198,7 @@ impl DatabaseName {
         self.0 == Self::TREE
     }
 
-    /// Whether LiteFS can hold it.
+    /// Whether this is a plain file name without a leading dot, as LiteFS requires.
     pub fn is_flat(&self) -> bool {
         !self.0.contains('/') && !self.0.starts_with('.')
     }

@@ -1,6 +1,12 @@
-//! Types that every crate may use: identifiers, positions, the reports of a node,
-//! the clock, the readers of `/proc`, changes to files that survive a power loss, and the traits through which a lower
-//! crate calls a higher one.
+//! The types and helpers that every other crate of litefs-py may use. It depends on no other crate of the project.
+//!
+//! - Identifiers and states: [`NodeId`], [`DatabaseName`], [`Position`], [`QuorumSet`] and [`ClusterVersion`].
+//! - The answers of the HTTP API as plain data: [`report`], of which [`engine`] and [`console`] re-export parts.
+//! - Traits through which a lower crate calls a higher one: [`ports`].
+//! - The machine: [`clock`], [`procfs`], [`accounts`], and changes to files that survive a power loss ([`durable`]).
+//! - Files in the data directory that commands share with the node: [`approvals`], [`root_ticket`], [`upgrade`] and
+//!   [`not_added`].
+//! - What users write: [`text`], [`date`], [`patterns`], [`member_address`] and [`app_version`].
 #![forbid(unsafe_code)]
 
 pub mod accounts;
@@ -8,17 +14,14 @@ pub mod app_version;
 pub mod approvals;
 mod backoff;
 pub mod binary;
-mod boxed_future;
 pub mod clock;
 mod cluster_version;
 pub mod console;
 pub mod date;
 pub mod durable;
 pub mod engine;
-mod engine_kind;
 mod hex;
 mod ids;
-mod journal_mode;
 pub mod local_user;
 pub mod member_address;
 pub mod not_added;
@@ -31,7 +34,6 @@ pub mod procfs;
 mod quorum;
 pub mod report;
 pub mod root_ticket;
-mod sha256;
 mod short_path;
 mod sqlite;
 pub mod text;
@@ -40,13 +42,11 @@ pub mod upgrade;
 pub use backoff::Backoff;
 pub use clock::{Clock, SystemClock};
 pub use cluster_version::{ClusterVersion, UpgradeUnfinished};
-pub use engine_kind::EngineKind;
-pub use hex::{hex, unhex};
+pub use engine::EngineKind;
+pub use hex::{hex, sha256_of, unhex};
 pub use ids::{Boot, DatabaseName, EntryId, Incarnation, NameError, NodeId, TransactionId};
-pub use journal_mode::JournalMode;
 pub use position::{Checksum, Position, Txid};
 pub use quorum::QuorumSet;
 pub use report::{applications, history, members, releases, transfer};
-pub use sha256::sha256_of;
 pub use short_path::ShortPath;
-pub use sqlite::SQLITE_MAGIC;
+pub use sqlite::{JournalMode, SQLITE_MAGIC};

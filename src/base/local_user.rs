@@ -9,6 +9,7 @@ use procfs::process::Process;
 
 use crate::procfs::{pids, status_of};
 
+/// A user whose program runs on this machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocalUser {
     pub uid: u32,
@@ -25,7 +26,9 @@ pub enum Rights {
 }
 
 impl LocalUser {
-    /// The user whose program has opened a TCP connection from `client` to `server`, both on this machine. Blocks.
+    /// Finds the user whose program has opened a TCP connection from `client` to `server`, both on this machine.
+    /// Returns `None` if that socket is not open any more. This blocks while it reads `/proc`.
+    // RENAME of_connection -> from_connection
     pub fn of_connection(client: SocketAddr, server: SocketAddr) -> Option<Self> {
         let same = |a: SocketAddr, b: SocketAddr| {
             (a.ip().to_canonical(), a.port()) == (b.ip().to_canonical(), b.port())
@@ -40,8 +43,9 @@ impl LocalUser {
         // The kernel lists the sockets in pieces, and can miss one while others come and go.
         let tables = [Process::tcp, Process::tcp6, Process::tcp, Process::tcp6];
         let uid = tables.iter().flat_map(|table| table(&own)).flatten().find(is_client)?.uid;
-        let is_theirs =
-            |pid: &u32| std::fs::metadata(format!("/proc/{pid}")).is_ok_and(|it| it.uid() == uid);
+        let is_theirs = |pid: &u32| {
+            std::fs::metadata(format!("/proc/{pid}")).is_ok_and(|directory| directory.uid() == uid)
+        };
         // Root needs no groups, and has most processes.
         let processes = pids().take_while(|_| uid != 0).filter(is_theirs).filter_map(status_of);
         let groups = processes

@@ -47,7 +47,7 @@ pub fn check_address(address: &str) -> Result<(), MemberError> {
 /// From where an address can be reached, judged by the address alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reach {
-    /// It means all addresses of a machine, such as `0.0.0.0`, and cannot be reached.
+    /// The address stands for all addresses of a machine, such as `0.0.0.0`, so nobody can connect to it.
     Nobody,
     ThisMachine,
     Others,
@@ -56,6 +56,7 @@ pub enum Reach {
 impl Reach {
     /// Judges the host in `host:port`.
     #[must_use]
+    // RENAME of -> for_address
     pub fn of(address: &str) -> Self {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let ip = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
@@ -70,7 +71,7 @@ impl Reach {
 
 fn is_address(address: &str) -> bool {
     let Some((host, port)) = address.rsplit_once(':') else { return false };
-    let host_fits = match host.strip_prefix('[') {
+    let is_host_valid = match host.strip_prefix('[') {
         Some(rest) => {
             rest.strip_suffix(']').is_some_and(|ip| ip.parse::<std::net::Ipv6Addr>().is_ok())
         }
@@ -80,7 +81,7 @@ fn is_address(address: &str) -> bool {
                 && host.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b))
         }
     };
-    host_fits
+    is_host_valid
         && port.bytes().all(|b| b.is_ascii_digit())
         && port.parse::<u16>().is_ok_and(|p| p > 0)
 }

@@ -1,5 +1,5 @@
-//! The applications of a seed that this machine has not added yet. `litefs-py apply-seed` writes them into the node's
-//! data directory, and the node reports them.
+//! The applications that this machine should add according to its *seed*, the file from which it sets itself up, and
+//! has not added yet. `litefs-py apply-seed` writes them into the node's data directory, and the node reports them.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -2,7 +2,8 @@
 
 use parking_lot::Mutex;
 
-/// Returns the results in the order of the jobs. After an error, no further job begins.
+/// Runs the jobs on up to `threads` threads, and returns the results in the order of the jobs. After an error, no
+/// further job begins.
 pub fn in_parallel<J: Sync, T: Send, E: Send>(
     threads: usize,
     jobs: &[J],

@@ -1,6 +1,7 @@
 //! Patterns for names, in which `*` matches any characters.
 
 /// Whether a name matches a pattern.
+// RENAME fits -> glob_matches
 pub fn fits(pattern: &str, name: &str) -> bool {
     let mut parts = pattern.split('*');
     let first = parts.next().unwrap_or_default();

@@ -1,4 +1,9 @@
-//! Traits through which a lower crate calls a higher one. The crate `node` connects them.
+//! Traits through which the crate `store`, which owns the database files, calls crates that it cannot depend on.
+//!
+//! Applications reach those files through a FUSE mount, and their commits go through the Raft log. So when the daemon
+//! works on a file, it has to take the same locks as they do ([`DaemonLocks`]), keep the kernel's cache of the mount
+//! correct ([`KernelCache`]), and never let the file get ahead of the log ([`CommittedMark`]). The crate `node`
+//! connects the implementations.
 
 use std::fmt;
 use std::io;
@@ -32,9 +37,9 @@ pub struct ByteRange {
 ///
 /// Implemented by `commit`.
 pub trait DaemonLocks: Send + Sync {
-    /// Takes or releases a lock for `owner`. Each SQLite connection of the daemon, the
-    /// applier, and each snapshot reader is an owner of its own. Never waits. Returns whether the
-    /// lock was granted; an unlock always is.
+    /// Takes or releases a lock for `owner`. Each SQLite connection of the daemon, each of its readers, and the code
+    /// that applies transactions is an owner of its own. Never waits. Returns whether the lock was granted, which an
+    /// unlock always is.
     fn lock(&self, owner: u64, file: LockFile, range: ByteRange, kind: LockKind) -> bool;
 
     /// Whether anyone holds an exclusive lock in the range (SQLite's `xCheckReservedLock`).
@@ -43,13 +48,13 @@ pub trait DaemonLocks: Send + Sync {
 
 /// The kernel's page cache of a database file in the mount.
 ///
-/// Rule 16: when the daemon changes a file, it drops the old bytes from the cache before readers
-/// can reach the new ones. It must not do this from a FUSE worker, nor while it holds a lock that a
-/// reader needs.
+/// When the daemon changes a file, it drops the old bytes from the cache before readers can reach the new ones, or they
+/// would get stale pages. It must not do this from a FUSE worker, nor while it holds a lock that a reader needs,
+/// because the kernel and the daemon would then wait for each other.
 ///
 /// Implemented by `mount`.
 pub trait KernelCache: Send + Sync {
-    /// Drops the given bytes of the database file, and its cached attributes. `len` 0: to the end.
+    /// Drops the given bytes of the database file, and its cached attributes. A `len` of 0 means up to the end.
     fn invalidate(&self, offset: u64, len: u64);
 
     /// Like [`Self::invalidate`] for each offset and length, but cheaper.
@@ -61,19 +66,20 @@ pub trait KernelCache: Send + Sync {
 
     /// Tells the kernel that the database file has these bytes now, so that it learns the new size.
     /// Call this before readers can reach the bytes, and before [`Self::invalidate`].
+    // RENAME grown -> announce_growth
     fn grown(&self, offset: u64, bytes: &[u8]);
 
-    /// Makes the kernel forget the names of a deleted database. Returns false if that is not
-    /// possible at the moment.
+    /// Makes the kernel forget the names of a deleted database. Returns false if that is not possible at the moment.
     fn deleted(&self) -> bool {
         true
     }
 }
 
-/// The committed mark of the Raft log: the last entry that is known to be committed.
+/// The committed mark of the Raft log: the last entry that is known to be committed, up to which a start replays the
+/// log.
 ///
-/// Rule 10: the mark must be durable before the changes of an entry go into a database file.
-/// Otherwise the file could be ahead of the replayed log after a power loss.
+/// The mark must be durable before the changes of an entry go into a database file. Otherwise the file could be ahead
+/// of the replayed log after a power loss.
 ///
 /// Implemented by `commit`.
 pub trait CommittedMark: Send + Sync {
@@ -89,7 +95,7 @@ pub trait CommittedMark: Send + Sync {
     }
 }
 
-/// A mark that needs no sync: while the log is replayed, and in tests.
+/// A mark that needs no sync. It is used while the log is replayed, and in tests.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct NoMark;
 
@@ -99,7 +105,7 @@ impl CommittedMark for NoMark {
     }
 }
 
-/// Does nothing: before the file system is mounted, and in tests.
+/// A cache that does nothing. It is used before the file system is mounted, and in tests.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct NoKernelCache;
 

@@ -8,7 +8,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// A transaction number of a database; the first is 1. Never goes back within an incarnation.
+/// A transaction number of a database. The first is 1, and it never goes back until the database is deleted.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]

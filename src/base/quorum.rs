@@ -9,10 +9,13 @@ use crate::NodeId;
 pub struct QuorumSet(Vec<BTreeSet<NodeId>>);
 
 impl QuorumSet {
+    /// Makes the quorum of a single set of voters.
+    // RENAME of -> from_voters
     pub fn of(voters: impl IntoIterator<Item = NodeId>) -> Self {
         Self::joint([voters])
     }
 
+    /// Makes the quorum of Raft's joint consensus, which needs a majority of each set.
     pub fn joint(sets: impl IntoIterator<Item = impl IntoIterator<Item = NodeId>>) -> Self {
         Self(sets.into_iter().map(|set| set.into_iter().collect()).collect())
     }
@@ -28,7 +31,7 @@ impl QuorumSet {
         self.0.iter().flatten().copied().collect()
     }
 
-    /// Whether the nodes that count are a quorum. A node that is no voter adds nothing to it.
+    /// Whether the nodes for which `counts` is true are a quorum. A node that is no voter adds nothing to it.
     pub fn is_met(&self, counts: impl Fn(NodeId) -> bool) -> bool {
         let count = |set: &BTreeSet<NodeId>| set.iter().filter(|node| counts(**node)).count();
         self.0.iter().all(|set| count(set) >= Self::size(set.len()))

@@ -1,7 +1,8 @@
-//! The ticket with which a command proves that it can write to the node's data directory (Rules 80 and 164). Running a command in
-//! an application, offering a definition and withdrawing an approval all need one.
+//! The ticket with which a command proves that it can write to the node's data directory.
 //!
-//! Access to the API is not enough to run a command, and neither is being root in a container that has the API's socket.
+//! Running a command in an application, offering its definition and withdrawing an approval of one all need a ticket,
+//! because they decide which code runs as root. Access to the API is not enough for that, and neither is being root in
+//! a container that has the API's socket.
 
 use std::fs::{self, File};
 use std::io;
@@ -22,6 +23,7 @@ fn path_of(data_dir: &Path, secret: &str) -> PathBuf {
 }
 
 impl RootTicket {
+    /// Creates the ticket's file. The command then sends its [secret](Self::secret) with the request.
     pub fn issue(data_dir: &Path, random: [u8; SECRET_BYTES]) -> io::Result<Self> {
         let secret = hex(&random);
         let path = path_of(data_dir, &secret);
@@ -33,7 +35,7 @@ impl RootTicket {
         &self.secret
     }
 
-    /// Whether there was a ticket with this secret.
+    /// Uses up the ticket with this secret, and returns whether there was one.
     pub fn redeem(data_dir: &Path, secret: &str) -> bool {
         unhex::<SECRET_BYTES>(secret).is_some()
             && fs::remove_file(path_of(data_dir, secret)).is_ok()
@@ -51,7 +53,7 @@ impl Drop for RootTicket {
 mod tests {
     use super::*;
 
-    /// Rule 164.
+    /// A guessed or a reused secret gives no access.
     #[test]
     fn only_an_issued_ticket_counts_and_only_once() {
         let data = tempfile::tempdir().unwrap();

@@ -1,5 +1,8 @@
-//! Reads the small files that users write: in the encoding that their byte-order mark names, with any line ends, and with
-//! comments and quotes as in a shell. It also makes names safe to print.
+//! Reads the small text files that users write: configuration, credentials, tokens and keys.
+//!
+//! Such files come from any editor, or are pasted from a mail or a web page. So [`decode`] accepts the encoding that a
+//! byte-order mark names, and the other functions accept any line ends and invisible padding, with comments and quotes
+//! as in a shell. The errors tell the user how to repair the file. [`printable`] makes a text safe for a terminal.
 
 use encoding_rs::{Encoding, UTF_8};
 
@@ -43,6 +46,7 @@ pub fn decode(bytes: &[u8]) -> Result<String, TextError> {
     text.filter(|text| !text.contains('\0')).map(String::from).ok_or(TextError::NotUtf16)
 }
 
+/// Validates UTF-8, and reports the line of the first invalid byte.
 fn utf8(bytes: &[u8]) -> Result<String, TextError> {
     match std::str::from_utf8(bytes) {
         Ok(text) if text.contains('\0') => Err(TextError::Binary),
@@ -55,7 +59,8 @@ fn utf8(bytes: &[u8]) -> Result<String, TextError> {
     }
 }
 
-/// The lines of a file like `~/.aws/credentials` that are in the section `default` or before any section, with their ends.
+/// Returns the lines of a file like `~/.aws/credentials` that are in the section `default` or before any section, with
+/// their line ends.
 pub fn default_section(text: &str) -> impl Iterator<Item = &str> {
     let mut is_default = true;
     text.split_inclusive(['\r', '\n']).filter(move |line| {
@@ -68,34 +73,36 @@ pub fn default_section(text: &str) -> impl Iterator<Item = &str> {
 
 /// The lines that are neither empty nor comments, without the white space around them.
 pub fn lines(text: &str) -> impl Iterator<Item = &str> {
-    let trimmed = text.split(['\r', '\n']).map(|line| line.trim_matches(is_around));
+    let trimmed = text.split(['\r', '\n']).map(|line| line.trim_matches(is_padding));
     trimmed.filter(|line| !line.is_empty() && !line.starts_with('#'))
 }
 
-/// The value in a line, without quotes, and without a comment, which begins with white space and `#`.
+/// Returns the value in a line, without quotes, and without a comment, which begins with white space and `#`.
 pub fn value(line: &str) -> &str {
+    // Whether `rest` is only padding, or padding and then a comment.
     let is_end = |rest: &str| {
-        let after_space = rest.trim_start_matches(is_around);
+        let after_space = rest.trim_start_matches(is_padding);
         after_space.is_empty() || (after_space.starts_with('#') && after_space != rest)
     };
-    let trimmed = line.trim_matches(is_around);
+    let trimmed = line.trim_matches(is_padding);
+    // A quote closes the value only if nothing but the end follows it.
     let quoted = ['"', '\''].into_iter().find_map(|quote| {
         let inner = trimmed.strip_prefix(quote)?;
         let (end, _) = inner.match_indices(quote).find(|(at, _)| is_end(&inner[at + 1..]))?;
         Some(&inner[..end])
     });
     let bare = || {
-        let end = line.match_indices(is_around).find(|(at, _)| is_end(&line[*at..]));
+        let end = line.match_indices(is_padding).find(|(at, _)| is_end(&line[*at..]));
         end.map_or(line, |(at, _)| &line[..at])
     };
-    quoted.unwrap_or_else(bare).trim_matches(is_around)
+    quoted.unwrap_or_else(bare).trim_matches(is_padding)
 }
 
 /// The names and values of the lines `NAME=VALUE`, which may begin with `export`.
 pub fn assignments(text: &str) -> impl Iterator<Item = (&str, &str)> {
     lines(text).filter_map(|line| {
         let (name, rest) = line.strip_prefix("export ").unwrap_or(line).split_once('=')?;
-        Some((name.trim_matches(is_around), value(rest)))
+        Some((name.trim_matches(is_padding), value(rest)))
     })
 }
 
@@ -112,7 +119,11 @@ pub fn token(bytes: &[u8]) -> Result<String, TokenTextError> {
     let text = decode(bytes)?;
     let line = only_line(&text)?;
     // A random secret may begin with `#`, so a file of one word has no comment.
-    checked(if line.starts_with('#') && line.contains(is_around) { "" } else { value(line) })
+    validate_token(if line.starts_with('#') && line.contains(is_padding) {
+        ""
+    } else {
+        value(line)
+    })
 }
 
 /// Reads a file that holds the key of stored data. Its line has no comment, because a passphrase may have any characters,
@@ -125,17 +136,18 @@ pub fn key(bytes: &[u8]) -> Result<String, TokenTextError> {
     let line = only_line(&text)?;
     let unquoted =
         ['"', '\''].into_iter().find_map(|quote| line.strip_prefix(quote)?.strip_suffix(quote));
-    checked(unquoted.unwrap_or(line).trim_matches(is_around))
+    validate_token(unquoted.unwrap_or(line).trim_matches(is_padding))
 }
 
-/// The one line that is no comment, or else the whole text.
+/// Returns the only line that is no comment, or the whole text if there is none. Fails if there are several.
 fn only_line(text: &str) -> Result<&str, TokenTextError> {
     let mut lines = lines(text);
-    let line = lines.next().unwrap_or(text.trim_matches(is_around));
+    let line = lines.next().unwrap_or(text.trim_matches(is_padding));
     if lines.next().is_some() { Err(TokenTextError::Lines) } else { Ok(line) }
 }
 
-fn checked(token: &str) -> Result<String, TokenTextError> {
+/// Accepts a token that is not empty and has only printable ASCII characters.
+fn validate_token(token: &str) -> Result<String, TokenTextError> {
     if token.is_empty() {
         return Err(TokenTextError::Empty);
     }
@@ -145,8 +157,8 @@ fn checked(token: &str) -> Result<String, TokenTextError> {
     }
 }
 
-/// White space and invisible characters, which may be copied along from a mail or a web page.
-fn is_around(character: char) -> bool {
+/// Whether this is white space or an invisible character, which may be copied along from a mail or a web page.
+fn is_padding(character: char) -> bool {
     character.is_whitespace()
         || matches!(character, '\u{200b}'..='\u{200d}' | '\u{2060}' | '\u{feff}' | '\u{ad}')
 }

@@ -1,5 +1,8 @@
-//! Rule 82: the file by which a machine claims its turn to be upgraded. `litefs-py upgrade` writes it into the node's
-//! data directory, and the node reports it to the other members, so that no two machines reboot together.
+//! The file by which a machine claims its turn to be upgraded.
+//!
+//! `litefs-py upgrade` writes it into the node's data directory, and the node reports it to the other members. The
+//! upgrade begins only when none of them has such a claim, and the file stays until the machine serves again, also
+//! through a reboot. So no two machines reboot together.
 
 use std::fs;
 use std::io;
@@ -12,12 +15,14 @@ use crate::engine::UpgradeStage;
 
 const FILE: &str = "upgrade.json";
 
+/// The state of this machine's upgrade.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpgradeClaim {
     pub stage: UpgradeStage,
-    /// The applications that had a guard on this machine. The upgrade is over only when they have one again.
+    /// The applications that had a guard (their supervisor) on this machine. The upgrade is over only when they have
+    /// one again.
     pub applications: Vec<String>,
-    /// An operator had drained the machine before, so it stays drained.
+    /// Whether an operator had drained the machine before, so that it stays drained afterwards.
     pub was_drained: bool,
 }
 

@@ -10,7 +10,7 @@ const HEAD_BYTES: usize = 256;
 /// `O_WRONLY` and `O_RDWR`.
 const WRITING_FLAGS: u32 = 0o3;
 
-/// A lock that has been granted, on a file system without a block device.
+/// A granted `flock` on a file system without a block device, such as a FUSE mount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Flock {
     pub is_exclusive: bool,
@@ -42,15 +42,20 @@ impl Flock {
     }
 }
 
+/// An open file descriptor of a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Descriptor {
     pub number: u32,
     pub inode: u64,
+    /// Whether the file is open for writing.
     pub writes: bool,
+    /// The `flock` that is held through this descriptor.
     pub flock: Option<Flock>,
 }
 
 impl Descriptor {
+    /// Reads one descriptor of a process.
+    // RENAME of -> read
     pub fn of(pid: u32, number: u32) -> io::Result<Self> {
         let mut head = [0; HEAD_BYTES];
         let len = File::open(format!("/proc/{pid}/fdinfo/{number}"))?.read(&mut head)?;
@@ -59,7 +64,7 @@ impl Descriptor {
             .ok_or_else(|| io::ErrorKind::Unsupported.into())
     }
 
-    /// A process that has ended has none.
+    /// Reads all descriptors of a process. A process that has ended has none.
     ///
     /// # Errors
     /// The kernel hides those of another user, and of a process with more capabilities, unless the caller has

@@ -1,14 +1,15 @@
 //! Readers of the files in `/proc` (proc(5)).
 //!
-//! A process is missing there if it has ended, or if it is in another PID namespace.
+//! The daemon learns there who calls its FUSE mount and whether that caller is dying (`status`, `signals`), which files
+//! and locks processes have ([`Descriptor`], [`Flock`]), and what is mounted ([`Mount`]). A process is missing there if
+//! it has ended, or if it is in another PID namespace.
 //!
-//! The crate `procfs` parses them, except for the mounts and the locks. It leaves a mount point escaped, does not tell a lock
-//! from a waiter, and does not know `fdinfo`.
+//! The crate `procfs` parses the files, except for the mounts and the locks. It leaves a mount point escaped, does not
+//! tell a lock from a waiter, and does not know `fdinfo`.
 
 mod descriptors;
 mod mounts;
 mod signals;
-mod stat;
 mod status;
 
 use std::path::PathBuf;
@@ -22,10 +23,9 @@ pub use procfs::boot_time_secs;
 pub use signals::{
     Interruption, has_signal, ignores_hangup, interruption_of, is_process_ending, may_have_signal,
 };
-pub use stat::Stat;
-pub use status::{groups_of, process_and_parent, status_of};
+pub use status::{Stat, groups_of, process_and_parent, status_of};
 
-/// The kernel draws this text anew at each boot (`random(4)`).
+/// Returns the id that the kernel draws anew at each boot (`random(4)`).
 ///
 /// # Errors
 /// `/proc` is not mounted.

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 pub const MOUNT_TABLE: &str = "/proc/self/mountinfo";
 
+/// One line of the table of mounts.
 pub struct Mount {
     /// The minor number of the device.
     pub minor: u32,

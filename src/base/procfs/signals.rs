@@ -1,12 +1,17 @@
-//! The signals of a process that waits in a system call (`proc_pid_status(5)`).
+//! Finds out from `/proc` whether a signal has reached a process that waits in a system call (`proc_pid_status(5)`).
+//!
+//! A request on the FUSE mount can wait for a quorum for a long time, and its caller cannot exit before it is answered.
+//! The daemon therefore has to know whether the caller is being killed, or only has a signal that it will handle.
+//!
+//! The fields of [`Status`] are bit masks of signals: `sigpnd` are pending for the thread and `shdpnd` for the whole
+//! process, `sigblk` are blocked, `sigign` are ignored, and `sigcgt` have a handler.
 
 use std::fs;
 
 use procfs::process::Status;
 use rustix::process::Signal;
 
-use super::stat::Stat;
-use super::status::status_of;
+use super::status::{Stat, status_of};
 
 /// The signals that do not end a process by default (signal(7)).
 const HARMLESS_SIGNALS: [Signal; 8] = [
@@ -20,12 +25,12 @@ const HARMLESS_SIGNALS: [Signal; 8] = [
     Signal::WINCH,
 ];
 
-/// Why a thread should no longer wait, from mild to severe.
+/// Why a thread should stop waiting, from mild to severe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Interruption {
     /// Its program has a handler for a pending SIGINT, which runs only when the call has returned.
     CtrlC,
-    /// Nobody will take the end of its call for a success.
+    /// A signal is ending the process, so nobody will mistake the end of its call for a success.
     Death,
 }
 
@@ -34,20 +39,21 @@ pub fn has_signal(pid: u32) -> bool {
     status_of(pid).is_some_and(|status| unblocked_signals(&status) != 0)
 }
 
-/// Whether the first thread of a process shows a pending signal, or has exited. Otherwise the process has got no signal as a
-/// whole that is still to be handled.
+/// Whether the main thread of a process shows a pending signal, or has exited. If not, no signal to the process as a
+/// whole is still to be handled.
 pub fn may_have_signal(pid: u32) -> bool {
     status_of(pid).is_some_and(|status| is_exiting(&status) || status.sigpnd | status.shdpnd != 0)
 }
 
-/// What interrupts a thread that waits in a system call, or that closes the files of a process that exits. An exit without a
-/// signal is no interruption, because the parent takes it for a success. The kernel drops every signal that comes after the
-/// exit has begun (`prepare_signal`, kernel/signal.c).
+/// Returns what interrupts a thread that waits in a system call, or that closes the files of a process that exits.
+///
+/// An exit without a signal is no interruption, because the parent takes it for a success. The kernel drops every
+/// signal that comes after the exit has begun (`prepare_signal`, kernel/signal.c).
 pub fn interruption_of(thread: u32) -> Option<Interruption> {
     let status = status_of(thread)?;
     if is_exiting(&status) {
-        // Reading `stat` waits for an `execve` that is closing files (`do_task_stat`, fs/proc/array.c), so it is read only
-        // here. It may hide the exit code, but a signal from outside also stays pending for the process.
+        // Reading `stat` waits for an `execve` that is closing files (`do_task_stat`, fs/proc/array.c), so it is read
+        // only here. It may hide the exit code, but a signal from outside also stays pending for the process.
         let is_killed = is_fatal(&status, status.shdpnd & !status.sigblk)
             || Stat::of(thread).is_some_and(|stat| stat.exits_by_signal());
         return is_killed.then_some(Interruption::Death);
@@ -56,7 +62,8 @@ pub fn interruption_of(thread: u32) -> Option<Interruption> {
     if is_fatal(&status, signals) {
         return Some(Interruption::Death);
     }
-    (signals & status.sigcgt & bit_of(Signal::INT) != 0).then_some(Interruption::CtrlC)
+    let handles_sigint = signals & status.sigcgt & bit_of(Signal::INT) != 0;
+    handles_sigint.then_some(Interruption::CtrlC)
 }
 
 /// Whether a signal is about to end a process of which one thread waits in a system call. That includes the SIGKILL that
@@ -74,7 +81,8 @@ pub fn ignores_hangup() -> bool {
     status_of("self").is_some_and(|status| status.sigign & bit_of(Signal::HUP) != 0)
 }
 
-/// An exiting thread gives up its memory before its files (`do_exit`, kernel/exit.c).
+/// Whether the thread is exiting, which shows in that it has no memory. It gives that up before its files (`do_exit`,
+/// kernel/exit.c).
 fn is_exiting(status: &Status) -> bool {
     status.vmsize.is_none()
 }
@@ -125,7 +133,7 @@ mod tests {
         }
     }
 
-    /// The process has taken a signal that dumps core, so that one is no longer pending.
+    /// The process has already taken the signal that dumps core, so only its exit code shows that one.
     #[test]
     fn only_an_exit_by_a_signal_is_an_interruption() {
         let death = Some(Interruption::Death);

@@ -1,4 +1,5 @@
-//! The results of barriers and switchovers.
+//! The results of two actions of the API: a *barrier*, which waits until this node has everything that was committed
+//! before, and a *switchover*, which makes another node the leader.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,22 @@
-//! The applications of a cluster, as the API reports them and as their guards describe them.
+//! The messages about the applications that a cluster fails over: the API's reports, and the protocol of the guards.
+//!
+//! Each machine has a *guard*, a process that supervises an application. Twice a second it sends a [`GuardReport`] to
+//! its node, and gets a [`GuardAnswer`] from the leader. Operators see the result as an [`ApplicationStatus`]. The
+//! terms:
+//!
+//! - A *grant* is the right of one machine, the *active* one, to run the application. Its *epoch* is higher than that
+//!   of all earlier grants. It holds for a *lease* that each answer renews. The machines that could take over are
+//!   *standbys*.
+//! - An *instance* is the processes of the application on one machine. It is *steady* once it has worked for some
+//!   seconds.
+//! - Clients follow the application through a *floating address*, or are forwarded by another node through a *tunnel*.
+//! - A *definition* describes the application for all machines, and root's *approval* lets them run it. An *operation*,
+//!   such as an update, makes a new *release*, which is *on trial* until it has passed its first health check.
+//! - A *gap* is something that a failover would lose, or that the guard does not control.
+//! - With *write-behind*, changes return before a quorum has them. The guard's *output gate* then holds the
+//!   application's answers to its clients until a quorum has the changes before them ([`SettleRequest`]).
+//!
+//! The doc comments of types with `JsonSchema` are the text of the API's reference.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -9,6 +27,7 @@ use serde::{Deserialize, Serialize};
 use super::releases::{OperationAction, OperationStatus, Release, ReleaseKind};
 use crate::DatabaseName;
 
+/// The largest number of applications in a cluster.
 pub const APPLICATIONS_MAX: usize = 256;
 
 /// The directory on the mount that holds the definitions of the applications.
@@ -18,7 +37,7 @@ const NAME_BYTES_MAX: usize = 64;
 const LEASE_MS_MIN: u64 = 2000;
 const LEASE_MS_MAX: u64 = 600_000;
 
-/// The longest version, or description of a failure.
+/// The longest text that a guard may report, such as a version or the description of a failure.
 pub const TEXT_BYTES_MAX: usize = 256;
 
 /// How many gaps in its protection a guard reports for one application.
@@ -36,7 +55,7 @@ pub const INSTALLATIONS_DIRECTORY: &str = "/var/lib/litefs-py-apps";
 /// While an instance runs, this socket in the application's installation takes the commands of `litefs-py app exec`.
 pub const EXEC_SOCKET: &str = "exec.sock";
 
-/// The protocol of a tunnel that carries resets too, in the header `Upgrade`.
+/// The value of the header `Upgrade` for a tunnel that also passes on resets of the client's connection.
 pub const CHUNKED_TUNNEL: &str = "litefs-py-chunks";
 
 /// The header that has the address of the client for which a tunnel is opened.
@@ -60,7 +79,7 @@ pub struct ApplicationOptions {
 }
 
 impl ApplicationOptions {
-    /// The flag of `litefs-py run` on which two guards disagree.
+    /// Returns the first flag of `litefs-py run` on which two guards disagree, if any.
     pub fn first_difference(&self, other: &Self) -> Option<&'static str> {
         let differences = [
             ("--data", self.directory != other.directory),
@@ -74,7 +93,7 @@ impl ApplicationOptions {
     }
 }
 
-/// A name appears in URLs, metrics and the names of systemd units.
+/// Whether an application may have this name, which appears in URLs, metrics and the names of systemd units.
 pub fn is_valid_name(name: &str) -> bool {
     name.len() <= NAME_BYTES_MAX
         && name.starts_with(|first: char| first.is_ascii_alphanumeric())
@@ -106,7 +125,8 @@ impl OptionFault {
     }
 }
 
-/// Checks what a guard wants to put into the log. The error says what is allowed.
+/// Checks the name, the options and the version that a guard wants to put into the Raft log. The error says what is
+/// allowed.
 pub fn check_guard(
     name: &str,
     options: &ApplicationOptions,
@@ -115,6 +135,7 @@ pub fn check_guard(
     let directory = &options.directory;
     let texts = [version, options.address.as_deref(), options.preferred.as_deref()];
     check_name(name).map_err(|why| OptionFault::new(&[], why))?;
+    // The directory must be one in which a database could lie.
     if DatabaseName::of_path(format!("{directory}/db")).is_err()
         || is_within(directory.as_bytes(), b"lost+found")
     {
@@ -161,6 +182,7 @@ pub enum ApplicationState {
 
 impl ApplicationState {
     /// Its name, as in JSON.
+    // RENAME word -> as_str
     pub fn word(self) -> &'static str {
         match self {
             Self::Waiting => "waiting",
@@ -253,7 +275,7 @@ impl ApplicationStatus {
         all.into_keys().collect()
     }
 
-    /// Whether no machine has a grant any more.
+    /// Whether no machine has a grant.
     pub fn has_stopped(&self) -> bool {
         self.all_instances().values().all(|instance| instance.epoch.is_none())
     }
@@ -263,7 +285,7 @@ impl ApplicationStatus {
         self.instances.iter().flatten().any(|(_, instance)| instance.is_changing())
     }
 
-    /// What the operator can do about an application that [is halted](Self::is_halted).
+    /// Tells the operator what to do about an application that [is halted](Self::is_halted).
     pub fn advice_on_halt(&self) -> String {
         format!(
             "its data are back, but the failed code may still be at the same path; put the earlier code back and run litefs-py app start {0}, or correct it and run litefs-py app update {0}",
@@ -271,12 +293,12 @@ impl ApplicationStatus {
         )
     }
 
-    /// What the guard of the active machine says.
+    /// The findings of the active machine's guard.
     pub fn active_findings(&self) -> Option<&GuardFindings> {
         self.machines.get(self.node.as_ref()?)
     }
 
-    /// The applications that it has named as running on the same machine.
+    /// The applications that have to run on the same machine as this one, according to any of its guards.
     pub fn ties(&self) -> BTreeSet<&String> {
         self.machines.values().flat_map(|findings| &findings.with).collect()
     }
@@ -494,6 +516,7 @@ pub struct SettleRequest {
     pub mark: u64,
 }
 
+// The answer to a `SettleRequest`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Settled {
     /// A quorum has all changes up to this number.
@@ -514,6 +537,7 @@ pub struct ApplicationLog {
     pub is_kept: bool,
 }
 
+// One line of an application's log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LogLine {
     /// Unix time, by the clock of that machine.
@@ -521,10 +545,10 @@ pub struct LogLine {
     pub text: String,
 }
 
-/// Which lines of a log are wanted.
+/// Which lines of an application's log are wanted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogRequest {
-    /// Without a cursor, the answer has the last lines.
+    /// The answer has the lines after this cursor. Without a cursor, it has the last lines.
     pub after: Option<String>,
     /// The answer has the last lines before this cursor.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -532,18 +556,19 @@ pub struct LogRequest {
     pub lines: usize,
 }
 
-/// What an operator can ask for.
+/// What an operator can ask the cluster to do with an application.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ApplicationAction {
-    /// Without a node, the cluster chooses one.
+    /// Moves it to the machine of this node. Without a node, the cluster chooses one.
     Move {
         to: Option<String>,
     },
     Stop,
-    /// `reset_version`: an older version than the last one may run.
+    /// Starts it. With `reset_version`, an older version than the last one may run.
     Start {
         reset_version: bool,
     },
+    /// Removes it from the cluster's state.
     Forget,
 }
 

@@ -65,6 +65,7 @@ pub enum Naming {
 #[schemars(with = "String")]
 pub struct PointName(String);
 
+/// A text that is not allowed as the name of a restore point.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{0:?} cannot name a restore point: begin with a letter, use at most 64 letters, digits, dots, hyphens and \

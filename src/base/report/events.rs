@@ -1,4 +1,14 @@
-//! Changes in the cluster, as `/events` and webhooks report them.
+//! The changes in a cluster, as the API streams them at `/events` and sends them to webhooks.
+//!
+//! A client says where the stream begins ([`EventStart`]) and which events it wants ([`EventFilter`]). Most events are
+//! entries of the Raft log, whose index lets a client continue on any node after a broken connection. The terms:
+//!
+//! - A *position* is the number of a database's last transaction, with the checksum of the database after it.
+//! - An *incarnation* tells a database from earlier ones with the same name.
+//! - An application runs on one *active machine*, and its *epoch* grows each time a machine becomes that.
+//! - An *incident* is a problem or a notable happening, which the cluster keeps for the operator.
+//!
+//! The doc comments of types with `JsonSchema` are the text of the API's reference.
 
 use futures::stream::BoxStream;
 use schemars::JsonSchema;
@@ -21,6 +31,7 @@ pub struct Event {
     pub data: EventData,
 }
 
+// The type and the content of an event.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(tag = "type", rename_all = "lowercase")]
 pub enum EventData {
@@ -42,6 +53,7 @@ pub enum EventData {
     Incident(Incident),
 }
 
+// The state of an application, and where it runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct ApplicationPlace {
     pub application: String,
@@ -52,6 +64,7 @@ pub struct ApplicationPlace {
     pub epoch: Option<u64>,
 }
 
+// All that events report on, as of one moment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct ClusterState {
     /// Whether this state replaces requested events that no node has any more.
@@ -63,6 +76,7 @@ pub struct ClusterState {
     pub applications: Vec<ApplicationPlace>,
 }
 
+// The last committed transaction of a database.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct DatabasePosition {
     pub database: DatabaseName,
@@ -72,6 +86,7 @@ pub struct DatabasePosition {
     pub position: Position,
 }
 
+// A member of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct EventMember {
     pub name: String,
@@ -80,6 +95,7 @@ pub struct EventMember {
     pub voter: bool,
 }
 
+// The health of one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct NodeHealth {
     pub node: String,
@@ -95,6 +111,7 @@ pub struct NodeHealth {
 }
 
 impl NodeHealth {
+    // RENAME of -> from_status
     pub fn of(status: Status) -> Self {
         let unreachable = status.members.into_iter().filter(|member| !member.reachable);
         Self {
@@ -124,6 +141,7 @@ pub enum EventType {
 
 impl EventType {
     /// Its name, as in JSON.
+    // RENAME word -> as_str
     pub fn word(self) -> &'static str {
         match self {
             Self::State => "state",
@@ -153,16 +171,18 @@ impl EventData {
     }
 }
 
-/// Which events somebody wants. An empty list means all, except `incident`. `state` always passes, because it may say
-/// that events were missed.
+/// Which events a client wants. An empty list means all, except events of the type `incident`. The type `state` always
+/// passes, because it may say that events were missed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EventFilter {
-    /// Patterns in which `*` matches any characters. The tree of files matches only its exact name.
+    /// Patterns in which `*` matches any characters. The internal database that stores the mount's ordinary files (the
+    /// *tree*) matches only its exact name.
     pub databases: Vec<String>,
     pub types: Vec<EventType>,
 }
 
 impl EventFilter {
+    /// Whether events about this database pass.
     pub fn has_database(&self, name: &DatabaseName) -> bool {
         if name.is_tree() {
             return self.databases.iter().any(|pattern| pattern == name.as_str());
@@ -171,6 +191,7 @@ impl EventFilter {
             || self.databases.iter().any(|pattern| fits(pattern, name.as_str()))
     }
 
+    /// Whether events of this type pass.
     pub fn has_type(&self, event_type: EventType) -> bool {
         (self.types.is_empty() && event_type != EventType::Incident)
             || event_type == EventType::State
@@ -181,10 +202,11 @@ impl EventFilter {
 /// Where a stream of events begins.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EventStart {
-    /// With the present state.
+    /// The stream begins with the present state.
     Now,
+    /// It begins after the event with this id.
     AfterId(u64),
-    /// After the transaction that brought this database to this position.
+    /// It begins after the transaction that brought this database to this position.
     AfterPosition(DatabaseName, Position),
 }
 

@@ -1,7 +1,9 @@
-//! The history of leaders, as `/history` reports it.
+//! The history of a cluster's Raft leaders, as the API reports it at `/history`, so that an operator can tell why each
+//! change happened.
 //!
-//! The new leader knows best why it was elected, and tells the other nodes. A node that cannot ask
-//! it reports what it saw itself.
+//! The new leader knows best why it was elected, and tells the other nodes. A node that cannot ask it reports what it
+//! saw itself. A *switchover* is a change of the leader that an operator has requested. The doc comments of the types
+//! are the text of the API's reference.
 
 use std::fmt;
 
@@ -67,7 +69,7 @@ impl LeaderChange {
         self.told_by == self.leader
     }
 
-    /// Who leads, and why.
+    /// Says in one line who leads, why, and how long there was no leader.
     pub fn describe(&self) -> String {
         let pause = self.without_leader_ms.map(|ms| match ms {
             ..10_000 => format!("; no leader for {ms} ms"),
@@ -76,6 +78,7 @@ impl LeaderChange {
         format!("{} leads: {self}{}", self.leader, pause.unwrap_or_default())
     }
 
+    /// Converts the change to an entry in the cluster's list of problems and notable happenings.
     pub fn incident(&self) -> Incident {
         let Self { leader, since_ms, told_by, .. } = self;
         Incident::new(IncidentKind::LeaderChanged, leader, &self.describe(), *since_ms, told_by)

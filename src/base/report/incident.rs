@@ -1,4 +1,5 @@
-//! The history of the cluster, as `/incidents` reports it, and what is asked and answered about its messages.
+//! The *incidents* of a cluster, which are its problems and notable happenings as `/incidents` lists them. The file
+//! also has the note by which a restore reports itself as one, and the result of testing the notifications about them.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -67,7 +68,7 @@ impl Incident {
         }
     }
 
-    /// The same as something that happens at one moment.
+    /// Makes this an incident without a duration, which ends when it begins.
     #[must_use]
     pub fn momentary(self) -> Self {
         Self { until_ms: Some(self.since_ms), ..self }

@@ -1,4 +1,15 @@
-//! Requests that change the members of the cluster, and their answers.
+//! The operator's requests that change the members of the cluster, and their answers.
+//!
+//! The HTTP API turns a command such as `litefs-py member remove` into a [`MemberRequest`], which the Raft leader
+//! carries out. The answer is a [`Told`], or a [`MemberRefusal`]. Two other changes of the whole cluster take the same
+//! way: the replacement of the CA that signs the nodes' certificates, and the upgrade of the file storage. The terms:
+//!
+//! - A *token* is a secret with which one new node can join.
+//! - A *witness* stores no data, and only decides which of two nodes may continue alone.
+//! - The *tree* is the internal database that stores the mount's directories and small files. From its format 3 on, the
+//!   content of large files is kept beside it, in *blocks*.
+//!
+//! The doc comments of types with `JsonSchema` are the text of the API's reference.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -50,7 +61,7 @@ pub enum MemberRequest {
     RotateCa,
     /// Report the progress of the CA's replacement.
     CaStatus,
-    /// Pack and rebuild an old tree, and report the progress.
+    /// Move the large files of an old tree into blocks, rebuild the tree without them, and report the progress.
     UpgradeFiles,
 }
 
@@ -153,7 +164,7 @@ pub enum MemberChange {
 }
 
 impl WaitingChange {
-    /// A line for operators about the member with this name.
+    /// Tells operators in one line what the change of the member `name` waits for, and how to cancel it.
     #[must_use]
     pub fn describe(&self, name: &str) -> String {
         let (change, undo) = match self.change {
@@ -181,6 +192,7 @@ pub struct TokenStatus {
     pub node: Option<String>,
 }
 
+// What has become of a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum TokenUse {

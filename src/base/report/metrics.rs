@@ -19,7 +19,7 @@ pub struct Metrics {
     /// Requests for a write lock that were answered "busy".
     pub locks_busy: u64,
     /// Write locks of applications that lost the cluster's lock. Their transactions fail, so that they overwrite no
-    /// other node's commit (Rule 1).
+    /// other node's commit.
     pub locks_doomed: u64,
     /// How often the leader has changed.
     pub leader_changes: u64,
@@ -28,8 +28,11 @@ pub struct Metrics {
     pub snapshots_received: u64,
     /// Databases that were set aside before another history replaced them (nothing-discarded).
     pub set_aside: u64,
-    /// Pages that the disk had corrupted, and how many of them were repaired.
+    /// Pages that the disk had corrupted.
+    // RENAME rotten -> corrupt_pages
     pub rotten: u64,
+    /// How many of them were repaired.
+    // RENAME mended -> repaired_pages
     pub mended: u64,
     /// The present size of the replicated log, in bytes.
     pub log_bytes: u64,
@@ -39,6 +42,7 @@ pub struct Metrics {
 
 /// The disk and the certificates of a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+// RENAME Machine -> MachineMetrics
 pub struct Machine {
     /// The disk that holds the data directory.
     pub disk: Option<Disk>,
@@ -46,7 +50,9 @@ pub struct Machine {
     pub certificates: Vec<(&'static str, u64)>,
 }
 
+/// The size and the free space of a disk, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+// RENAME Disk -> DiskMetrics
 pub struct Disk {
     pub bytes: u64,
     pub free: u64,

@@ -1,10 +1,12 @@
-//! What a node reports: the answers of the HTTP API as plain data. The command line reads the same
-//! types back.
+//! The requests and answers of a node's HTTP API, as plain data. The command line reads the same types back.
+//!
+//! `status` describes a node and its cluster, and `safety` and `problem` say what endangers it. [`applications`] and
+//! [`releases`] cover the applications that fail over. Each other module belongs to one endpoint. The doc comments of
+//! types with `JsonSchema` are the text of the API's reference, so notes for developers on them are plain comments.
 
 pub(crate) mod actions;
 pub mod applications;
 pub(crate) mod backup;
-pub(crate) mod check;
 mod command_error;
 pub(crate) mod database;
 pub mod doctor;

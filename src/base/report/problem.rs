@@ -1,4 +1,18 @@
 //! The problems that keep a cluster from being safe: their kinds, what each means, and what to do about it.
+//!
+//! A cluster is *safe* if it would survive the loss of any one machine and has a current backup. Each node looks for
+//! [`SafetyProblem`]s, which `litefs-py status`, the API and the notifications show. Most of this file is the table in
+//! [`ProblemKind::describe`], with the severity and the advice for each kind. Its texts use the terms of the users'
+//! manual:
+//!
+//! - A *standby* is a machine that could take an application over, and a *seed* is the file from which a machine sets
+//!   itself up.
+//! - A *witness* stores no data, and lends its vote to one of two nodes, so that this one can continue alone.
+//! - A member is *unfit* if its disk is slow, fails or lacks room, or if its mount does not answer.
+//! - Files are *unpublished* while only their writer's node has the newest content. Data is *set aside*, and not
+//!   deleted, when the cluster's history replaces it.
+//!
+//! The doc comments of types with `JsonSchema` are the text of the API's reference.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -20,6 +34,8 @@ pub enum SafetyLevel {
 }
 
 impl SafetyLevel {
+    /// The level as people read it.
+    // RENAME words -> label
     pub fn words(self) -> &'static str {
         match self {
             Self::Safe => "safe",
@@ -67,7 +83,8 @@ pub struct SafetyProblem {
 }
 
 impl SafetyProblem {
-    /// A problem with the level and the next step of its kind. The subject of an application's problem is its name.
+    /// Makes a problem with the area, the level and the next step of its kind. The subject of an application's problem
+    /// is the application's name.
     pub fn new(kind: ProblemKind, subject: &str, text: impl Into<String>) -> Self {
         let Description { area, level, next_step, .. } = kind.describe();
         Self {
@@ -156,6 +173,7 @@ pub enum ProblemKind {
 
 /// What all problems of one kind have in common.
 #[derive(Debug, Clone, Copy)]
+// RENAME Description -> ProblemDescription
 pub struct Description {
     pub area: SafetyArea,
     /// The usual level.
@@ -168,10 +186,12 @@ pub struct Description {
 
 impl ProblemKind {
     /// Its name, as in JSON.
+    // RENAME word -> json_name
     pub fn word(self) -> String {
         serde_json::json!(self).as_str().unwrap_or_default().to_owned()
     }
 
+    /// Looks up the area, the usual level, the meaning and the usual next step of this kind.
     #[expect(clippy::too_many_lines, reason = "it is a table")]
     pub fn describe(self) -> Description {
         use SafetyArea::{Applications, Backup, Files, Quorum};

@@ -1,6 +1,17 @@
-//! The releases of an application, and the operation that makes the next one.
+//! The releases of an application that the cluster runs, and the operation that makes the next one.
 //!
-//! The log stores most of these types, so the order of their fields and variants is part of its format.
+//! A *release* is one version of the application's *definition* (the options, files and images with which all machines
+//! run it) or of its data. An *operation*, such as an update or a rollback, makes the next one. It stops the
+//! application, saves its data, changes it, and starts the new release on trial. If that fails its first health check,
+//! the saved data come back. [`OperationPhase`] lists these steps.
+//!
+//! A process, the *worker*, carries the operation out, and reports each step as an [`OperationAction`]. It holds a
+//! lease, so that the cluster can go on if the worker dies. A definition runs code as root, so offering one needs a
+//! *ticket*, a proof of write access to the node's data directory. The *approval* names the definition that machines
+//! may run.
+//!
+//! The Raft log stores most of these types, so the order of their fields and variants is part of its format. Their doc
+//! comments are the text of the API's reference.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +21,7 @@ use serde::{Deserialize, Serialize};
 /// An application keeps at most this many releases.
 pub const RELEASES_MAX: usize = 100;
 
-/// A worker that has been silent for this long no longer carries out its operation.
+/// A worker that has been silent for this long loses its operation.
 pub const WORKER_LEASE_MS: u64 = 10_000;
 
 /// What has made a release.
@@ -27,6 +38,7 @@ pub enum ReleaseKind {
 
 impl ReleaseKind {
     /// Its name, as in JSON.
+    // RENAME word -> as_str
     pub fn word(self) -> &'static str {
         match self {
             Self::Found => "found",
@@ -54,6 +66,8 @@ pub enum ReleaseOutcome {
 }
 
 impl ReleaseOutcome {
+    /// The outcome as people read it.
+    // RENAME words -> label
     pub fn words(self) -> &'static str {
         match self {
             Self::UnderWay => "under way",
@@ -226,6 +240,7 @@ pub enum OperationAction {
     Fetched,
     /// Stops the application. The answer waits for that.
     Pause,
+    // The data from before the operation were saved at this place.
     Save(Before),
     /// The worker begins to change the data, perhaps by setting them back to a time.
     Change {
@@ -239,11 +254,13 @@ pub enum OperationAction {
     Cancel {
         why: String,
     },
+    // The operation has failed, for this reason.
     Fail {
         why: String,
     },
     /// Makes this process the worker of an operation whose data have to be brought back.
     Claim,
+    // The worker has brought the data back.
     Reverted,
     /// The worker cannot bring the data back.
     GiveUp {
@@ -261,6 +278,7 @@ pub enum OperationAction {
     },
 }
 
+// An action, with the worker that sends it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct OperationRequest {
     /// A random number that tells this process from others.

@@ -1,4 +1,11 @@
-//! A restore from the backup that was asked for at `/restore`.
+//! The API's requests and answers for restoring from the backup (`/restore`), and for listing what the backup holds.
+//!
+//! A restore takes a database, a file or a directory on the mount back to an earlier state. That state is given by a
+//! time, by the name of a *restore point*, or by a *position*, which is a database's transaction number with its
+//! checksum. Files and directories are stored in an internal database, the *tree*, and so have its position. A restore
+//! runs in the background, and clients poll its [`RestoreStatus`].
+//!
+//! The doc comments of types with `JsonSchema` are the text of the API's reference.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -115,6 +122,7 @@ pub struct BackupEntry {
     pub modified_ms: Option<i64>,
 }
 
+// The type of an entry in the backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum EntryKind {
@@ -128,7 +136,9 @@ pub enum EntryKind {
 /// Which contents of the backup are asked for.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ContentsRequest {
+    /// The path on the mount.
     pub path: Option<String>,
+    /// The time of the state, or the name of a restore point.
     pub at: Option<String>,
     /// Like `at`, but a time without a zone is in UTC.
     pub state: Option<String>,
@@ -140,7 +150,7 @@ impl RestoreStatus {
     }
 }
 
-/// A node runs one restore at a time.
+/// A restore was refused, because a node runs only one at a time. The text is the path that it is restoring.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("this node still restores {0}; GET /restore says when that has ended")]
 pub struct RestoreUnderWay(pub String);

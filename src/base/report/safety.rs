@@ -1,4 +1,10 @@
-//! Whether the cluster is safe, and whether it can do without a member.
+//! The API's verdicts on whether the cluster is safe, and on whether it can do without a member.
+//!
+//! - [`Safety`] sums up the cluster's problems, for `litefs-py status` and for monitoring.
+//! - [`DataDifference`] is the finding that replicas do not have the same bytes, which is one of these problems.
+//! - [`StopCheck`] answers whether a machine may be stopped, for example to be upgraded and rebooted.
+//!
+//! The doc comments of types with `JsonSchema` are the text of the API's reference.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -19,6 +25,7 @@ pub struct Safety {
 }
 
 impl Safety {
+    /// Sorts the problems, the worst first and unplanned before planned ones, and takes the level from the first.
     pub fn new(mut problems: Vec<SafetyProblem>) -> Self {
         problems.sort_by_key(|problem| (Reverse(problem.level), problem.is_planned));
         Self { level: problems.first().map_or(SafetyLevel::Safe, |worst| worst.level), problems }
@@ -37,7 +44,7 @@ pub struct DataDifference {
 }
 
 impl DataDifference {
-    /// A difference that names at most 100 of these databases.
+    /// Makes a difference that names at most 100 of these databases.
     pub fn new(mut nodes: Vec<String>, mut databases: Vec<DatabaseName>) -> Self {
         const DATABASES_MAX: usize = 100;
         nodes.sort();
@@ -45,6 +52,7 @@ impl DataDifference {
         Self { nodes, databases, halted: None }
     }
 
+    /// Describes the difference for the operator, with advice that depends on how many nodes it concerns.
     pub fn problem(&self) -> SafetyProblem {
         let nodes = self.nodes.join(" and ");
         let differ = if self.nodes.len() == 1 {
@@ -58,6 +66,7 @@ impl DataDifference {
                 format!("{differ}, and {node} has halted to keep its committed transactions");
             return problem(text).with_next_step("its log says how to continue");
         }
+        // The tree is the internal database that stores the mount's ordinary files.
         let names = self.databases.iter();
         let names: Vec<_> = names
             .map(|name| if name.is_tree() { "the ordinary files" } else { name.as_str() })
@@ -114,6 +123,7 @@ pub enum UpgradeStage {
 }
 
 impl UpgradeStage {
+    /// Says why another machine has to wait while `member` is at this stage.
     pub fn describe(self, member: &str) -> String {
         match self {
             Self::Asking | Self::Running | Self::Rebooting => format!("{member} is being upgraded"),

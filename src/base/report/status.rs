@@ -1,4 +1,14 @@
-//! A node and its cluster, as `/status` reports them.
+//! The status of a node and of its cluster, as the API reports it at `/status` and `litefs-py status` prints it.
+//!
+//! [`Status`] is the whole report, and the other types are its parts. Their doc comments are the text of the API's
+//! reference, and use these terms:
+//!
+//! - The *primary* is the Raft leader, and a *replica* any other node.
+//! - A *witness* stores no data. It lends its vote to one of two nodes, which can then commit without the other.
+//! - The *tree* is the internal database that stores the mount's directories and small files. The content of large
+//!   files is kept beside it, in *blocks*. Writes to a file are *unpublished* until a quorum has them.
+//! - A *snapshot* is the transfer of a whole database to a node that is too far behind to catch up from the Raft log.
+//! - An ordinary file on the mount is converted into a replicated database when SQLite opens it ([`WorkStage`]).
 
 use std::collections::BTreeMap;
 
@@ -156,6 +166,7 @@ pub struct BlockStatus {
 }
 
 impl BlockStatus {
+    /// The largest number of paths in `unreadable_files`.
     pub const FILES_MAX: usize = 10;
 
     /// Says which files cannot be read and what to do, if any block is lost or unreachable.
@@ -192,6 +203,7 @@ pub struct ConfigDifference {
 }
 
 impl ConfigDifference {
+    /// Describes the difference for the operator, with advice that depends on the setting.
     pub fn problem(&self) -> SafetyProblem {
         let problem = |kind| SafetyProblem::new(kind, &self.key, self.to_string());
         match self.key.as_str() {
@@ -368,13 +380,13 @@ pub struct DiskCondition {
 }
 
 impl DiskCondition {
-    /// Whether it is too slow for an application.
+    /// Whether the disk is too slow for an application.
     #[must_use]
     pub fn is_slow(&self) -> bool {
         self.sync_ms >= 1000
     }
 
-    /// Whether it is so slow that the node does no useful work.
+    /// Whether the disk is so slow that the node does no useful work.
     #[must_use]
     pub fn is_stalled(&self) -> bool {
         self.sync_ms >= 3000
@@ -393,6 +405,7 @@ pub enum MemberRole {
 impl MemberRole {
     /// The name of the role, as in JSON.
     #[must_use]
+    // RENAME word -> as_str
     pub fn word(self) -> &'static str {
         match self {
             MemberRole::Leader => "leader",

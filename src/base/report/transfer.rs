@@ -1,8 +1,14 @@
-//! Importing and exporting databases.
+//! The interface through which the HTTP API imports and exports whole databases.
 //!
-//! A database is uploaded in pieces, because it may have many gigabytes. If the connection breaks,
-//! the upload continues with the next piece. An export is one stream, and has the state of one
-//! position.
+//! The API calls [`Transfers`], which the replication engine implements. A database is uploaded in pieces, because it
+//! may have many gigabytes. If the connection breaks, the upload continues with the next piece. An export is one
+//! stream, and has the state of one *position*, which is a transaction number with the checksum of the database after
+//! it.
+//!
+//! The interface also covers the databases that a node has *set aside*. It keeps them for the operator when they are
+//! damaged, or have *diverged*, which means that they hold transactions that the cluster does not have.
+//!
+//! The doc comments of types with `JsonSchema` are the text of the API's reference.
 
 use std::io;
 use std::time::Duration;
@@ -11,7 +17,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::position_text::{self, PositionText};
-use crate::boxed_future::BoxedFuture;
+use crate::engine::BoxedFuture;
 use crate::{DatabaseName, Incarnation, JournalMode, Position};
 
 /// The largest piece of an upload, in bytes.
@@ -19,7 +25,7 @@ pub const PIECE_MAX: usize = 8 << 20;
 
 /// The part of a replication engine that imports and exports databases.
 ///
-/// Every method returns within its `timeout`, or soon (bounded-answer).
+/// No method hangs: each returns within its `timeout`, or soon if it has none.
 pub trait Transfers: Send + Sync {
     /// Begins an upload, or continues an earlier one of the same bytes.
     fn begin_upload(&self, upload: Upload) -> BoxedFuture<'_, Result<Uploaded, TransferError>>;
@@ -32,8 +38,8 @@ pub trait Transfers: Send + Sync {
         piece: bytes::Bytes,
     ) -> BoxedFuture<'_, Result<Uploaded, TransferError>>;
 
-    /// Checks an upload that is complete, and creates the database on all nodes in one transaction.
-    /// `None`: it is not finished within `timeout`; call this again.
+    /// Checks an upload that is complete, and creates the database on all nodes in one transaction. Returns `None` if
+    /// that is not finished within `timeout`. The caller then calls this again.
     fn finish_upload(
         &self,
         id: UploadId,
@@ -50,17 +56,17 @@ pub trait Transfers: Send + Sync {
         timeout: Duration,
     ) -> BoxedFuture<'_, Result<Export, TransferError>>;
 
-    /// Lists the databases that were set aside on this node (nothing-discarded).
+    /// Lists the sets of databases that were set aside on this node.
     fn diverged(&self) -> BoxedFuture<'_, Result<Vec<Diverged>, TransferError>>;
 
-    /// Exports one of them. `database` can be left out if there is only one under this id.
+    /// Exports a database of the set with this id. `database` can be left out if the set has only one.
     fn export_diverged(
         &self,
         id: String,
         database: Option<DatabaseName>,
     ) -> BoxedFuture<'_, Result<Export, TransferError>>;
 
-    /// Deletes them for good, and returns what was deleted.
+    /// Deletes the set with this id for good, and returns what was deleted.
     fn drop_diverged(&self, id: String) -> BoxedFuture<'_, Result<Diverged, TransferError>>;
 }
 
@@ -101,6 +107,7 @@ impl UploadId {
     }
 }
 
+/// A text that is not the id of an upload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("an upload's name is {} hexadecimal digits", UploadId::LEN)]
 pub struct InvalidUploadId;
@@ -163,6 +170,7 @@ pub struct Diverged {
     pub databases: Vec<DivergedDatabase>,
 }
 
+// One database in a set that was set aside.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DivergedDatabase {
     /// The name of the database, or null if its record cannot be read.
@@ -174,7 +182,7 @@ pub struct DivergedDatabase {
 
 /// A database that is being exported.
 pub struct Export {
-    /// `None` for a database that was set aside, because its position is uncertain.
+    /// The position of the exported state. It is `None` for a database that was set aside, whose position is uncertain.
     pub position: Option<Position>,
     /// Size of the file, in bytes.
     pub bytes: u64,
