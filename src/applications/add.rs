@@ -1,15 +1,22 @@
-//! Takes over an application of this machine, as an operation of the cluster. Until the original stops,
-//! nothing changes but the copy on the mount. If the application is not what it was afterwards, the original runs again.
+//! Implements `app add`, which puts an application of this machine under the cluster's control.
+//!
+//! [`plan`] inspects the application, and makes its *definition*, the description from which the *guard* (the supervisor on each
+//! machine) runs it. [`Addition::run`] then copies the data to the replicated mount, stops the *original*, which is the
+//! application as it ran before, and starts it under the guard. That makes the definition the *approved* one, which all machines
+//! install, so that they can take over as *standbys*.
+//!
+//! The addition is an [`Operation`] in the Raft log, so the cluster finishes or undoes it if this process dies. Until the
+//! original stops, nothing changes but the copy on the mount. If the application does not work as before, the original is
+//! started again.
 
 use std::net::SocketAddr;
 
-use crate::cluster::Cluster;
-use crate::definition::{Adoption, Definition, SERVICE, Wishes};
+use crate::cluster::{Cluster, block_on};
+use crate::definition::{Adoption, Definition, SERVICE, AdoptionOptions};
 use crate::dev_machine::DevMachine;
 use crate::error::Error;
 use crate::neighbours::{self, Ties};
-use crate::node::block_on;
-use crate::operation::{Operation, Start};
+use crate::operation::{Operation, StartOutcome};
 use crate::request::Request;
 use crate::start::{
     Placement, await_running, await_standbys, await_start, await_steadiness, not_running,
@@ -23,6 +30,7 @@ use litefs_py_base::releases::{Before, OperationAction as Action, ReleaseKind};
 use litefs_py_guard::incomplete_copy::check_complete;
 use litefs_py_guard::{Settings, Workload, check_address, one_line};
 
+/// Refuses a program with a relative path.
 pub fn check_command(command: &[String]) -> Result<(), &'static str> {
     let is_relative = command.first().is_some_and(|it| it.contains('/') && !it.starts_with('/'));
     if is_relative {
@@ -32,13 +40,13 @@ pub fn check_command(command: &[String]) -> Result<(), &'static str> {
     }
 }
 
-/// The settings with which this machine reads the application. Fails if the other guards could not use them.
+/// The settings with which this machine inspects the application. Fails if the guards of other machines could not use them.
 pub(crate) fn settings_here(
     cluster: &Cluster<'_>,
     definition: &Definition,
 ) -> Result<Settings, Error> {
     let refuse = |why: String| Err(Error::Usage(format!("cannot run {}: {why}", cluster.name)));
-    let mut settings = settings::of_options(cluster, &definition.given, &definition.command)?;
+    let mut settings = settings::from_options(cluster, &definition.given, &definition.command)?;
     if let Workload::Units { is_derived, .. } = &mut settings.workload {
         *is_derived = definition.given.data.is_none() || !definition.given.replicate.is_empty();
     }
@@ -53,12 +61,13 @@ pub(crate) fn settings_here(
     if let Err(why) = check_command(&definition.command) {
         return refuse(why.into());
     }
-    check_fit(cluster, &settings)?;
+    check_compatible(cluster, &settings)?;
     Ok(settings)
 }
 
-/// Fails if an application with these settings does not fit into the cluster.
-pub(crate) fn check_fit(cluster: &Cluster<'_>, settings: &Settings) -> Result<(), Error> {
+/// Fails if the cluster cannot run an application with these settings: its version is too old, the preferred member is
+/// unknown, or another application has the directory or the address.
+pub(crate) fn check_compatible(cluster: &Cluster<'_>, settings: &Settings) -> Result<(), Error> {
     let refuse = |why: String| Err(Error::Usage(format!("cannot run {}: {why}", cluster.name)));
     let status = cluster.status()?;
     if settings.every_machine {
@@ -88,7 +97,8 @@ pub(crate) fn check_fit(cluster: &Cluster<'_>, settings: &Settings) -> Result<()
     Ok(())
 }
 
-/// On a `dev` cluster, fails if a port for clients is taken, unless it is one of the application's `own`.
+/// On a `dev` cluster, whose nodes share one machine, fails if a `--listen` port is taken. `own` are the addresses that the
+/// application has already.
 pub(crate) fn check_ports(
     cluster: &Cluster<'_>,
     settings: &Settings,
@@ -101,19 +111,22 @@ pub(crate) fn check_ports(
     settings.listen.iter().copied().filter(is_new).try_for_each(DevMachine::check_unused)
 }
 
-/// What adding an application takes. Finding that out changes nothing.
+/// What `app add` has to do.
 pub enum Plan<'a> {
-    /// It has been added already with the same options, so [`resume`] is all that is left.
+    /// The application has been added already with the same options, so [`resume`] is all that is left.
     Repeated,
-    /// Its definition and its data are on the mount, so [`launch_stored`] starts it.
+    /// The definition and the data are on the mount already, so [`launch_stored`] starts it. The approval is the last one
+    /// under this name.
     Stored(Box<Stored>, Option<Approval>),
+    /// The application has to be taken over from this machine.
     Adopt(Box<Addition<'a>>),
 }
 
+/// Finds out what adding the application takes. Apart from undoing an earlier addition that was interrupted, it changes nothing.
 pub fn plan<'a>(cluster: &'a Cluster<'a>, request: &'a Request) -> Result<Plan<'a>, Error> {
     let name = cluster.name;
     cluster.check_service()?;
-    cluster.await_turn()?;
+    cluster.await_other_operation()?;
     original::settle_earlier(cluster)?;
     let last = cluster.approval()?;
     cluster.barrier()?;
@@ -156,12 +169,12 @@ pub fn plan<'a>(cluster: &'a Cluster<'a>, request: &'a Request) -> Result<Plan<'
     check_ports(cluster, &settings, &[])?;
     let look = async {
         check_address(&settings).await?;
-        let wishes = Wishes { copies_images: request.copies_images, ..Wishes::default() };
-        Box::pin(Adoption::plan(settings, None, wishes)).await
+        let adoption_options = AdoptionOptions { copies_images: request.copies_images, ..AdoptionOptions::default() };
+        Box::pin(Adoption::plan(settings, None, adoption_options)).await
     };
-    let adoption = cluster.during(&format!("looking at {name}"), || block_on(look))?;
-    adoption.describe(&mut definition);
-    let ties = neighbours::fit(cluster, &adoption, &mut definition, None)?;
+    let adoption = cluster.with_step(&format!("looking at {name}"), || block_on(look))?;
+    adoption.fill_in(&mut definition);
+    let ties = neighbours::check_and_tie(cluster, &adoption, &mut definition, None)?;
     Ok(Plan::Adopt(Box::new(Addition { cluster, request, last, definition, adoption, ties })))
 }
 
@@ -174,17 +187,19 @@ pub fn resume(cluster: &Cluster<'_>) -> Result<Option<Placement>, Error> {
     placement(cluster, await_running(cluster)?).map(Some)
 }
 
+/// Begins the operation, provided that the approval is still `last`.
 fn begin<'a>(cluster: &'a Cluster<'a>, last: Option<&Approval>) -> Result<Operation<'a>, Error> {
     Operation::begin(cluster, ReleaseKind::Add, Some(last.map_or(0, |it| it.revision)), "")
 }
 
+/// Adds an application from a definition that was found on the mount. Fails if the copy of its data is incomplete.
 pub fn launch_stored(
     cluster: &Cluster<'_>,
     stored: &Stored,
     last: Option<&Approval>,
 ) -> Result<Placement, Error> {
     let id = stored.store(cluster)?;
-    check_complete(&settings::of_definition(cluster, &stored.definition)?.data())?;
+    check_complete(&settings::from_definition(cluster, &stored.definition)?.data())?;
     launch(cluster, &id, last)
 }
 
@@ -200,14 +215,14 @@ pub(crate) fn launch(
     operation.pause()?;
     operation.act(Action::Try)?;
     match await_start(cluster, &operation, None)? {
-        Start::Passed | Start::Untested => placement(cluster, await_running(cluster)?),
-        Start::Failed { why } | Start::TakenBack { why } | Start::Halted { why, .. } => {
+        StartOutcome::Passed | StartOutcome::Untested => placement(cluster, await_running(cluster)?),
+        StartOutcome::Failed { why } | StartOutcome::TakenBack { why } | StartOutcome::Halted { why, .. } => {
             placement(cluster, Some(why))
         }
     }
 }
 
-/// For an application that stays added, even with this `failure`.
+/// Waits for the standbys, or returns `failure` as an error. The application stays added in both cases.
 fn placement(cluster: &Cluster<'_>, failure: Option<String>) -> Result<Placement, Error> {
     match failure {
         Some(why) => Err(not_running(cluster.name, &why)),
@@ -219,23 +234,26 @@ fn placement(cluster: &Cluster<'_>, failure: Option<String>) -> Result<Placement
 pub struct Addition<'a> {
     cluster: &'a Cluster<'a>,
     request: &'a Request,
+    /// The last approval under this name, if an application of this name was removed earlier.
     last: Option<Approval>,
     definition: Definition,
     adoption: Adoption,
+    /// The applications with which it has to share a machine.
     ties: Ties,
 }
 
 impl Addition<'_> {
+    /// The plan as text for the user.
     pub fn describe(&self) -> String {
         let Self { cluster, adoption, ties, .. } = self;
         let name = cluster.name;
-        let after_failure = match adoption.obstacle_to_holding() {
+        let after_failure = match adoption.obstacle_to_holding_clients() {
             None => "Clients wait for its first passed check. If it does not work as before, the original runs again.\nIf it connects to anything but itself before that, clients may come that way, so it stays added in any case.".to_owned(),
             Some(why) => format!(
                 "Its clients cannot be made to wait, because {why}. So it stays added even if it does not work, and keeps all that they write."
             ),
         };
-        let mode = plan::of_mode(adoption.settings());
+        let mode = plan::describe_mode(adoption.settings());
         let steps = if adoption.is_plain() {
             mode
         } else {
@@ -245,26 +263,27 @@ impl Addition<'_> {
                 adoption.expected_downtime().as_secs()
             )
         };
-        plan::of_adoption(cluster, adoption, ties) + &steps
+        plan::describe_adoption(cluster, adoption, ties) + &steps
     }
 
-    /// The text also says where the originals are kept.
+    /// Carries out the plan, and returns where the application runs. That text also says where the original files are kept.
     pub fn run(self) -> Result<Placement, Error> {
         let Self { cluster, request, last, mut definition, adoption, ties } = self;
         cluster.serve_here()?;
-        cluster.state_version(&request.given)?;
-        cluster.during("storing the definition", || {
+        cluster.record_app_version(&request.given)?;
+        cluster.with_step("storing the definition", || {
             adoption.store_project(&cluster.store(), &mut definition)
         })?;
         // A definition that is too large is refused before anything is stopped.
         cluster.store().encode(&definition)?;
-        neighbours::fetch(cluster, &ties)?;
+        neighbours::move_tied_here(cluster, &ties)?;
         adopt(cluster, &adoption, definition, last.as_ref())?;
         let placement = await_standbys(cluster)?;
-        Ok(Placement { text: plan::of_asides(&adoption) + &placement.text, ..placement })
+        Ok(Placement { text: plan::describe_originals(&adoption) + &placement.text, ..placement })
     }
 }
 
+/// Copies the data, replaces the original by the guarded application, and waits until that works or has been undone.
 fn adopt(
     cluster: &Cluster<'_>,
     adoption: &Adoption,
@@ -273,13 +292,13 @@ fn adopt(
 ) -> Result<(), Error> {
     let name = cluster.name;
     let operation = begin(cluster, last)?;
-    let way_back = adoption.way_back(operation.release, last.map_or(0, |it| it.revision));
+    let undo_plan = adoption.undo_plan(operation.release, last.map_or(0, |it| it.revision));
     let begun = adoption.begin_transfer(&mut definition, &cluster.copy_progress());
     cluster.observer.progress("");
     let mut transfer = begun?;
     let stored = adoption
         .has_earlier_state()
-        .then(|| way_back.store(&cluster.installation()))
+        .then(|| undo_plan.store(&cluster.installation()))
         .transpose()?;
     if !adoption.is_plain() {
         cluster.observer.tell(&format!(
@@ -291,11 +310,11 @@ fn adopt(
         if stored.is_some() {
             operation.act(Action::Save(Before::Original))?;
         }
-        // A definition is on the mount only together with all its data.
+        // The definition is stored last, so that it is never on the mount without all its data.
         let id = operation.while_writing(|| {
             adoption.stop_original()?;
             adoption.complete_transfer(&mut transfer, &definition, &cluster.copy_progress())?;
-            // The folders among the data are on the mount only now.
+            // Code in replicated folders is hashed on the mount, where it has only just arrived.
             definition.code = Some(adoption.code());
             cluster.store().write(&definition)
         })??;
@@ -308,17 +327,18 @@ fn adopt(
         operation.give_up(Action::Fail { why: one_line(&failure.to_string()) });
     });
     let start = switched.and_then(|_| await_start(cluster, &operation, Some(adoption)));
+    // This starts the original again if the cluster has taken the addition back, and otherwise removes the undo plan.
     if let Some(Err(failure)) = stored.map(|stored| original::settle(cluster, stored)) {
         cluster.observer.tell(&format!("{failure}; {SERVICE} goes on with that"));
     }
     let failure = match start? {
-        Start::TakenBack { why } | Start::Halted { why, .. } => {
+        StartOutcome::TakenBack { why } | StartOutcome::Halted { why, .. } => {
             let advice = format!("journalctl --identifier {name} has its log");
             return Err(Error::Unavailable(format!("{name} was not added: {why}; {advice}")));
         }
-        Start::Failed { why } => Some(why),
-        Start::Passed | Start::Untested if adoption.is_plain() => await_running(cluster)?,
-        Start::Passed | Start::Untested => await_steadiness(cluster)?,
+        StartOutcome::Failed { why } => Some(why),
+        StartOutcome::Passed | StartOutcome::Untested if adoption.is_plain() => await_running(cluster)?,
+        StartOutcome::Passed | StartOutcome::Untested => await_steadiness(cluster)?,
     };
     failure.map_or(Ok(()), |why| Err(not_running(name, &why)))
 }

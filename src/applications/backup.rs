@@ -1,4 +1,12 @@
-//! An application's directory in the backup: saving it at a stop, finding that state in any target, and restoring it.
+//! Saves an application's directory in the cluster's backup before a change, and restores it for a rollback or a clone.
+//!
+//! The backup has one or more *targets*, which are buckets or directories. About every second, the leader records a *moment* in
+//! each: the position (transaction id and checksum) of every database at one entry of the Raft log. All ordinary files are
+//! stored in one internal database, the *tree*, so a moment covers those too.
+//!
+//! Each target has moments at different times, so a time cannot identify a state. [`save`] describes it by checksums instead,
+//! in a [`SavedState`]. A [`BackedUpDirectory`] finds a moment with those checksums in any target, and restores it.
+//! `directory` is always the application's directory, relative to the replicated mount.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -31,7 +39,7 @@ const NAMED_PATHS_MAX: usize = 3;
 /// The positions of an application's databases, by their paths on the mount.
 pub type Positions = BTreeMap<PathBuf, Position>;
 
-/// Those of these databases that are in the directory, and have any content.
+/// Selects from `all` the databases that are in the directory, and that have at least one transaction.
 pub fn positions_in<P: AsRef<Path>>(
     directory: &str,
     all: impl IntoIterator<Item = (P, Position)>,
@@ -72,8 +80,8 @@ fn state_of(moment: &Moment, directory: &str) -> SavedState {
     }
 }
 
-/// Whether a moment has the saved state. The tree also has the files of other applications, which may have changed it
-/// while this one was stopped.
+/// Whether a moment has the saved state. Its tree may differ if the moment lies within the time in which the application was
+/// stopped, because the tree also has the files of other applications.
 fn has_state(moment: &Moment, directory: &str, saved: &SavedState) -> bool {
     let its = state_of(moment, directory);
     let is_during_stop = (saved.entry..saved.until_entry.unwrap_or(0)).contains(&moment.index);
@@ -85,7 +93,7 @@ fn has_state(moment: &Moment, directory: &str, saved: &SavedState) -> bool {
 }
 
 /// Names some of these paths for a message.
-pub fn name_some<P: AsRef<Path>>(paths: impl ExactSizeIterator<Item = P>) -> String {
+pub fn list_paths<P: AsRef<Path>>(paths: impl ExactSizeIterator<Item = P>) -> String {
     let more = paths.len().saturating_sub(NAMED_PATHS_MAX);
     let name = |path: P| printable(&path.as_ref().to_string_lossy());
     let names = list(paths.take(NAMED_PATHS_MAX).map(name));
@@ -101,8 +109,8 @@ pub fn excluded(mount: &Mount, directory: &str) -> Vec<PathBuf> {
     mount.databases.keys().filter(is_excluded).cloned().collect()
 }
 
-/// Waits until a target has the directory of a stopped application exactly as the mount has it. Returns where and what
-/// that state is.
+/// Waits until a target has the directory of a stopped application exactly as the mount has it. Returns where that state is
+/// kept, and its checksums.
 pub fn save(cluster: &Cluster<'_>, directory: &str) -> Result<(Before, SavedState), Error> {
     let began = Instant::now();
     loop {
@@ -126,13 +134,13 @@ pub fn save(cluster: &Cluster<'_>, directory: &str) -> Result<(Before, SavedStat
     }
 }
 
-/// Names the present state as a restore point, while the application keeps running. Returns where and what that state is.
+/// Keeps the present state as a named restore point, while the application keeps running. Returns the same as [`save`].
 pub fn save_as(
     cluster: &Cluster<'_>,
     directory: &str,
     point: &PointName,
 ) -> Result<(Before, SavedState), Error> {
-    // An operation that ended before it changed anything has left its number, and perhaps this name, to the next one.
+    // The name contains the number of the release. An attempt that ended without a change may have used both already.
     if has_point(cluster, point) {
         let point = Some(Naming::Forget(point.clone()));
         cluster.node.back_up(&BackupRequest { point, ..BackupRequest::default() })?;
@@ -164,7 +172,7 @@ pub(crate) fn has_point(cluster: &Cluster<'_>, point: &PointName) -> bool {
     cluster.node.backup_that(has).is_ok_and(|source| source.is_some())
 }
 
-/// The caller has saved what a restore replaces, so the restore need not do that again.
+/// An [`Undo`] that backs up nothing, for callers that have saved the data that the restore replaces.
 struct AlreadySaved;
 
 impl Undo for AlreadySaved {
@@ -177,23 +185,24 @@ impl Undo for AlreadySaved {
     }
 }
 
-/// A directory as one target has it in one state.
-pub struct Rewind {
+/// One state of an application's directory in one target, ready to be restored.
+pub struct BackedUpDirectory {
     source: Source,
+    /// The local directory for downloads.
     workspace: Workspace,
     contents: Contents,
 }
 
-/// What a rewind would discard in one database.
+/// What restoring an earlier state would discard in one database.
 pub struct Discarded {
     pub database: String,
-    /// It is `None` if the database was created later, or anew.
+    /// The number of later transactions, or `None` if the database was created or recreated after that state.
     pub transactions: Option<u64>,
 }
 
-impl Rewind {
-    /// Fails unless a target has exactly this state.
-    pub fn of_state(
+impl BackedUpDirectory {
+    /// Finds the saved state. Fails unless a target has exactly that.
+    pub fn find_saved(
         cluster: &Cluster<'_>,
         directory: &str,
         saved: &SavedState,
@@ -217,14 +226,14 @@ impl Rewind {
         Ok(Self { source, workspace, contents })
     }
 
-    /// The present state of a directory, whose application may be running.
-    pub fn of_now(cluster: &Cluster<'_>, directory: &str) -> Result<Self, Error> {
+    /// Backs up the present state of a directory, whose application may be running, and finds that.
+    pub fn find_present(cluster: &Cluster<'_>, directory: &str) -> Result<Self, Error> {
         let moment = cluster.node.back_up_moment(directory.as_ref())?;
-        Self::of_state(cluster, directory, &state_of(&moment, directory))
+        Self::find_saved(cluster, directory, &state_of(&moment, directory))
     }
 
-    /// The last state that the backup has up to this time.
-    pub fn of_time(cluster: &Cluster<'_>, directory: &str, at_ms: i64) -> Result<Self, Error> {
+    /// Finds the last state that the backup has up to this time.
+    pub fn find_at(cluster: &Cluster<'_>, directory: &str, at_ms: i64) -> Result<Self, Error> {
         let source = cluster.node.backup_at(at_ms)?;
         let root = Path::new(directory);
         let workspace = Workspace::private(&(cluster.config.mount.path.join(root), at_ms))?;
@@ -237,7 +246,7 @@ impl Rewind {
         self.contents.as_of()
     }
 
-    /// The databases that have changed since, and that the backup covers.
+    /// The databases that have changed since this state, and that the backup covers.
     pub fn discarded(&self, mount: &Mount) -> Vec<Discarded> {
         let mut all = Vec::new();
         for (path, now) in &mount.databases {
@@ -254,7 +263,7 @@ impl Rewind {
         all
     }
 
-    /// Downloads what differs, and changes nothing.
+    /// Downloads what differs from the mount, and changes nothing.
     pub fn prepare(&self, cluster: &Cluster<'_>) -> Result<InPlace<'_>, Error> {
         Ok(InPlace::prepare(&self.source, &self.contents, &self.workspace, &cluster.node.mount()?)?)
     }
@@ -276,6 +285,7 @@ impl Rewind {
     }
 }
 
+/// Runs a prepared restore, and fails unless the mount then equals the backup.
 fn restore(
     cluster: &Cluster<'_>,
     prepared: &mut InPlace<'_>,
@@ -286,11 +296,11 @@ fn restore(
     if differences.is_empty() { Ok(()) } else { Err(differs(differences.iter())) }
 }
 
-/// The error for data that are not what they should be after going back.
+/// The error for paths that differ from the saved state after a restore.
 pub fn differs<P: AsRef<Path>>(paths: impl ExactSizeIterator<Item = P>) -> Error {
     Error::Conflict(format!(
         "the restored data differ from the saved state in {}",
-        name_some(paths)
+        list_paths(paths)
     ))
 }
 

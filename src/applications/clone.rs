@@ -1,14 +1,18 @@
-//! Runs a copy of an application beside it, with data of its own.
+//! Implements `app clone`, which runs an isolated copy of an application beside it, for example to test an upgrade.
+//!
+//! The clone is a separate application, with its own directory on the replicated mount and its own *definition*, the stored
+//! description from which the machines run it. [`ClonePlan::new`] derives that definition, [`ClonePlan::copy`] copies the data,
+//! and [`ClonePlan::launch`] adds the clone to the cluster. Two [`Cluster`] contexts are involved: `original` is about the
+//! original, and `cluster` is about the clone.
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::PathBuf;
 
 use crate::add::{check_command, check_ports, launch, settings_here};
-use crate::backup::Rewind;
-use crate::cluster::Cluster;
-use crate::definition::{CloneWishes, Cloning, Definition, Pair, copy_all};
+use crate::backup::BackedUpDirectory;
+use crate::cluster::{Cluster, block_on};
+use crate::definition::{CloneWishes, Cloning, Definition, ClonePair, copy_all};
 use crate::error::Error;
-use crate::node::block_on;
 use crate::start::Placement;
 use crate::{neighbours, plan, settings};
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
@@ -17,12 +21,15 @@ use litefs_py_base::date::utc;
 use litefs_py_guard::error::failed;
 use litefs_py_guard::{Outbound, remove_all};
 
-/// The machine's side of a way into a clone is among these. They are below the kernel's ephemeral ports.
+/// The range for the machine's ports through which clients are bridged into the clone's network. It is below the kernel's
+/// ephemeral ports.
 const BRIDGE_PORTS: std::ops::Range<u16> = 20_000..32_000;
 
-/// Where the clone's data comes from. The files of a running application would not fit together in a plain copy.
+/// Where the clone's data come from. A plain copy of a running application's files would be inconsistent.
 enum Source {
+    /// The backup as of this time, or as of now.
     Backup { at_ms: Option<i64> },
+    /// The directory of the stopped original, which has this status.
     Stopped(Box<ApplicationStatus>),
 }
 
@@ -44,21 +51,23 @@ impl Source {
         Err(Error::Config(format!("cannot clone {name}: {why}")))
     }
 
+    /// Copies `directory` to `new`. Both are relative to the mount.
     fn copy(&self, original: &Cluster<'_>, directory: &str, new: &str) -> Result<(), Error> {
         match self {
             Self::Backup { at_ms } => {
-                let mut rewind = match at_ms {
-                    Some(at_ms) => Rewind::of_time(original, directory, *at_ms)?,
-                    None => Rewind::of_now(original, directory)?,
+                let mut backed_up = match at_ms {
+                    Some(at_ms) => BackedUpDirectory::find_at(original, directory, *at_ms)?,
+                    None => BackedUpDirectory::find_present(original, directory)?,
                 };
-                rewind.copy_to(original, new)?;
-                original.observer.tell(&format!("{new} has the data {}", rewind.as_of()));
+                backed_up.copy_to(original, new)?;
+                original.observer.tell(&format!("{new} has the data {}", backed_up.as_of()));
             }
             Self::Stopped(before) => {
                 let [from, to] = [directory, new].map(|it| original.config.mount.path.join(it));
                 let copied = copy_all(original.name, &from, &to, &original.copy_progress());
                 original.observer.progress("");
                 copied?;
+                // `grants` changes whenever the cluster lets a machine start the application.
                 if original.application()?.is_none_or(|now| now.grants != before.grants) {
                     let why = format!("{} was started during the copy; try again", original.name);
                     return Err(Error::TryAgain(why));
@@ -95,27 +104,28 @@ fn definition_at(original: &Cluster<'_>, at_ms: Option<i64>) -> Result<Definitio
 pub struct ClonePlan<'a> {
     original: &'a Cluster<'a>,
     cluster: &'a Cluster<'a>,
+    /// Root's last approval of a definition under the clone's name, if an application of that name was removed earlier.
     last: Option<Approval>,
     source: Source,
     /// The original's directory on the mount.
     directory: String,
-    /// The clone's own.
+    /// The absolute path of the clone's directory.
     pub data: PathBuf,
     cloning: Cloning,
 }
 
 impl<'a> ClonePlan<'a> {
-    /// `cluster` has the name of the clone. Without a time, that gets the present release and data.
+    /// Plans a clone of the release and the data at the time `at_ms`, or of the present ones.
     pub fn new(
         original: &'a Cluster<'a>,
         cluster: &'a Cluster<'a>,
         at_ms: Option<i64>,
-        wishes: &CloneWishes,
+        clone_options: &CloneWishes,
     ) -> Result<Self, Error> {
         let new = cluster.name;
         cluster.check_service()?;
         cluster.barrier()?;
-        check_command(wishes.command()).map_err(|why| Error::Usage(why.to_owned()))?;
+        check_command(clone_options.command()).map_err(|why| Error::Usage(why.to_owned()))?;
         let last = cluster.approval()?;
         let data = cluster.config.mount.path.join(new);
         if last.as_ref().is_some_and(|it| it.definition.is_some())
@@ -132,8 +142,8 @@ impl<'a> ClonePlan<'a> {
         }
         let source = Source::choose(original, at_ms)?;
         let definition = definition_at(original, at_ms)?;
-        let directory = settings::of_definition(original, &definition)?.options.directory;
-        let pair = Pair {
+        let directory = settings::from_definition(original, &definition)?.options.directory;
+        let pair = ClonePair {
             original: original.name,
             directory: directory.as_ref(),
             name: new,
@@ -145,15 +155,16 @@ impl<'a> ClonePlan<'a> {
         let cloning = block_on(Cloning::plan(
             &definition,
             &pair,
-            wishes,
+            clone_options,
             &cluster.config.node.name,
             free_ports,
         ))?;
         check_ports(cluster, &settings_here(cluster, &cloning.definition)?, &[])?;
-        neighbours::check_claims(cluster, &cloning.definition)?;
+        neighbours::check_collisions(cluster, &cloning.definition)?;
         Ok(Self { original, cluster, last, source, directory, data, cloning })
     }
 
+    /// The plan as text for the user.
     pub fn describe(&self) -> String {
         let (name, new) = (self.original.name, self.cluster.name);
         let mut notes = self.cloning.notes.clone();
@@ -179,13 +190,13 @@ impl<'a> ClonePlan<'a> {
         ) + &plan::section("Notes", notes)
     }
 
-    /// Copies the data, and returns the id of the clone's definition. A failure leaves neither.
+    /// Copies the data, stores the clone's definition, and returns its id. After a failure, both are removed.
     pub fn copy(&mut self) -> Result<String, Error> {
         let Self { original, cluster, .. } = *self;
         cluster.serve_here()?;
         let store = cluster.store();
         let stored = self.source.copy(original, &self.directory, cluster.name).and_then(|()| {
-            cluster.during("storing the definition", || {
+            cluster.with_step("storing the definition", || {
                 self.cloning.store_project(&original.store(), &store)
             })?;
             Ok(store.write(&self.cloning.definition)?)
@@ -197,6 +208,7 @@ impl<'a> ClonePlan<'a> {
         stored
     }
 
+    /// Adds the clone with the definition that [`Self::copy`] has stored, and waits until it runs.
     pub fn launch(&self, id: &str) -> Result<Placement, Error> {
         launch(self.cluster, id, self.last.as_ref())
     }

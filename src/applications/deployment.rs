@@ -1,18 +1,30 @@
-//! The steps that an update and a rollback share. All that can fail or take long comes before the stop.
+//! Replaces the running release of an application. These are the steps that `app update` and `app rollback` share.
+//!
+//! A *release* runs one *definition*, the stored description of the application. A [`Deployment`] records each step in the Raft
+//! log through an [`Operation`], so that the cluster can finish or undo it if this process dies. It first *offers* the new
+//! definition, so that the machines fetch its images. All that can fail or take long comes before the stop. Then there are two
+//! [strategies](Strategy):
+//!
+//! - **Stop.** [`Deployment::save`] and [`Deployment::switch`] save the data, stop the application, and start the new release,
+//!   while clients wait for its first health check. If that fails, the release is *taken back*, and so are the data.
+//! - **Roll.** An application that runs on every machine keeps serving. [`Deployment::roll`] only names a restore point, and
+//!   tells the cluster to begin. The leader then replaces the *instance* on one machine after the other, and judges the release,
+//!   whatever becomes of this process. No data go back if it fails.
 
-use crate::cluster::Cluster;
-use crate::definition::{Definition, UndoCopy, has_room_to_undo};
-use crate::error::Error;
-use crate::local_copy::LocalCopy;
-use crate::operation::{Operation, Start};
+use crate::{backup, revert, settings};
+use crate::cluster::{Cluster};
+use crate::definition::{Definition};
+use crate::error::{Error};
+use crate::local_copy::{LocalCopy, UndoCopy, has_room_to_undo};
+use crate::operation::{Operation, StartOutcome};
 use crate::start::{await_start, choices};
-use crate::{backup, going_back, rolling, settings};
-use litefs_py_base::ClusterVersion;
-use litefs_py_base::approvals::Approval;
-use litefs_py_base::clock::signed_unix_ms;
+use litefs_py_base::{ClusterVersion};
+use litefs_py_base::applications::{ApplicationState};
+use litefs_py_base::approvals::{Approval};
+use litefs_py_base::clock::{signed_unix_ms};
 use litefs_py_base::releases::{OperationAction as Action, ReleaseKind};
 use litefs_py_guard::{Settings, one_line};
-use litefs_py_logic::cluster::applications::oldest_kept;
+use litefs_py_logic::cluster::applications::{oldest_kept};
 
 /// What an update or a rollback has done.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,15 +46,18 @@ enum Saving {
     Copy(Box<LocalCopy>),
 }
 
+/// An update or a rollback that is under way.
 pub struct Deployment<'a> {
     cluster: &'a Cluster<'a>,
     kind: ReleaseKind,
     operation: Operation<'a>,
+    /// The definition that is being replaced.
     present: &'a Definition,
-    /// Those of the present definition.
+    /// The settings of the present definition.
     settings: Settings,
     saving: Saving,
-    /// This machine no longer has the code of the present definition.
+    /// Whether the program of the present definition has been replaced on this machine, so that undoing the deployment would
+    /// not bring it back.
     is_code_replaced: bool,
 }
 
@@ -60,14 +75,14 @@ pub fn check_can_save(cluster: &Cluster<'_>, settings: &Settings) -> Result<(), 
 }
 
 impl<'a> Deployment<'a> {
-    /// `present` is the definition that `approval` names.
+    /// Begins the operation. `approval` is the cluster's record of the definition that runs, and `present` is that definition.
     pub fn begin(
         cluster: &'a Cluster<'a>,
         kind: ReleaseKind,
         approval: &Approval,
         present: &'a Definition,
     ) -> Result<Self, Error> {
-        let settings = settings::of_definition(cluster, present)?;
+        let settings = settings::from_definition(cluster, present)?;
         let feature = format!("the {} of {}", kind.word(), cluster.name);
         cluster.status()?.cluster_version.require(ClusterVersion::V6, &feature)?;
         cluster.serve_here()?;
@@ -91,12 +106,12 @@ impl<'a> Deployment<'a> {
         let before = cluster.history()?;
         let kept_from = oldest_kept(&before, signed_unix_ms().saturating_sub(reach_ms));
         let history = self.operation.act(Action::Expire { kept_from })?;
-        going_back::forget_expired(cluster, &before, &history);
+        revert::forget_expired(cluster, &before, &history);
         let ids = history.releases.iter().filter_map(|release| release.definition.as_deref());
         Ok(cluster.store().keep_only(&ids.chain([offered]).collect::<Vec<_>>())?)
     }
 
-    /// Offers a stored definition, and has its images fetched by this machine and by those that have an instance.
+    /// Offers a stored definition, and waits until this machine and those that run an instance have fetched its images.
     pub fn offer(&mut self, id: &str, definition: &Definition) -> Result<(), Error> {
         let cluster = self.cluster;
         self.operation.offer(id, definition)?;
@@ -106,14 +121,14 @@ impl<'a> Deployment<'a> {
             return Ok(());
         }
         let fetch = || cluster.installation().fetch_images_of(definition, &cluster.store());
-        cluster.during("fetching the images", fetch)?;
+        cluster.with_step("fetching the images", fetch)?;
         cluster.await_images()
     }
 
     /// Replaces one instance after the other, in place of [`Self::save`] and [`Self::switch`].
     pub fn roll(self) -> Result<Deployed, Error> {
         let directory = &self.settings.options.directory;
-        rolling::roll(&self.operation, self.kind, directory, self.is_code_replaced)?;
+        roll_out(&self.operation, self.kind, directory, self.is_code_replaced)?;
         Ok(Deployed::Rolled { release: self.operation.release })
     }
 
@@ -132,6 +147,7 @@ impl<'a> Deployment<'a> {
         Ok(())
     }
 
+    /// Completes the saving once the application has stopped, and records the saved state in the log.
     fn save_rest(&mut self) -> Result<(), Error> {
         let directory = &self.settings.options.directory;
         let (before, mut state) = match &mut self.saving {
@@ -153,7 +169,7 @@ impl<'a> Deployment<'a> {
         cluster.observer.tell(&format!(
             "stopping {name}; if this is interrupted, the cluster finishes the {kind} or takes it back"
         ));
-        // A rollback may be about to use the copy of an earlier release.
+        // Only a copy that this deployment has made is removed. A rollback may be about to use that of an earlier release.
         let has_own_copy = matches!(self.saving, Saving::Copy(_));
         let remove_copies = || UndoCopy::remove(&cluster.installation().undo_directory());
         let switched = self.operation.pause().and_then(|()| self.save_rest()).and_then(|()| {
@@ -171,22 +187,129 @@ impl<'a> Deployment<'a> {
         let release = self.operation.release;
         let start = await_start(cluster, &self.operation, None)?;
         // The copy stays after a failure that is left to the operator, for a rollback.
-        if has_own_copy && matches!(start, Start::TakenBack { .. } | Start::Halted { .. }) {
+        if has_own_copy && matches!(start, StartOutcome::TakenBack { .. } | StartOutcome::Halted { .. }) {
             remove_copies();
         }
         match start {
-            Start::Passed => Ok(Deployed::Passed { release }),
-            Start::Untested => cluster.wait_for_guard().map(|()| Deployed::Stopped),
-            Start::Failed { why } => Err(Error::ReleaseFailed(format!(
+            StartOutcome::Passed => Ok(Deployed::Passed { release }),
+            StartOutcome::Untested => cluster.wait_for_guard().map(|()| Deployed::Stopped),
+            StartOutcome::Failed { why } => Err(Error::ReleaseFailed(format!(
                 "{name} is not running: {why}\n{}",
                 choices(cluster, release)
             ))),
-            Start::Halted { why, advice } => Err(Error::ReleaseFailed(format!(
+            StartOutcome::Halted { why, advice } => Err(Error::ReleaseFailed(format!(
                 "the {kind} of {name} has failed: {why}; see litefs-py app logs {name}\n{name} stays down: {advice}"
             ))),
-            Start::TakenBack { why } => Err(Error::TakenBack(format!(
+            StartOutcome::TakenBack { why } => Err(Error::TakenBack(format!(
                 "the {kind} of {name} was taken back: {why}; see litefs-py app logs {name}"
             ))),
         }
     }
+}
+
+/// How a release replaces the one before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Strategy {
+    /// One instance is replaced after the other.
+    Roll,
+    /// The application is stopped first. For one that runs on every machine, the text says why it cannot roll.
+    Stop(Option<&'static str>),
+}
+
+impl Strategy {
+    /// The strategy for a release that leaves the data as they are.
+    pub fn between(
+        cluster: &Cluster<'_>,
+        present: &Definition,
+        next: &Definition,
+    ) -> Result<Self, Error> {
+        if !present.options.every_machine && !next.options.every_machine {
+            return Ok(Self::Stop(None));
+        }
+        let is_running =
+            cluster.application()?.is_some_and(|it| it.state == ApplicationState::Running);
+        let obstacle =
+            present.obstacle_to_rolling(next).or((!is_running).then_some("it is not running"));
+        Ok(obstacle.map_or(Self::Roll, |why| Self::Stop(Some(why))))
+    }
+
+    /// The lines of a plan that say why the release does not roll, or how it does.
+    pub fn describe(self, cluster: &Cluster<'_>, is_code_replaced: bool) -> String {
+        let name = cluster.name;
+        let after_failure = if is_code_replaced {
+            "you have to bring the earlier code back, because it was replaced at the same path"
+        } else {
+            "the present one comes back on every machine"
+        };
+        let data = if cluster.has_backup() {
+            "A restore point keeps the data from before."
+        } else {
+            "There is no backup, so no rollback can bring back the data from before."
+        };
+        match self {
+            Self::Stop(None) => String::new(),
+            Self::Stop(Some(why)) => {
+                format!("The instances cannot be replaced one after the other, because {why}.\n")
+            }
+            Self::Roll => format!(
+                "{name} keeps serving while one instance after the other is replaced, so both releases have to work with the same data.\n\
+                 If the new one fails, {after_failure}, and the data stay as they are. {data}\n"
+            ),
+        }
+    }
+}
+
+/// Rolls out the release that the operation offers, and returns when all instances have it. `directory` is the application's,
+/// relative to the mount.
+fn roll_out(
+    operation: &Operation<'_>,
+    kind: ReleaseKind,
+    directory: &str,
+    is_code_replaced: bool,
+) -> Result<(), Error> {
+    let cluster = operation.cluster;
+    let Cluster { observer, name, .. } = cluster;
+    let mut saved = None;
+    if cluster.has_backup() {
+        let point = revert::point_before(name, operation.release)?;
+        saved =
+            Some(cluster.with_step("making a restore point", || {
+                backup::save_as(cluster, directory, &point)
+            })?);
+        observer.tell(&format!("the restore point {} has the data from before", point.as_str()));
+    }
+    let word = kind.word();
+    observer.tell(&format!(
+        "replacing the instances of {name}; if this is interrupted, the cluster finishes the {word} or takes it back"
+    ));
+    operation.roll(saved)?;
+    let mut announced = Vec::new();
+    let start = operation.await_start(&mut |_| {
+        let instances = cluster.application()?.and_then(|it| it.instances).unwrap_or_default();
+        for (node, instance) in instances {
+            if !instance.is_outdated
+                && instance.state == ApplicationState::Starting
+                && !announced.contains(&node)
+            {
+                observer.progress("");
+                observer.tell(&format!("starting on {node}"));
+                announced.push(node);
+            }
+        }
+        Ok(None)
+    })?;
+    let why = match start {
+        StartOutcome::Passed | StartOutcome::Untested => return Ok(()),
+        StartOutcome::Failed { why } | StartOutcome::TakenBack { why } | StartOutcome::Halted { why, .. } => why,
+    };
+    Err(if is_code_replaced {
+        Error::ReleaseFailed(format!(
+            "the {word} of {name} has failed: {why}; its code was replaced at the same path, so each instance that starts has the new code; \
+             put the earlier code back on all machines, and run litefs-py app restart {name}"
+        ))
+    } else {
+        Error::TakenBack(format!(
+            "the {word} of {name} was taken back, and its data were not: {why}; see litefs-py app logs {name}"
+        ))
+    })
 }

@@ -1,4 +1,4 @@
-//! How a node of a `dev` cluster stands in for a machine that runs added applications.
+//! Lets the nodes of a `litefs-py dev` cluster stand in for machines that run applications.
 //!
 //! The nodes share one machine, which has neither systemd nor root to offer. So an application is a command of the
 //! user who runs the cluster, and each node has its installations in its own directory.
@@ -27,8 +27,8 @@ pub struct DevMachine {
 }
 
 impl DevMachine {
-    /// Rule 80: only the owner approves a definition, so that nobody else runs code as that user. Root is refused too,
-    /// because the node could not read the approval that root has written.
+    /// Fails unless the current user owns the cluster. Only the owner may approve a definition, so that nobody else runs code
+    /// as that user. Root is refused too, because the node could not read the approval that root has written.
     pub fn check_user(&self) -> Result<(), Error> {
         let owner = self.data_dir.metadata().map_err(failed("open", &self.data_dir))?.uid();
         if owner == rustix::process::geteuid().as_raw() {
@@ -40,7 +40,7 @@ impl DevMachine {
         Err(Error::NoPermission(why))
     }
 
-    /// Real machines have their mounts at the same path. Here, a path on any node's mount means this node's.
+    /// Replaces the path of any node's mount in `word` by this node's. Real machines all have their mounts at the same path.
     fn with_own_mount(&self, word: &str) -> String {
         let own = &self.mount;
         self.mounts.iter().fold(word.to_owned(), |word, mount| {
@@ -48,7 +48,7 @@ impl DevMachine {
         })
     }
 
-    /// Real machines each have their own loopback interface. Here, each node has its own address on the one that they share.
+    /// Replaces 127.0.0.1 in `word` by a loopback address of this node's own. Real machines each have their own interface.
     fn with_own_loopback(&self, word: &str) -> String {
         let position = self.mounts.iter().position(|mount| *mount == self.mount).unwrap_or(0);
         word.replace(LOOPBACK, &format!("127.0.2.{}", position + 1))
@@ -94,7 +94,8 @@ impl DevMachine {
         Ok((Options::of_texts(&texts)?, command.iter().map(|word| adapt(word).into()).collect()))
     }
 
-    /// The guards share their ports with each other, so they would not notice that another cluster has one.
+    /// Fails if an address is in use. The guards of the nodes share their ports with each other, so they would not notice
+    /// that another cluster has one.
     pub fn check_unused(address: SocketAddr) -> Result<(), Error> {
         match TcpListener::bind(address) {
             // On a machine without IPv6, a guard falls back to IPv4.

@@ -1,4 +1,4 @@
-//! Why an application cannot be changed.
+//! The error type of this crate.
 
 use litefs_py_api::ClientError;
 use litefs_py_backup::BackupError;
@@ -6,7 +6,7 @@ use litefs_py_base::UpgradeUnfinished;
 use litefs_py_guard::GuardError;
 use litefs_py_restore::{NodeError, RestoreError};
 
-/// Each text says what has failed, on what, and what to do.
+/// Why an application cannot be changed. Each message says what has failed, on what, and what to do.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The request cannot be carried out as it is.

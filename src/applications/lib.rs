@@ -1,15 +1,19 @@
-//! Applications that are defined once for all machines: adding, deploying, cloning and removing them.
+//! Adds, updates, rolls back, clones and removes the applications that the cluster runs. The `litefs-py app` commands are thin
+//! wrappers around this crate.
 //!
-//! A [`definition`] says how an application runs. Each change of its definition or its data is an [`operation`] of the
-//! cluster, of which this process is the worker. [`add`], [`update`], [`rollback`], [`clone`] and [`remove`] each first make
-//! a plan that changes nothing, and then carry it out. [`restoring`] makes a restore such an operation too.
+//! A [`definition`] describes how every machine runs an application. A change of the definition or of the data makes a new
+//! *release*, and is an [`operation`] in the Raft log, so that the cluster can finish or undo it if this process dies.
 //!
-//! An update and a rollback share their [`deployment`]. That saves the data at the stop, in the [`backup`] or in a
-//! [`local_copy`], and names that state in the log. [`going_back`] restores the state, and compares the result with it. A
-//! release of an application that runs on every machine is [`rolling`] instead, unless it needs the stop.
+//! - [`add`], [`update`], [`rollback`], [`clone`] and [`remove`] each first make a plan to show to the user, and then carry it
+//!   out. [`restoring`] makes a restore from the backup an operation too.
+//! - `deployment` has the steps that an update and a rollback share. It saves the data at the stop, in the `backup` or in a
+//!   `local_copy`, and records that state in the log. An application that runs on every machine usually gets a rolling update
+//!   instead, without a stop.
+//! - [`start`] watches the new release. If that fails, `revert` restores the saved state, and verifies the result.
+//! - A [`Cluster`] is the context of all these: one application, and the node on this machine.
 //!
-//! All calls block. They ask this machine's node through the trait [`Node`], show their progress through an [`Observer`],
-//! and print nothing.
+//! All functions block. They reach the node through the trait [`Node`], report progress to a [`ProgressObserver`], and print
+//! nothing.
 #![forbid(unsafe_code)]
 
 pub mod add;
@@ -20,19 +24,16 @@ pub mod definition;
 mod deployment;
 mod dev_machine;
 mod error;
-pub mod going_back;
+pub mod revert;
 mod local_copy;
 mod neighbours;
-mod node;
 pub mod operation;
 pub mod original;
 mod plan;
-mod removal;
 pub mod remove;
 pub mod request;
 pub mod restoring;
 pub mod rollback;
-mod rolling;
 pub mod settings;
 pub mod start;
 pub mod stored;
@@ -40,8 +41,7 @@ pub mod stored;
 mod test_history;
 pub mod update;
 
-pub use cluster::{Cluster, STOP_TIMEOUT, warnings};
-pub use deployment::Deployed;
+pub use cluster::{Cluster, STOP_TIMEOUT, warnings, Node, Observer};
+pub use deployment::{Deployed};
 pub use dev_machine::DevMachine;
 pub use error::Error;
-pub use node::{Node, Observer};

@@ -1,51 +1,123 @@
-//! An application's directory in a copy on this machine, from which a failed update goes back if there is no backup.
+//! Saves an application's directory on this machine's disk before an update, if the cluster has no backup.
 //!
-//! A *manifest* beside the copy has a checksum of each database and each file, and the log has a checksum of the manifest.
+//! If the update fails, [`restore`] brings the copy back, because the earlier software must not start on data that the newer
+//! one has changed. An [`UndoCopy`] copies the files from the replicated mount, mostly while the application still runs.
+//!
+//! A [`LocalCopy`] adds verification. It writes a *manifest* beside the copy, with a checksum of each database and each file,
+//! and returns checksums of the manifest, which go into the Raft log. A restore checks both the copy and its result against it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File, Metadata};
+use std::fs::{self, DirBuilder, File, Metadata};
 use std::io::{self, Read};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::backup::{checksum_of, differs, positions_in};
-use crate::cluster::Cluster;
-use crate::definition::UndoCopy;
-use crate::error::Error;
-use litefs_py_base::releases::{Before, SavedState};
+use crate::cluster::{Cluster};
+use crate::definition::{Mirror, Progress, catch_up, copy_all};
+use crate::error::{Error};
 use litefs_py_base::{DatabaseName, durable, hex};
+use litefs_py_base::releases::{Before, SavedState};
 use litefs_py_guard::error::{GuardError, failed};
-use litefs_py_guard::tree::{join, walk};
+use litefs_py_guard::tree::{Extent, join, remove_all, walk};
 use litefs_py_store::{SqliteFile, beside};
 
-/// The node may checkpoint a database between the copies of its two files, so the last pass is repeated this often.
+/// The copy is made only if this much stays free beside it, because the node needs the disk too.
+const RESERVE_BYTES: u64 = 1 << 30;
+
+/// The files of a local copy. They stay when this is dropped, because another process may have to restore them.
+pub struct UndoCopy(Mirror);
+
+/// Whether the disk of `beside` has room for a copy of `data`.
+pub fn has_room_to_undo(data: &Path, beside: &Path) -> bool {
+    let disk = beside.ancestors().find_map(|path| rustix::fs::statvfs(path).ok());
+    disk.is_some_and(|disk| {
+        let reserve = RESERVE_BYTES.min(disk.f_blocks.saturating_mul(disk.f_frsize) / 4);
+        disk.f_bavail.saturating_mul(disk.f_frsize) > Extent::at(data).bytes + reserve
+    })
+}
+
+/// A free name beside an application's directory, for the data of a release that has failed.
+pub fn failed_name(data: &Path) -> PathBuf {
+    let mut names =
+        (1..u32::MAX).map(|number| data.with_added_extension(format!("failed-{number}")));
+    names.find(|name| name.symlink_metadata().is_err()).unwrap_or_default()
+}
+
+/// Renames the directory of a release that has failed, and returns the new path. It is kept because clients may have written
+/// to it.
+pub(crate) fn keep_failed(data: &Path) -> Result<PathBuf, GuardError> {
+    let kept = failed_name(data);
+    fs::rename(data, &kept).map_err(failed("rename", data))?;
+    Ok(kept)
+}
+
+impl UndoCopy {
+    /// Removes any earlier copy, and copies most of `data` while the application still runs.
+    pub fn begin(data: &Path, copy: &Path, progress: Progress<'_>) -> Result<Self, GuardError> {
+        let cannot_create = failed("create", copy);
+        if let Some(parent) = copy.parent() {
+            remove_all(parent).map_err(&cannot_create)?;
+            DirBuilder::new().recursive(true).mode(0o700).create(parent).map_err(cannot_create)?;
+        }
+        let mut mirror = Mirror::new("a copy for undoing the update", data, copy);
+        catch_up([&mut mirror], progress).inspect_err(|_| Self::remove(copy))?;
+        Ok(Self(mirror))
+    }
+
+    /// Copies the rest. The application has to be stopped.
+    pub fn complete(&mut self, progress: Progress<'_>) -> Result<(), GuardError> {
+        self.0.pass(progress).map(drop)
+    }
+
+    /// Replaces `data` by a complete copy. It can be repeated after an interruption. Returns where the data of the failed
+    /// update are now.
+    pub fn restore(copy: &Path, data: &Path) -> Result<Option<PathBuf>, GuardError> {
+        let restored = data.with_added_extension("restored");
+        remove_all(&restored).map_err(failed("remove", &restored))?;
+        copy_all("the data from before the update", copy, &restored, &|_, _, _| ())?;
+        let kept = data.exists().then(|| keep_failed(data)).transpose()?;
+        fs::rename(&restored, data).map_err(failed("rename", &restored))?;
+        Ok(kept)
+    }
+
+    /// Removes a copy, or the directory of the copies.
+    pub fn remove(copy: &Path) {
+        // The next update removes what is left.
+        let _ = remove_all(copy);
+    }
+}
+
+/// How often the last pass is tried. It fails if the node checkpoints a database between the copying of its main file and of
+/// its WAL.
 const LAST_PASSES_MAX: usize = 4;
 
-/// What a directory has. The keys are paths within it.
+/// The checksums of a directory's databases and other files, by their relative paths.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Manifest {
     databases: BTreeMap<String, String>,
     files: BTreeMap<String, String>,
 }
 
-/// The hashes of the files that have been read, by their inodes and the times of their last changes.
+/// A cache of the hashes of files, by their inode and the seconds and nanoseconds of their ctime.
 #[derive(Default)]
 struct Hashes(BTreeMap<(u64, i64, i64), String>);
 
 impl Hashes {
-    fn of(&mut self, path: &Path, found: &Metadata) -> io::Result<String> {
-        if found.is_symlink() {
+    /// Returns the hash of a regular file, and a short description of any other entry.
+    fn hash(&mut self, path: &Path, metadata: &Metadata) -> io::Result<String> {
+        if metadata.is_symlink() {
             return Ok(format!(
                 "link {}",
                 hex(fs::read_link(path)?.as_os_str().as_encoded_bytes())
             ));
-        } else if !found.is_file() {
-            return Ok(if found.is_dir() { "directory" } else { "special" }.to_owned());
+        } else if !metadata.is_file() {
+            return Ok(if metadata.is_dir() { "directory" } else { "special" }.to_owned());
         }
-        let key = (found.ino(), found.ctime(), found.ctime_nsec());
+        let key = (metadata.ino(), metadata.ctime(), metadata.ctime_nsec());
         if let Some(hash) = self.0.get(&key) {
             return Ok(hash.clone());
         }
@@ -58,7 +130,8 @@ impl Hashes {
 }
 
 impl Manifest {
-    /// Reads a directory in which these paths are databases.
+    /// Reads the directory `top`. The `databases` get a checksum of their pages, which does not depend on how those are split
+    /// between the main file and the WAL.
     fn read<'a>(
         top: &Path,
         databases: impl Iterator<Item = &'a String>,
@@ -66,28 +139,29 @@ impl Manifest {
     ) -> Result<Self, GuardError> {
         let mut manifest = Self::default();
         let mut parts = BTreeSet::new();
-        for within in databases {
-            let checksum = SqliteFile::open(&top.join(within)).and_then(|file| file.checksum());
+        for relative in databases {
+            let checksum = SqliteFile::open(&top.join(relative)).and_then(|file| file.checksum());
             let checksum =
                 checksum.map_or_else(|error| error.to_string(), |it| format!("{:016x}", it.0));
-            manifest.databases.insert(within.clone(), checksum);
+            manifest.databases.insert(relative.clone(), checksum);
             parts.extend(
                 DatabaseName::SUFFIXES
                     .into_iter()
                     .chain([""])
-                    .map(|it| beside(within.as_ref(), it)),
+                    .map(|it| beside(relative.as_ref(), it)),
             );
         }
-        for (within, found) in walk(top).map_err(failed("read", top))? {
-            if !parts.contains(&within) {
-                let path = join(top, &within);
-                let hash = hashes.of(&path, &found).map_err(failed("read", &path))?;
-                manifest.files.insert(within.to_string_lossy().into_owned(), hash);
+        for (relative, metadata) in walk(top).map_err(failed("read", top))? {
+            if !parts.contains(&relative) {
+                let path = join(top, &relative);
+                let hash = hashes.hash(&path, &metadata).map_err(failed("read", &path))?;
+                manifest.files.insert(relative.to_string_lossy().into_owned(), hash);
             }
         }
         Ok(manifest)
     }
 
+    /// The checksums of the databases and of the files, for a [`SavedState`].
     fn checksums(&self) -> (String, Option<String>) {
         let of =
             |all: &BTreeMap<String, String>| checksum_of(all.iter().map(|it| format!("{it:?}")));
@@ -96,11 +170,11 @@ impl Manifest {
 
     /// Fails unless a directory has exactly this content.
     fn compare(&self, top: &Path) -> Result<(), Error> {
-        let found = Self::read(top, self.databases.keys(), &mut Hashes::default())?;
-        let [wanted, found] =
-            [self, &found].map(|it| it.databases.iter().chain(&it.files).collect::<BTreeSet<_>>());
+        let metadata = Self::read(top, self.databases.keys(), &mut Hashes::default())?;
+        let [wanted, metadata] =
+            [self, &metadata].map(|it| it.databases.iter().chain(&it.files).collect::<BTreeSet<_>>());
         let paths: BTreeSet<_> =
-            wanted.symmetric_difference(&found).map(|(path, _)| path).collect();
+            wanted.symmetric_difference(&metadata).map(|(path, _)| path).collect();
         if paths.is_empty() { Ok(()) } else { Err(differs(paths.into_iter())) }
     }
 }
@@ -109,7 +183,7 @@ fn manifest_path(copy: &Path) -> PathBuf {
     copy.with_extension("json")
 }
 
-/// A copy that is being made.
+/// A local copy that is being made, and that gets a manifest when it is complete.
 pub struct LocalCopy {
     mirror: UndoCopy,
     path: PathBuf,
@@ -124,12 +198,13 @@ impl LocalCopy {
         let begun = UndoCopy::begin(&data, &path, &cluster.copy_progress());
         cluster.observer.progress("");
         let mut copy = Self { mirror: begun?, path, hashes: Hashes::default() };
-        // Then the pause has to read only the files that have changed.
+        // This fills the cache, so that only changed files have to be hashed while the application is stopped.
         Manifest::read(&copy.path, [].into_iter(), &mut copy.hashes)?;
         Ok(copy)
     }
 
-    /// Copies the rest of a stopped application's data, and returns where and what that state is.
+    /// Copies the rest of a stopped application's data, until its databases have the checksums of those on the mount. Writes
+    /// the manifest, and returns the description of the state for the Raft log.
     pub fn complete(
         &mut self,
         cluster: &Cluster<'_>,
@@ -140,8 +215,8 @@ impl LocalCopy {
             self.mirror.complete(&cluster.copy_progress())?;
             let mut on_mount = BTreeMap::new();
             for (path, position) in positions_in(directory, cluster.node.mount()?.databases) {
-                let within = path.strip_prefix(directory).unwrap_or(&path).to_string_lossy();
-                on_mount.insert(within.into_owned(), format!("{:016x}", position.checksum.0));
+                let relative = path.strip_prefix(directory).unwrap_or(&path).to_string_lossy();
+                on_mount.insert(relative.into_owned(), format!("{:016x}", position.checksum.0));
             }
             let manifest = Manifest::read(&self.path, on_mount.keys(), &mut self.hashes)?;
             if manifest.databases != on_mount {
@@ -167,8 +242,8 @@ impl LocalCopy {
     }
 }
 
-/// Replaces an application's directory by a copy, if that has the `saved` state. A copy that version 0.5 has made has
-/// none. Returns where the replaced data are now.
+/// Replaces the application's directory `data` by a copy, and returns where the replaced data are kept. Fails unless the copy
+/// and the result have the `saved` state. A copy that version 0.5 has made has no such state, and is not verified.
 pub fn restore(
     copy: &Path,
     data: &Path,
@@ -198,7 +273,7 @@ fn read_manifest(copy: &Path, saved: &SavedState) -> Result<Manifest, Error> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{*};
 
     #[test]
     fn the_comparison_names_a_lacking_transaction_and_each_other_file() {

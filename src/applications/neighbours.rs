@@ -1,4 +1,8 @@
-//! How an application fits beside the others: what it must not share with them, and which ones it moves with.
+//! Checks a new definition of an application against those of all other applications in the cluster.
+//!
+//! A *definition* is the stored description from which the machines run an application. Any two applications can end up on one
+//! machine, so they must not use the same port, path or Docker name. Two that depend on each other get a *tie*, which makes the
+//! cluster keep them on the same machine. A tie comes from `--with`, or from a shared Docker network unless one has `--apart`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +11,7 @@ use crate::definition::{Adoption, Claims, Definition, Store};
 use crate::error::Error;
 use litefs_py_base::applications::ApplicationState;
 
-/// Why the application is tied to each other one.
+/// The applications to which one is tied, each with the reason as text for the user.
 pub type Ties = BTreeMap<String, String>;
 
 /// The definitions of the other applications.
@@ -28,7 +32,7 @@ fn others(cluster: &Cluster<'_>) -> Result<BTreeMap<String, Definition>, Error> 
     Ok(all)
 }
 
-/// Whether `name` starts after `first`, directly or through others.
+/// Whether `name` starts after `first`, by a chain of one or more `--with` options.
 fn starts_after(all: &BTreeMap<String, Definition>, name: &str, first: &str) -> bool {
     let mut seen = BTreeSet::new();
     let mut waiting = vec![name];
@@ -39,8 +43,9 @@ fn starts_after(all: &BTreeMap<String, Definition>, name: &str, first: &str) -> 
     seen.contains(first)
 }
 
-/// Fails if the definition collides with another. Otherwise ties it to the projects that share a network with it.
-pub fn fit(
+/// Fails if the definition collides with another application, or has an impossible `--with`. Otherwise records in it the ties
+/// to the projects that share a network with it, and returns all ties. `last` is the definition that an update replaces.
+pub fn check_and_tie(
     cluster: &Cluster<'_>,
     adoption: &Adoption,
     definition: &mut Definition,
@@ -49,17 +54,17 @@ pub fn fit(
     let name = cluster.name;
     let refuse = |why: String| Err(Error::Usage(format!("cannot run {name}: {why}")));
     let others = others(cluster)?;
-    let claims = adoption.claims(definition);
-    let earlier = last.map_or_else(Claims::default, Definition::claims);
+    let claims = adoption.host_resources(definition);
+    let earlier = last.map_or_else(Claims::default, Definition::host_resources);
     let mut ties = Ties::new();
     for (other, its) in &others {
-        let its_claims = its.claims();
+        let its_claims = its.host_resources();
         if let Some(claim) = claims.collision(&its_claims, &earlier) {
             return refuse(format!("{other} has {claim}"));
         }
-        if let Some(network) = claims
-            .shared_network(&its_claims)
-            .filter(|_| !definition.options.apart && !its.options.apart)
+        if let Some(network) = claims.shared_network(&its_claims)
+            && !definition.options.apart
+            && !its.options.apart
         {
             match (definition.options.every_machine, its.options.every_machine) {
                 (false, false) => {
@@ -75,8 +80,8 @@ pub fn fit(
         }
     }
     let names_it = |(_, its): &(&String, &Definition)| its.options.with.iter().any(|it| it == name);
-    if let Some((other, _)) =
-        others.iter().find(names_it).filter(|_| definition.options.every_machine)
+    if let Some((other, _)) = others.iter().find(names_it)
+        && definition.options.every_machine
     {
         return refuse(format!("{other} has --with {name}; remove that first"));
     }
@@ -98,19 +103,20 @@ pub fn fit(
     Ok(ties)
 }
 
-/// Fails if a definition that is complete collides with another.
-pub fn check_claims(cluster: &Cluster<'_>, definition: &Definition) -> Result<(), Error> {
-    let claims = definition.claims();
+/// Fails if a complete definition, such as that of a clone, collides with another application.
+pub fn check_collisions(cluster: &Cluster<'_>, definition: &Definition) -> Result<(), Error> {
+    let claims = definition.host_resources();
     for (other, its) in others(cluster)? {
-        if let Some(claim) = claims.collision(&its.claims(), &Claims::default()) {
+        if let Some(claim) = claims.collision(&its.host_resources(), &Claims::default()) {
             return Err(Error::Usage(format!("cannot run {}: {other} has {claim}", cluster.name)));
         }
     }
     Ok(())
 }
 
-/// A new application starts where its data is, so its partners have to come here.
-pub fn fetch(cluster: &Cluster<'_>, ties: &Ties) -> Result<(), Error> {
+/// Moves the tied applications that run elsewhere to this machine. A new application starts where its data are, so they have
+/// to come here.
+pub fn move_tied_here(cluster: &Cluster<'_>, ties: &Ties) -> Result<(), Error> {
     let here = &cluster.config.node.name;
     for name in ties.keys() {
         let partner = cluster.status()?.applications.into_iter().find(|it| it.name == *name);

@@ -1,15 +1,27 @@
-//! This process as the worker of an operation: it tells the cluster each step of an addition, an update, a rollback or a
-//! restore, so that the cluster can end the operation without it (Rule 159).
+//! Drives an *operation*: an addition, update, rollback or restore of an application, which makes a new *release*.
+//!
+//! The operation is a state machine in the Raft log, and this process is its *worker*. The worker sends each step as an
+//! [`Action`], and renews a lease with the leader. Typically it *offers* a new definition of the application, pauses the
+//! application, changes its data, and starts a *trial*, in which clients wait for the first passed health check. A release that
+//! fails its trial is *taken back*, and the worker restores the data from before.
+//!
+//! # Rules
+//!
+//! - **The cluster can end any operation.** Each step is in the log, and the leader ends an operation whose worker is silent.
+//!   Without this, an interrupted restore would leave the application stopped, and look like an operator's wish.
+//! - **A worker never writes without its lease.** Once the leader has proposed that a worker's lease has lapsed, it never renews
+//!   it, and a worker exits if its lease runs out while it changes data. Without this, a restore that was cut off would go on
+//!   writing under the application that the cluster has started again.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::cluster::{Cluster, STOP_TIMEOUT};
-use crate::definition::{Definition, UndoCopy};
+use crate::cluster::{Cluster, STOP_TIMEOUT, Node, Observer};
+use crate::definition::Definition;
+use crate::local_copy::UndoCopy;
 use crate::error::Error;
-use crate::going_back;
-use crate::node::{Node, Observer};
+use crate::revert;
 use crate::start::whereabouts;
 use litefs_py_api::requests::{Json, ListApplications, Operate, Timeout};
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
@@ -25,35 +37,37 @@ const LEASE: Duration = Duration::from_millis(WORKER_LEASE_MS);
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How a new release has fared.
+/// The outcome of starting a new release.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Start {
+pub enum StartOutcome {
     /// It has passed its first check, and clients are let in.
     Passed,
     /// It is in effect, and was not started.
     Untested,
-    /// It has not passed, and stays.
+    /// It has not passed, but stays in effect, because clients may have reached it.
     Failed {
         why: String,
     },
+    /// It has not passed, and the state from before the operation is back.
     TakenBack {
         why: String,
     },
-    /// It was taken back, but the release before it cannot be started by itself.
+    /// It was taken back, but the application stays stopped until the operator acts, because the earlier code is gone.
     Halted {
         why: String,
         advice: String,
     },
 }
 
-/// Looks at a release that is on trial. Returns why it has failed.
+/// A callback that examines a starting release in the given phase. It returns why the release has failed, or `None`.
 pub type Examine<'a> = &'a mut dyn FnMut(OperationPhase) -> Result<Option<String>, Error>;
 
-/// One worker, as its node knows it.
+/// This process's identity as a worker, with its connection to the node.
 #[derive(Clone)]
 struct Worker {
     node: Arc<dyn Node>,
     application: String,
+    /// A random number, by which the cluster tells this worker from others.
     number: u32,
 }
 
@@ -66,6 +80,7 @@ impl Worker {
         }
     }
 
+    /// Sends one step, and returns the application's history after it.
     fn ask(&self, action: Action, ticket: Option<&RootTicket>) -> Result<ReleaseHistory, Error> {
         let ticket = ticket.map(|ticket| ticket.secret().to_owned());
         let request = OperationRequest { worker: self.number, action, ticket };
@@ -82,21 +97,24 @@ pub fn report_fetched(cluster: &Cluster<'_>) -> Result<(), Error> {
     Worker::new(cluster).ask(Action::Fetched, None).map(drop)
 }
 
-/// The time for which the cluster leaves the operation to this process. Two threads keep it until it is dropped.
+/// The time for which the cluster leaves the operation to this process.
 #[derive(Default)]
 struct Lease {
     /// When it ends, in milliseconds of [`since_boot`].
     until_ms: AtomicU64,
+    /// Whether the worker is changing the application's data.
     is_writing: AtomicBool,
 }
 
 impl Lease {
+    /// Starts one thread that renews the lease, and one that ends the process if it runs out during a write. Both stop when
+    /// the result is dropped.
     fn keep(worker: Worker, name: &str, observer: &'static dyn Observer) -> Arc<Self> {
         let lease = Arc::new(Self::default());
         let (renewed, watched) = (Arc::downgrade(&lease), Arc::downgrade(&lease));
         std::thread::spawn(move || {
             std::thread::sleep(RENEW_INTERVAL);
-            // The next round tries again.
+            // After a failed renewal, the next round tries again.
             while renewed.upgrade().map(|lease| lease.renew(&worker)).is_some() {
                 std::thread::sleep(RENEW_INTERVAL);
             }
@@ -105,7 +123,7 @@ impl Lease {
         std::thread::spawn(move || {
             while let Some(is_lost) = watched.upgrade().map(|lease| lease.is_lost_while_writing()) {
                 if is_lost {
-                    // Rule 160: the cluster is about to start the application, whose data this must not change then.
+                    // The cluster is about to start the application, so this process must not change its data any more.
                     observer.abort(&why);
                 }
                 std::thread::sleep(POLL_INTERVAL);
@@ -133,19 +151,22 @@ pub struct Operation<'a> {
     pub(crate) cluster: &'a Cluster<'a>,
     worker: Worker,
     lease: Arc<Lease>,
+    /// The number of the release that the operation makes.
     pub release: u64,
+    /// Whether the application has been neither paused nor rolled yet, so that dropping this cancels the operation.
     is_preparing: AtomicBool,
 }
 
 impl<'a> Operation<'a> {
-    /// `revision` is that of the approval on which the plan rests, and `software` is what the application runs now.
+    /// Waits for any other operation, and begins one. `revision` is that of the approved definition on which the plan rests,
+    /// so that the cluster can refuse an outdated plan. `software` names what the application runs now, for the history.
     pub(crate) fn begin(
         cluster: &'a Cluster<'a>,
         kind: ReleaseKind,
         revision: Option<u64>,
         software: &str,
     ) -> Result<Self, Error> {
-        cluster.await_turn()?;
+        cluster.await_other_operation()?;
         Self::take(cluster, Action::Begin { kind, revision, software: one_line(software) })
     }
 
@@ -157,6 +178,7 @@ impl<'a> Operation<'a> {
         Ok(())
     }
 
+    /// Becomes the worker of an operation, by an action that begins one or takes one over.
     fn take(cluster: &'a Cluster<'a>, action: Action) -> Result<Self, Error> {
         let worker = Worker::new(cluster);
         let Some(status) = worker.ask(action, None)?.operation else {
@@ -167,12 +189,13 @@ impl<'a> Operation<'a> {
         Ok(Self { cluster, worker, lease, release: status.release, is_preparing })
     }
 
+    /// Records a step in the log, and returns the application's history after it.
     pub fn act(&self, action: Action) -> Result<ReleaseHistory, Error> {
         self.worker.ask(action, None)
     }
 
-    /// Gives the operation the stored definition that is to replace the present one. Rule 80: a ticket proves that this
-    /// process can write to the node's data directory.
+    /// Gives the operation the stored definition that is to replace the present one. A definition runs as root on all
+    /// machines, so the node demands a ticket, which proves that this process can write to its data directory.
     pub(crate) fn offer(&self, id: &str, definition: &Definition) -> Result<(), Error> {
         let ticket = self.cluster.issue_ticket()?;
         let software = one_line(&definition.software());
@@ -194,7 +217,8 @@ impl<'a> Operation<'a> {
         while began.elapsed() < STOP_TIMEOUT {
             self.act(Action::Pause)?;
             if self.application()?.is_none_or(|it| it.has_stopped()) {
-                // The last answer may have come just before the stop, and then has not closed the epoch.
+                // The last answer may have come just before the stop. It then has not closed the epoch, the period in which
+                // the application's machine may write, so the step is sent once more.
                 self.act(Action::Pause)?;
                 return self.cluster.barrier().map(drop);
             }
@@ -202,7 +226,8 @@ impl<'a> Operation<'a> {
         Err(Error::TryAgain(format!("{name} has not stopped in time")))
     }
 
-    /// Has the cluster replace one instance after the other. `saved` is the restore point from before, if there is one.
+    /// Tells the leader to replace the application on one machine after the other, without a stop. `saved` is the restore
+    /// point from before, if there is one.
     pub(crate) fn roll(&self, saved: Option<(Before, SavedState)>) -> Result<(), Error> {
         let (before, state) = saved.unzip();
         self.act(Action::Roll { before, state })?;
@@ -220,7 +245,7 @@ impl<'a> Operation<'a> {
     }
 
     /// Takes the operation back after a failure of this process, and waits for that. `ending` is [`Action::Fail`] or
-    /// [`Action::Cancel`]. The caller reports its own failure, so this only tells what has become of the application.
+    /// [`Action::Cancel`]. The caller reports its own failure, so this only prints what has become of the application.
     pub fn give_up(&self, ending: Action) {
         // If this fails, the lease runs out, with the same effect.
         let _ = self.act(ending);
@@ -229,8 +254,9 @@ impl<'a> Operation<'a> {
         }
     }
 
-    /// Follows the operation to its end. If its data have to be brought back, this process does that.
-    pub fn await_start(&self, examine: Examine<'_>) -> Result<Start, Error> {
+    /// Follows the operation to its end, and calls `examine` repeatedly while the release starts. If the data have to be
+    /// brought back, this process does that.
+    pub fn await_start(&self, examine: Examine<'_>) -> Result<StartOutcome, Error> {
         let name = self.cluster.name;
         let began = Instant::now();
         let release = loop {
@@ -250,12 +276,15 @@ impl<'a> Operation<'a> {
                 phase @ (OperationPhase::Trial
                 | OperationPhase::Verifying
                 | OperationPhase::Rolling) => {
-                    let failure = examine(phase)?.map(|why| Action::Fail { why: one_line(&why) });
-                    failure.or((phase == OperationPhase::Verifying).then_some(Action::Confirm))
+                    match examine(phase)? {
+                        Some(why) => Some(Action::Fail { why: one_line(&why) }),
+                        None if phase == OperationPhase::Verifying => Some(Action::Confirm),
+                        None => None,
+                    }
                 }
                 _ => None,
             };
-            // It is refused if the cluster has decided meanwhile, which the next round sees.
+            // The action is refused if the cluster has decided meanwhile, which the next round sees.
             if action.is_none_or(|action| self.act(action).is_err()) {
                 self.cluster
                     .observer
@@ -267,26 +296,27 @@ impl<'a> Operation<'a> {
         let why = release.as_ref().and_then(|it| it.failure.clone());
         let why = why.unwrap_or_else(|| "its command has lost contact with the cluster".to_owned());
         Ok(match release.as_ref().map(|it| (it.outcome, it.kind)) {
-            Some((ReleaseOutcome::Passed, _)) => Start::Passed,
-            Some((ReleaseOutcome::Untested, _)) => Start::Untested,
-            Some((ReleaseOutcome::Failed, _)) => Start::Failed { why },
-            Some((_, ReleaseKind::Add)) | None => Start::TakenBack { why },
+            Some((ReleaseOutcome::Passed, _)) => StartOutcome::Passed,
+            Some((ReleaseOutcome::Untested, _)) => StartOutcome::Untested,
+            Some((ReleaseOutcome::Failed, _)) => StartOutcome::Failed { why },
+            Some((_, ReleaseKind::Add)) | None => StartOutcome::TakenBack { why },
             Some(_) => {
                 let state = self.await_settled()?;
                 let application = self.application()?;
                 if let Some(halted) = application.as_ref().filter(|it| it.is_halted) {
-                    return Ok(Start::Halted { why, advice: halted.advice_on_halt() });
+                    return Ok(StartOutcome::Halted { why, advice: halted.advice_on_halt() });
                 } else if let Some(spread) = application.filter(|it| it.instances.is_some()) {
                     self.cluster.observer.tell(&whereabouts(&spread));
                 } else if state == ApplicationState::Running {
                     self.cluster.observer.tell(&format!("{name} runs again as it did before"));
                 }
-                Start::TakenBack { why }
+                StartOutcome::TakenBack { why }
             }
         })
     }
 
-    /// Waits until the application has a state that may last, and returns that.
+    /// Waits until the application is running, stopped or failed, and returns its state. Gives up once it has been waiting
+    /// for a machine, or changing its instances, for six leases in a row.
     pub fn await_settled(&self) -> Result<ApplicationState, Error> {
         use ApplicationState::{Failed, Running, Stopped, Waiting};
         let _progress =
@@ -307,7 +337,7 @@ impl<'a> Operation<'a> {
         }
     }
 
-    /// Does nothing if another process is at it.
+    /// Restores the data that were saved at the stop. Does nothing if another worker is doing that.
     fn bring_data_back(&self, status: &OperationStatus) -> Result<(), Error> {
         let stays_down = |why: &str| {
             Error::ReleaseFailed(format!(
@@ -322,7 +352,7 @@ impl<'a> Operation<'a> {
         let Some(application) = self.application()? else { return Ok(()) };
         let saved = history.saved.get(&status.release);
         let revert =
-            || going_back::revert(self.cluster, &application.options.directory, status, saved);
+            || revert::restore_saved_state(self.cluster, &application.options.directory, status, saved);
         match self.while_writing(revert)? {
             Ok(()) => self.act(Action::Reverted).map(drop),
             Err(failure) => {

@@ -1,21 +1,23 @@
-//! Brings back the application that an addition has stopped, if the cluster has taken that addition back. The command does
-//! this, or `app serve` if the command has died.
+//! Starts the *original* of an application again, as it ran before `app add`, if the cluster has taken the addition back.
+//!
+//! The addition stores an undo plan on this machine before it stops the original. The command carries that out, or the
+//! machine's `app serve` service does if the command has died.
 
 use crate::cluster::{Cluster, STOP_TIMEOUT};
 use crate::definition::{StoredWayBack, Successor};
 use crate::error::Error;
-use crate::removal::await_removal;
+use crate::remove::{await_removal};
 use litefs_py_base::releases::ReleaseOutcome;
 
-/// Does what an earlier addition on this machine has left undone.
+/// Settles the undo plan that an earlier addition has left on this machine, if there is one.
 pub fn settle_earlier(cluster: &Cluster<'_>) -> Result<(), Error> {
     StoredWayBack::take(&cluster.installation())?.map_or(Ok(()), |stored| settle(cluster, stored))
 }
 
-/// Does nothing while the addition is under way.
+/// Carries out the undo plan if the addition was taken back, and removes it. Does nothing while the addition is under way.
 pub fn settle(cluster: &Cluster<'_>, stored: StoredWayBack) -> Result<(), Error> {
     let name = cluster.name;
-    let way_back = &stored.way_back;
+    let undo_plan = &stored.undo_plan;
     cluster.barrier()?;
     let history = cluster.history()?;
     if history.operation.is_some() {
@@ -23,12 +25,12 @@ pub fn settle(cluster: &Cluster<'_>, stored: StoredWayBack) -> Result<(), Error>
     }
     let approval = cluster.approval()?;
     let is_taken_back = history
-        .numbered(way_back.release)
+        .numbered(undo_plan.release)
         .is_some_and(|it| it.outcome == ReleaseOutcome::TakenBack);
     if !is_taken_back || approval.as_ref().is_some_and(|it| it.definition.is_some()) {
         return Ok(stored.remove()?);
     }
-    let was_approved = approval.is_some_and(|it| it.revision > way_back.revision);
+    let was_approved = approval.is_some_and(|it| it.revision > undo_plan.revision);
     let successor = if was_approved { Successor::Removed } else { Successor::None };
     if successor == Successor::Removed {
         cluster
@@ -37,12 +39,12 @@ pub fn settle(cluster: &Cluster<'_>, stored: StoredWayBack) -> Result<(), Error>
         cluster.wait("the stop", STOP_TIMEOUT, |_, one| one.is_none_or(|it| it.node.is_none()))?;
         await_removal(cluster)?;
     }
-    if way_back.revive(name, successor)? {
+    if undo_plan.restart_original(name, successor)? {
         cluster.observer.tell(&format!("{name} runs again as it did before"));
     }
-    // Otherwise a repetition of the command overwrites the copies.
+    // If the application was never installed, the copies stay, and a repeated command overwrites them.
     if successor == Successor::Removed
-        && let Some(kept) = way_back.clear_mount()?
+        && let Some(kept) = undo_plan.clear_mount()?
     {
         cluster.observer.tell(&format!("what it has written meanwhile is in {}", kept.display()));
     }

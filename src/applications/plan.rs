@@ -1,14 +1,18 @@
-//! Describes what a command is about to do.
+//! Formats the plan that `app add`, `app update` and related commands show before they ask the user to confirm.
+//!
+//! Most of it comes from an [`Adoption`], the result of inspecting the application on this machine: what runs, which *places*
+//! (its directories and files) are copied to the replicated mount, and what each machine needs in order to take over.
 
 use std::path::Path;
 
 use crate::cluster::Cluster;
-use crate::definition::{Adoption, Capture, Content, Definition, SERVICE};
+use crate::definition::{Adoption, Capture, InitialContent, Definition, SERVICE};
 use crate::neighbours::Ties;
 use litefs_py_base::report::size;
 use litefs_py_base::text::printable;
 use litefs_py_guard::{Extent, Need, Settings, Workload, WriteBehind, list};
 
+/// A heading with indented lines below it, or nothing if there are no lines.
 pub fn section(title: &str, lines: impl IntoIterator<Item = String>) -> String {
     // A name may contain control characters, which a terminal would interpret.
     let indent = |line: String| format!("  {}\n", printable(&line));
@@ -20,7 +24,7 @@ fn amount(Extent { files, bytes }: Extent) -> String {
     format!("{} in {files} {}", size(bytes), if files == 1 { "file" } else { "files" })
 }
 
-/// How the application is started, as far as that has been derived.
+/// Lists the units or the Compose files that are run, and the ports that are expected.
 fn workload(adoption: &Adoption) -> Vec<String> {
     let mut lines = Vec::new();
     if let Workload::Units { units, .. } = &adoption.settings().workload {
@@ -40,12 +44,13 @@ fn workload(adoption: &Adoption) -> Vec<String> {
     lines
 }
 
-pub fn of_adoption(cluster: &Cluster<'_>, adoption: &Adoption, ties: &Ties) -> String {
+/// The main part of the plan of an addition or an update. `ties` are the applications that have to run on the same machine.
+pub fn describe_adoption(cluster: &Cluster<'_>, adoption: &Adoption, ties: &Ties) -> String {
     let data = adoption.settings().data();
     let places = adoption.places.iter().map(|(place, content)| match content {
-        Content::Copy(extent) => format!("{} ({} to copy)", place.label, amount(*extent)),
-        Content::OnTheMount => format!("{} (already there)", place.label),
-        Content::Empty => format!("{} (new, so it begins empty)", place.label),
+        InitialContent::Copy(extent) => format!("{} ({} to copy)", place.label, amount(*extent)),
+        InitialContent::OnTheMount => format!("{} (already there)", place.label),
+        InitialContent::Empty => format!("{} (new, so it begins empty)", place.label),
     });
     let frozen = adoption.capture.iter().flat_map(|capture| {
         capture
@@ -92,7 +97,7 @@ pub fn of_adoption(cluster: &Cluster<'_>, adoption: &Adoption, ties: &Ties) -> S
         "it can write only to the mount, to what is listed here, and to the directories for temporary files, logs, caches and outgoing mail".to_owned()
     }));
     notes.extend(
-        (!cluster.is_served_here()).then(|| format!("{SERVICE} will be enabled on this machine")),
+        (!cluster.is_service_active()).then(|| format!("{SERVICE} will be enabled on this machine")),
     );
     [
         section("What runs", workload(adoption)),
@@ -117,8 +122,8 @@ pub fn of_adoption(cluster: &Cluster<'_>, adoption: &Adoption, ties: &Ties) -> S
     .concat()
 }
 
-/// On how many machines the application will run.
-pub fn of_mode(Settings { name, every_machine, once, .. }: &Settings) -> String {
+/// Says whether the application will run on one machine at a time, or on all.
+pub fn describe_mode(Settings { name, every_machine, once, .. }: &Settings) -> String {
     if !every_machine {
         return format!("{name} will run on one machine at a time.\n");
     }
@@ -132,7 +137,7 @@ pub fn of_mode(Settings { name, every_machine, once, .. }: &Settings) -> String 
     )
 }
 
-/// What the loss of the machine can still lose.
+/// Says what the failure of a machine can lose. With write-behind, a change returns before a quorum has it.
 fn write_behind(settings: &Settings) -> &'static str {
     match settings.write_behind {
         None if settings.every_machine => "Losing a machine loses no COMMIT and no closed file.\n",
@@ -151,8 +156,8 @@ fn write_behind(settings: &Settings) -> &'static str {
     }
 }
 
-/// A stored definition may come from anybody who could change the mount, so all of it is shown.
-pub fn of_definition(id: &str, definition: &Definition) -> String {
+/// Shows a stored definition for root to approve. Anybody who could change the mount may have made it, so all of it is shown.
+pub fn describe_stored(id: &str, definition: &Definition) -> String {
     let model = definition.project.iter().map(|project| format!("{:#}", project.model()));
     [
         format!("The definition {id} was made on {}.\n", printable(&definition.node)),
@@ -166,7 +171,7 @@ pub fn of_definition(id: &str, definition: &Definition) -> String {
     .concat()
 }
 
-/// Where the originals are now.
-pub fn of_asides(adoption: &Adoption) -> String {
+/// Says where the application's original files and containers have been set aside.
+pub fn describe_originals(adoption: &Adoption) -> String {
     section("The originals are no longer used, and are kept here", adoption.asides())
 }

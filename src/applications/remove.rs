@@ -1,27 +1,33 @@
-//! Removes the definition of an application from all machines.
+//! Implements `app remove`, which stops an application and removes it from all machines.
+//!
+//! The machines run an application while the cluster has an *approval* of its stored *definition*. A [`Removal`] withdraws the
+//! approval, and waits until each machine has stopped its *guard*, the application's supervisor. The data stay on the replicated
+//! mount. With `--copy-to`, a [`Handback`] first copies them out. An interrupted removal can be repeated.
 
 use std::path::{Path, PathBuf};
+use std::time::{Duration};
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, block_on};
 use crate::definition::{Definition, Handback, SERVICE};
-use crate::error::Error;
-use crate::node::block_on;
-use crate::removal::await_removal;
-use crate::settings;
-use litefs_py_base::approvals::Approval;
+use crate::error::{Error};
+use crate::{settings};
+use litefs_py_api::requests::{ForgetApplication, Timeout};
+use litefs_py_base::approvals::{Approval};
 use litefs_py_guard::{ASIDE_SUFFIX, normalize};
 
 /// The plan of a removal. Making it changes nothing.
 pub struct Removal<'a> {
     cluster: &'a Cluster<'a>,
-    /// The plan for the user, and the approval to end. An interrupted removal that is repeated has neither.
+    /// The plan as text for the user. It is `None` when an interrupted removal is repeated.
     pub text: Option<String>,
+    /// The approval to withdraw, or `None` if an interrupted removal has done that.
     approval: Option<Approval>,
     handback: Option<(Handback, Definition)>,
 }
 
 impl<'a> Removal<'a> {
-    /// With `copy_to`, the application is first copied there, so that it runs without the cluster. `config_file` is the node's.
+    /// Plans the removal. With `copy_to`, the application will first be copied there, so that it runs without the cluster.
+    /// `config_file` is the node's configuration file.
     pub fn plan(
         cluster: &'a Cluster<'a>,
         copy_to: Option<&Path>,
@@ -79,7 +85,7 @@ impl<'a> Removal<'a> {
         Ok(Self { cluster, text, approval: Some(approval), handback })
     }
 
-    /// Returns the command that starts the copy, if there is one.
+    /// Stops the application, and copies it out if that was requested. Returns the command that starts the copy, if any.
     pub fn stop_and_copy(&self) -> Result<Option<String>, Error> {
         let cluster = self.cluster;
         let name = cluster.name;
@@ -99,11 +105,38 @@ impl<'a> Removal<'a> {
         })?)
     }
 
-    /// Removes it from all machines, and returns its directory on the mount, which stays.
+    /// Removes the application from all machines, and returns its directory on the mount, which stays.
     pub fn finish(&self) -> Result<Option<PathBuf>, Error> {
         if let Some(approval) = &self.approval {
             self.cluster.withdraw(approval)?;
         }
         await_removal(self.cluster)
     }
+}
+
+/// How long the machines may take to stop their guards.
+const LEAVE_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// Waits until the machines have stopped their guards, and then removes the application's status and definitions. This ends a
+/// removal, and an addition that is taken back. Returns the application's directory, if the cluster knew one.
+pub fn await_removal(cluster: &Cluster<'_>) -> Result<Option<PathBuf>, Error> {
+    let name = cluster.name;
+    let is_gone_here = || cluster.installation().definition().is_err() || !cluster.is_service_active();
+    cluster.wait("the guards to stop", LEAVE_TIMEOUT, |_, one| {
+        one.is_none_or(|it| it.guards.is_empty()) && is_gone_here()
+    })?;
+    if !is_gone_here() {
+        let why =
+            format!("this machine has not removed {name} yet; {} says why", cluster.service_log());
+        return Err(Error::TryAgain(why));
+    }
+    let directory =
+        cluster.application()?.map(|it| cluster.config.mount.path.join(it.options.directory));
+    if directory.is_some() {
+        cluster
+            .node
+            .ask(&ForgetApplication { name: name.to_owned(), timeout: Timeout::DEFAULT })?;
+    }
+    cluster.store().remove()?;
+    Ok(directory)
 }

@@ -1,7 +1,8 @@
-//! What the user has given to `app add` or `app update`.
+//! The arguments that `app add` and `app update` have in common.
 
 use litefs_py_guard::Options;
 
+/// What the user has given to `app add` or `app update`.
 #[derive(Debug, Clone, Default)]
 pub struct Request {
     pub given: Options,
@@ -15,6 +16,7 @@ pub struct Request {
 }
 
 impl Request {
+    /// Whether it names something to run: a command, a Compose file or a unit.
     pub(crate) fn has_workload(&self) -> bool {
         !(self.command.is_empty() && self.given.compose.is_empty() && self.given.unit.is_empty())
     }

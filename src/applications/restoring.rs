@@ -1,12 +1,19 @@
-//! Makes a restore an operation of each application whose directory it changes. The cluster then starts those again
-//! whatever becomes of the command, and never on a mixture of two states.
+//! Coordinates a restore from the backup with the applications whose directories it changes.
+//!
+//! The restore becomes an [`Operation`] of each such application: a series of steps in the Raft log, which this process drives
+//! under a lease. The cluster then starts the applications again whatever becomes of the command, and never on a mixture of two
+//! states.
+//!
+//! The command calls [`Affected::begin`], [`Affected::back_up`] and [`Affected::pause`], restores within
+//! [`Affected::while_writing`], and calls [`Affected::start_all`]. After a failure, it calls [`Affected::cancel`] or
+//! [`Affected::take_back`] instead.
 
 use std::path::Path;
 
 use crate::backup;
 use crate::cluster::Cluster;
 use crate::error::Error;
-use crate::operation::{Operation, Start};
+use crate::operation::{Operation, StartOutcome};
 use litefs_py_base::ClusterVersion;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::engine::Status;
@@ -25,7 +32,7 @@ pub fn affected_by<'a>(
     })
 }
 
-/// What to tell the user if an application ran other code at the time that is restored.
+/// A warning for the user if the application ran another definition at the time that is restored, and `None` otherwise.
 pub fn note_on_code(name: &str, history: &ReleaseHistory, restored_ms: i64) -> Option<String> {
     let (then, present) = (history.release_at(restored_ms)?, history.effective().next_back()?);
     (then.definition != present.definition).then(|| {
@@ -38,12 +45,12 @@ pub fn note_on_code(name: &str, history: &ReleaseHistory, restored_ms: i64) -> O
 
 /// The operations of the applications that a restore affects.
 pub struct Affected<'a> {
-    /// Each with its application's directory.
+    /// Each operation, with its application's directory relative to the mount.
     operations: Vec<(Operation<'a>, String)>,
 }
 
 impl<'a> Affected<'a> {
-    /// Each of `clusters` has the name of an application. Nothing is stopped yet.
+    /// Begins an operation for the application of each of `clusters`. Nothing is stopped yet.
     pub fn begin(clusters: &'a [Cluster<'a>], status: &Status) -> Result<Self, Error> {
         let mut operations = Vec::new();
         for cluster in clusters {
@@ -83,7 +90,8 @@ impl<'a> Affected<'a> {
         self.operations.iter().filter_map(|(it, _)| note(it.cluster)).collect()
     }
 
-    /// Stops the applications, for a restore to the time `from_ms`. `has_backup` says whether [`Self::back_up`] has worked.
+    /// Stops the applications and saves their data, for a restore to the time `from_ms`. `has_backup` says whether
+    /// [`Self::back_up`] has worked.
     pub fn pause(&self, from_ms: i64, has_backup: bool) -> Result<(), Error> {
         for (operation, _) in &self.operations {
             let Cluster { observer, name, .. } = operation.cluster;
@@ -100,7 +108,8 @@ impl<'a> Affected<'a> {
         Ok(())
     }
 
-    /// Fails unless the applications' directories have what a restore that has run should have given them.
+    /// After the restore, fails if the applications' directories differ from the backup. `removes` says whether the restore
+    /// was to remove what the backup lacks.
     pub fn compare(&self, restore: &mut InPlace<'_>, removes: bool) -> Result<(), Error> {
         let Some((first, _)) = self.operations.first() else { return Ok(()) };
         let mut differences = restore.differences(&first.cluster.node.mount()?, removes)?;
@@ -110,7 +119,7 @@ impl<'a> Affected<'a> {
         if differences.is_empty() { Ok(()) } else { Err(backup::differs(differences.iter())) }
     }
 
-    /// Runs `work` under the leases of all operations.
+    /// Runs `work` under the leases of all operations. The process exits if one of them runs out meanwhile.
     pub fn while_writing<T>(&self, work: impl FnOnce() -> T) -> Result<T, Error> {
         fn under<T>(
             operations: &[(Operation<'_>, String)],
@@ -147,19 +156,20 @@ impl<'a> Affected<'a> {
     }
 }
 
+/// Waits for the application to start on the restored data, and prints or returns the outcome.
 fn report_start(operation: &Operation<'_>) -> Result<(), Error> {
     let cluster = operation.cluster;
     let name = cluster.name;
     let why = match operation.await_start(&mut |_| Ok(None))? {
-        Start::Untested => return Ok(()),
-        Start::Passed => {
+        StartOutcome::Untested => return Ok(()),
+        StartOutcome::Passed => {
             cluster.observer.tell(&format!("{name} is {}", operation.await_settled()?.word()));
             return Ok(());
         }
-        Start::Failed { why } => format!(
+        StartOutcome::Failed { why } => format!(
             "{name} has the restored data, but does not work: {why}; see litefs-py app logs {name}"
         ),
-        Start::TakenBack { why } | Start::Halted { why, .. } => format!(
+        StartOutcome::TakenBack { why } | StartOutcome::Halted { why, .. } => format!(
             "the restore of {name} was taken back, because it does not work with those data: {why}; to keep them, stop {name} first"
         ),
     };

@@ -1,15 +1,18 @@
-//! Brings back an earlier release of an application, with its data or without them.
+//! Implements `app rollback`, which returns an application to an earlier release, with the data of that time or the present ones.
+//!
+//! A *release* is an entry in the application's history, and names the stored *definition* (options, files and images) that it
+//! ran. When a release is replaced, its *successor* saves the data in the backup or in a local copy. [`Rollback::plan`] finds the
+//! definition and those data, and [`Rollback::run`] deploys them as a new release.
 
 use std::fmt::Write;
 use std::path::PathBuf;
 
-use crate::backup::{Discarded, Rewind, excluded};
+use crate::backup::{Discarded, BackedUpDirectory, excluded};
 use crate::cluster::Cluster;
 use crate::definition::Definition;
-use crate::deployment::{Deployed, Deployment};
+use crate::deployment::{Deployed, Deployment, Strategy};
 use crate::error::Error;
 use crate::operation::Operation;
-use crate::rolling::Strategy;
 use crate::update::Attempt;
 use crate::{add, local_copy, plan, settings};
 use litefs_py_base::approvals::Approval;
@@ -25,20 +28,25 @@ use litefs_py_logic::cluster::applications::Rollback as Chosen;
 /// What the user has given to `app rollback`.
 #[derive(Debug, Clone, Copy)]
 pub struct RollbackRequest {
+    /// Which release to go back to.
     pub destination: Destination,
+    /// The present data stay.
     pub keep_data: bool,
-    /// It goes on although the release's code has been replaced.
+    /// The rollback goes on although the release's program has been replaced at the same path.
     pub force: bool,
-    /// Nobody reads the plan.
+    /// The command does not ask for confirmation, so nobody reads the plan.
     pub is_unattended: bool,
 }
 
 /// Which data the release gets.
-enum Data {
+enum DataSource {
+    /// The present data stay, and the release replaces the running one by this strategy.
     Present(Strategy),
+    /// The data come from the backup.
     Backup {
-        rewind: Box<Rewind>,
+        backed_up: Box<BackedUpDirectory>,
         at_ms: i64,
+        /// The successor has recorded only a time, and no checksums of the saved state.
         is_by_time: bool,
     },
     /// An update without a backup has left a copy on this machine, because it has failed.
@@ -49,22 +57,25 @@ enum Data {
     },
 }
 
+/// Finds the data that the chosen release has left: in the backup, or else in a local copy on this machine.
 fn find_data(
     cluster: &Cluster<'_>,
     history: &ReleaseHistory,
     chosen: Chosen<'_>,
     directory: &str,
-) -> Result<Data, Error> {
+) -> Result<DataSource, Error> {
     let choices = "--at chooses the data of another time, and --keep-data keeps the present data";
     let saved = chosen.successor.and_then(|number| history.saved.get(&number));
-    if let Some(at_ms) = chosen.data_ms.filter(|_| cluster.has_backup()) {
-        let rewind = match saved {
-            Some(saved) => Rewind::of_state(cluster, directory, saved),
-            None => Rewind::of_time(cluster, directory, at_ms),
+    if let Some(at_ms) = chosen.data_ms
+        && cluster.has_backup()
+    {
+        let backed_up = match saved {
+            Some(saved) => BackedUpDirectory::find_saved(cluster, directory, saved),
+            None => BackedUpDirectory::find_at(cluster, directory, at_ms),
         };
-        let rewind = Box::new(rewind.map_err(|error| error.with_advice(choices))?);
-        return Ok(Data::Backup {
-            rewind,
+        let backed_up = Box::new(backed_up.map_err(|error| error.with_advice(choices))?);
+        return Ok(DataSource::Backup {
+            backed_up,
             at_ms,
             is_by_time: saved.is_none() && chosen.successor.is_some(),
         });
@@ -72,7 +83,7 @@ fn find_data(
     if let Some(successor) = chosen.successor.and_then(|number| history.numbered(number)) {
         let path = cluster.installation().undo_copy(successor.number);
         if successor.node == cluster.config.node.name && path.exists() {
-            return Ok(Data::Copy { path, at_ms: successor.began_ms, saved: saved.cloned() });
+            return Ok(DataSource::Copy { path, at_ms: successor.began_ms, saved: saved.cloned() });
         }
     }
     let (name, number) = (cluster.name, chosen.release.number);
@@ -81,8 +92,9 @@ fn find_data(
     )))
 }
 
-/// Whether the last update has left the present release in effect. A script that rolls back after a failed update would
-/// then discard all that the working release has written.
+/// Whether the last update has failed, and has left the present release in effect. A script that rolls back after a failed
+/// update would then discard all that the working release has written. `has_failed_here` says whether an update from a release
+/// has failed on this machine, which the history may not show.
 fn follows_failed_update(history: &ReleaseHistory, has_failed_here: impl Fn(u64) -> bool) -> bool {
     let is_taken_back =
         |it: &Release| it.kind == ReleaseKind::Update && it.outcome == ReleaseOutcome::TakenBack;
@@ -96,19 +108,21 @@ fn follows_failed_update(history: &ReleaseHistory, has_failed_here: impl Fn(u64)
 /// The plan of a rollback. Making it changes nothing.
 pub struct Rollback<'a> {
     cluster: &'a Cluster<'a>,
+    /// The cluster's record of the definition that runs now, which is `present`.
     approval: Approval,
     present: Definition,
+    /// The release to go back to, followed by its definition and its settings.
     release: Release,
     definition: Definition,
     settings: Settings,
-    /// It is `None` if there is nothing to do.
-    data: Option<Data>,
+    /// `None` means that there is nothing to do.
+    data: Option<DataSource>,
 }
 
 impl<'a> Rollback<'a> {
     pub fn plan(cluster: &'a Cluster<'a>, request: RollbackRequest) -> Result<Self, Error> {
         let name = cluster.name;
-        let (approval, present) = cluster.present()?;
+        let (approval, present) = cluster.current_definition()?;
         let history = cluster.history()?;
         let listing = format!("litefs-py app history {name} lists its releases");
         let missing = |why: &dyn std::fmt::Display| {
@@ -121,22 +135,22 @@ impl<'a> Rollback<'a> {
             .definition
             .as_ref()
             .ok_or_else(|| missing(&"that release has no definition"))?;
-        let is_blind = request.is_unattended
+        let is_unreviewed = request.is_unattended
             && !request.keep_data
             && request.destination == Destination::Previous;
-        if is_blind
+        if is_unreviewed
             && follows_failed_update(&history, |present| Attempt::has_failed(cluster, present))
         {
             return Err(Error::Conflict(format!(
                 "the last update of {name} has not taken effect, so there is nothing to roll back; litefs-py app rollback {name} {number} goes back further, and discards what was written since"
             )));
         }
-        // Rule 163: an earlier address may belong to somebody else by now.
+        // The present floating address stays, because an earlier one may belong to somebody else by now.
         let definition = cluster
             .store()
             .read(id)?
             .with_address(present.options.address, present.options.interface.as_deref());
-        let settings = settings::of_definition(cluster, &definition)?;
+        let settings = settings::from_definition(cluster, &definition)?;
         if request.keep_data && approval.definition.as_ref() == Some(id) {
             return Ok(Self {
                 cluster,
@@ -155,16 +169,16 @@ impl<'a> Rollback<'a> {
                 "cannot bring back the code of release {number} of {name}, because {why} since; nothing was stopped; put that code back on each machine, and repeat this with --force"
             )));
         }
-        add::check_fit(cluster, &settings)?;
+        add::check_compatible(cluster, &settings)?;
         let data = if request.keep_data {
-            Data::Present(Strategy::between(cluster, &present, &definition)?)
+            DataSource::Present(Strategy::between(cluster, &present, &definition)?)
         } else {
             find_data(cluster, &history, chosen, &settings.options.directory)?
         };
         Ok(Self { cluster, approval, present, release, definition, settings, data: Some(data) })
     }
 
-    /// Returns `None` if there is nothing to do.
+    /// The plan as text for the user, or `None` if there is nothing to do.
     pub fn describe(&self) -> Result<Option<String>, Error> {
         let Release { number, software, .. } = &self.release;
         let mut text = format!("{} goes back to release {number}: {software}\n", self.cluster.name);
@@ -173,14 +187,14 @@ impl<'a> Rollback<'a> {
         }
         let data = match &self.data {
             None => return Ok(None),
-            Some(Data::Present(strategy)) => format!(
+            Some(DataSource::Present(strategy)) => format!(
                 "Its data stay as they are, so that release has to cope with what later ones have written.\n{}",
                 strategy.describe(self.cluster, false)
             ),
-            Some(Data::Backup { rewind, is_by_time, .. }) => {
-                self.describe_loss(rewind, *is_by_time)?
+            Some(DataSource::Backup { backed_up, is_by_time, .. }) => {
+                self.describe_loss(backed_up, *is_by_time)?
             }
-            Some(Data::Copy { at_ms, .. }) => format!(
+            Some(DataSource::Copy { at_ms, .. }) => format!(
                 "Its data go back to {}. This discards all that was written since, which stays beside its directory.\n",
                 utc(*at_ms)
             ),
@@ -188,7 +202,8 @@ impl<'a> Rollback<'a> {
         Ok(Some(text + &data))
     }
 
-    fn describe_loss(&self, rewind: &Rewind, is_by_time: bool) -> Result<String, Error> {
+    /// Lists what restoring the data from the backup discards.
+    fn describe_loss(&self, backed_up: &BackedUpDirectory, is_by_time: bool) -> Result<String, Error> {
         let mount = self.cluster.node.mount()?;
         let mut text = String::new();
         if is_by_time {
@@ -198,9 +213,9 @@ impl<'a> Rollback<'a> {
         let _ = writeln!(
             text,
             "Its data go back to their state {}. This discards all that was written since:",
-            rewind.as_of()
+            backed_up.as_of()
         );
-        for Discarded { database, transactions } in rewind.discarded(&mount) {
+        for Discarded { database, transactions } in backed_up.discarded(&mount) {
             let database = printable(&database);
             let _ = match transactions {
                 Some(1) => writeln!(text, "  1 transaction in {database}"),
@@ -217,6 +232,7 @@ impl<'a> Rollback<'a> {
         Ok(text + "The present data are backed up first, so another rollback undoes this one.\n")
     }
 
+    /// Carries out the plan.
     pub fn run(&self) -> Result<Deployed, Error> {
         let Self { cluster, release, definition, settings, .. } = self;
         let Some(data) = &self.data else {
@@ -234,24 +250,26 @@ impl<'a> Rollback<'a> {
             _ => store.write(definition)?,
         };
         deployment.offer(&id, definition)?;
+        // This records in the log that the data are about to change, and from which time the new ones come.
         let set_back = |operation: &Operation<'_>, at_ms| {
             operation.act(OperationAction::Change { from_ms: Some(at_ms) })
         };
         match data {
-            Data::Present(Strategy::Roll) => deployment.roll(),
-            Data::Present(Strategy::Stop(_)) => {
+            DataSource::Present(Strategy::Roll) => deployment.roll(),
+            DataSource::Present(Strategy::Stop(_)) => {
                 deployment.save()?;
+                // The directory records the images that have run on it, and older ones would be refused.
                 deployment.switch(|_| Ok(settings.forget_images()?))
             }
-            Data::Backup { rewind, at_ms, .. } => {
-                let mut prepared = rewind.prepare(cluster)?;
+            DataSource::Backup { backed_up, at_ms, .. } => {
+                let mut prepared = backed_up.prepare(cluster)?;
                 deployment.save()?;
                 deployment.switch(|operation| {
                     set_back(operation, *at_ms)?;
-                    Rewind::run(cluster, &mut prepared)
+                    BackedUpDirectory::run(cluster, &mut prepared)
                 })
             }
-            Data::Copy { path, at_ms, saved } => deployment.switch(|operation| {
+            DataSource::Copy { path, at_ms, saved } => deployment.switch(|operation| {
                 set_back(operation, *at_ms)?;
                 if let Some(kept) = local_copy::restore(path, &settings.data(), saved.as_ref())? {
                     cluster.observer.tell(&format!(

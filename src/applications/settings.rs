@@ -1,4 +1,5 @@
-//! The settings with which this machine runs a definition.
+//! Turns the stored definition of an application into the [`Settings`] of its guard, the process that supervises it on this
+//! machine.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -10,7 +11,7 @@ use litefs_py_base::approvals::Approval;
 use litefs_py_guard::{Installed, Mode, Options, Settings, Workload, normalize};
 
 /// The settings of a guard with these options.
-pub fn of_options(
+pub fn from_options(
     cluster: &Cluster<'_>,
     options: &Options,
     command: &[String],
@@ -24,8 +25,8 @@ pub fn of_options(
 }
 
 /// The settings of the guards of a stored definition.
-pub fn of_definition(cluster: &Cluster<'_>, definition: &Definition) -> Result<Settings, Error> {
-    let mut settings = of_options(cluster, &definition.options, &definition.command)?;
+pub fn from_definition(cluster: &Cluster<'_>, definition: &Definition) -> Result<Settings, Error> {
+    let mut settings = from_options(cluster, &definition.options, &definition.command)?;
     settings.mode = definition.mode();
     settings.choices.files = definition.observed.iter().flat_map(|it| it.files.clone()).collect();
     Ok(settings)
@@ -38,7 +39,7 @@ pub fn installed(
     config_file: &Path,
 ) -> Result<(Definition, Settings), Error> {
     let definition = cluster.installation().definition()?;
-    let mut settings = of_definition(cluster, &definition)?;
+    let mut settings = from_definition(cluster, &definition)?;
     let directory = cluster.installation().directory().to_owned();
     let version_file =
         definition.options.app_version.as_ref().map(|_| cluster.installation().version_file());

@@ -1,13 +1,20 @@
-//! Follows the start of a release, until it has proven to work or has failed, and then waits for its standbys.
+//! Watches a new release of an application start, and describes the application's state for the user.
+//!
+//! On each machine, a *guard* supervises the application, and reports its *findings* in the cluster's status. The commands that
+//! add, update or roll back an application poll that status in three stages:
+//!
+//! 1. [`await_start`] waits for the first passed health check. Until then, the cluster can still take the release back.
+//! 2. [`await_steadiness`] waits until the running *instance* is *steady*, which means fully working for [`STEADY_TIME`].
+//! 3. [`await_standbys`] waits until the other machines are *standbys*, ready to take over, and says what keeps them from it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::cluster::{Cluster, warnings};
-use crate::definition::{Adoption, SERVICE, UndoCopy};
+use crate::cluster::{Cluster, warnings, block_on};
+use crate::definition::{Adoption, SERVICE};
+use crate::local_copy::UndoCopy;
 use crate::error::Error;
-use crate::node::block_on;
-use crate::operation::{Operation, Start};
+use crate::operation::{Operation, StartOutcome};
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::engine::Status;
 use litefs_py_base::releases::OperationPhase;
@@ -23,17 +30,20 @@ const INSTANCES_TIMEOUT: Duration = Duration::from_mins(3);
 /// A new release has failed if no machine has been able to start it for this long, and one says why.
 const OBSTACLE_TIME: Duration = Duration::from_secs(10);
 
-/// An instance that is ready has failed if it does not become steady within this time. That covers the first verdict of a
-/// container's own health check, unless that keeps finding trouble.
-const PROOF_TIMEOUT: Duration = Duration::from_secs(90);
-const TROUBLE_TIME: Duration = Duration::from_secs(30);
+/// An instance that is ready has failed if it does not become steady within this time. That covers the first result of a
+/// container's own health check.
+const STEADINESS_TIMEOUT: Duration = Duration::from_secs(90);
+/// It has failed sooner if it is not steady this long after its guard first reported a problem.
+const PROBLEM_TIME: Duration = Duration::from_secs(30);
 
-/// Judges an instance by the statuses of its application, from the moment at which it is ready.
+/// Decides from successive statuses of an application whether its instance becomes steady once it is ready.
 #[derive(Default)]
+// RENAME Proof -> SteadinessCheck
 pub struct Proof {
-    /// Its epoch when it was first ready, and when that was.
+    /// The instance's epoch, which changes when the cluster starts the application anew, and the time when it was first ready.
     ready: Option<(Option<u64>, Instant)>,
-    troubled_since: Option<Instant>,
+    /// When the guard first reported a problem.
+    problem_since: Option<Instant>,
 }
 
 impl Proof {
@@ -41,7 +51,7 @@ impl Proof {
         self.ready.is_some()
     }
 
-    /// Returns `None` while that is open.
+    /// Takes the next status. Returns `Ok` once the instance is steady, the reason once it has failed, and `None` until then.
     pub fn judge(&mut self, application: &ApplicationStatus) -> Option<Result<(), String>> {
         let is_running = application.state == ApplicationState::Running;
         if self.ready.is_none() && is_running {
@@ -54,16 +64,17 @@ impl Proof {
             ));
         }
         let Some(findings) = application.active_findings() else {
-            // A guard of version 0.3 says nothing, and a later one has said something by now.
+            // A guard of version 0.3 reports no findings, and a later one has reported some by then.
             return (since.elapsed() > STEADY_TIME).then_some(Ok(()));
         };
         if findings.steady_epoch == epoch {
             return Some(Ok(()));
         }
-        self.troubled_since =
-            self.troubled_since.or(findings.trouble.as_ref().map(|_| Instant::now()));
-        let has_failed = since.elapsed() > PROOF_TIMEOUT
-            || self.troubled_since.is_some_and(|at| at.elapsed() > TROUBLE_TIME);
+        if self.problem_since.is_none() && findings.trouble.is_some() {
+            self.problem_since = Some(Instant::now());
+        }
+        let has_failed = since.elapsed() > STEADINESS_TIMEOUT
+            || self.problem_since.is_some_and(|at| at.elapsed() > PROBLEM_TIME);
         has_failed.then(|| {
             Err(findings
                 .trouble
@@ -73,38 +84,41 @@ impl Proof {
     }
 }
 
-/// What keeps all machines from starting the application, unless that is about to pass.
+/// What keeps all machines from starting the application. Returns `None` if one has a guard, or is still fetching images.
 fn obstacle(status: &Status, name: &str) -> Option<String> {
-    let is_hopeful = |one: &ApplicationStatus| {
+    let may_start_soon = |one: &ApplicationStatus| {
         one.name == name
             && (!one.guards.is_empty()
                 || one.machines.values().any(|findings| findings.is_fetching))
     };
-    warnings(status, Some(name))
-        .next()
-        .filter(|_| !status.applications.iter().any(is_hopeful))
-        .cloned()
+    let warning = warnings(status, Some(name)).next()?;
+    if status.applications.iter().any(may_start_soon) { None } else { Some(warning.clone()) }
 }
 
-/// Waits until the new release has passed its first check, or the operation has ended otherwise. That of a new
-/// application also has to be like its `original`.
+/// Waits until the new release has passed its first check, or the operation has ended otherwise. A newly added application
+/// also has to match its `original`, which is how it ran before.
 pub fn await_start(
     cluster: &Cluster<'_>,
     operation: &Operation<'_>,
     original: Option<&Adoption>,
-) -> Result<Start, Error> {
-    let mut hindered_since = None;
+) -> Result<StartOutcome, Error> {
+    let mut blocked_since = None;
     operation.await_start(&mut |phase| {
-        if let Some(adoption) = original.filter(|_| phase == OperationPhase::Verifying) {
+        if let Some(adoption) = original
+            && phase == OperationPhase::Verifying
+        {
             return block_on(adoption.first_change());
         }
-        let obstacle = obstacle(&cluster.status()?, cluster.name);
-        hindered_since = obstacle.as_ref().and(hindered_since.or(Some(Instant::now())));
-        Ok(obstacle.filter(|_| hindered_since.is_some_and(|at| at.elapsed() > OBSTACLE_TIME)))
+        let Some(obstacle) = obstacle(&cluster.status()?, cluster.name) else {
+            blocked_since = None;
+            return Ok(None);
+        };
+        let since = blocked_since.get_or_insert_with(Instant::now);
+        Ok((since.elapsed() > OBSTACLE_TIME).then_some(obstacle))
     })
 }
 
-/// Watches a release that has passed until it is steady. Returns why it is not.
+/// Watches a release that has passed its first check. Returns `None` once it is steady, and otherwise the reason.
 pub fn await_steadiness(cluster: &Cluster<'_>) -> Result<Option<String>, Error> {
     watch(cluster, |_| false)
 }
@@ -117,17 +131,18 @@ pub fn await_running(cluster: &Cluster<'_>) -> Result<Option<String>, Error> {
     })
 }
 
+/// Polls the status until the application is steady or `is_enough` holds. Returns the reason if it fails instead.
 fn watch(
     cluster: &Cluster<'_>,
     is_enough: fn(&ApplicationStatus) -> bool,
 ) -> Result<Option<String>, Error> {
-    let mut proof = Proof::default();
+    let mut check = Proof::default();
     let mut verdict = None;
-    cluster.wait("the first seconds to pass", PROOF_TIMEOUT * 2, |_, application| {
+    cluster.wait("the first seconds to pass", STEADINESS_TIMEOUT * 2, |_, application| {
         verdict = application.and_then(|one| match &one.failure {
             _ if is_enough(one) => Some(Ok(())),
             Some(why) if one.state != ApplicationState::Running => Some(Err(why.clone())),
-            _ => proof.judge(one),
+            _ => check.judge(one),
         });
         verdict.is_some()
     })?;
@@ -152,7 +167,8 @@ pub fn choices(cluster: &Cluster<'_>, release: u64) -> String {
     lines.into_iter().flatten().collect::<Vec<_>>().join("\n")
 }
 
-/// Rule 158: watches a release that has passed, and waits for its standbys. If it fails now, the operator chooses.
+/// Watches a release that has passed its first check, and waits for its standbys. If it fails now, clients may have written
+/// to it, so nothing is taken back, and the operator chooses. Otherwise the local copy of the earlier data is removed.
 pub fn confirm_release(cluster: &Cluster<'_>, release: u64) -> Result<Placement, Error> {
     let name = cluster.name;
     if let Some(why) = await_steadiness(cluster)? {
@@ -200,6 +216,7 @@ pub fn await_standbys(cluster: &Cluster<'_>) -> Result<Placement, Error> {
         lacking(status, one).is_empty() && warnings(status, Some(name)).next().is_none()
     };
     cluster.wait("the standbys", GUARD_TIMEOUT, is_complete)?;
+    // Wait while a machine is fetching images, and then for its guard once more.
     let mut fetched_at = None;
     cluster.wait("the standbys' images", IMAGE_TIMEOUT, |status, one| {
         let is_fetching =
@@ -224,7 +241,7 @@ pub fn await_standbys(cluster: &Cluster<'_>) -> Result<Placement, Error> {
     }];
     lines.extend(warnings(&status, Some(name)).cloned());
     lines.extend(notes(application));
-    // A guard that is running has said itself what is in its way.
+    // A running guard has reported its own obstacle above. The other members get advice here.
     for member in lacking(&status, Some(application))
         .into_iter()
         .filter(|it| !application.machines.contains_key(*it) || status.drained.contains(it))
@@ -243,10 +260,12 @@ pub fn await_standbys(cluster: &Cluster<'_>) -> Result<Placement, Error> {
     Ok(Placement { text: lines.join("\n") + "\n", has_standby: !application.standbys.is_empty() })
 }
 
-/// What an application is doing, and on which machines.
+/// Says what an application is doing, and on which machines.
+// RENAME whereabouts -> describe_placement
 pub fn whereabouts(application: &ApplicationStatus) -> String {
     let ApplicationStatus { name, state, node, instances, .. } = application;
-    let Some(instances) = instances.as_ref().filter(|_| *state != ApplicationState::Stopped) else {
+    let instances = if *state == ApplicationState::Stopped { None } else { instances.as_ref() };
+    let Some(instances) = instances else {
         let place = node.as_ref().map_or_default(|node| format!(" on {node}"));
         return format!("{name} is {}{place}", state.word());
     };
@@ -262,14 +281,15 @@ pub fn whereabouts(application: &ApplicationStatus) -> String {
     format!("{name} is {parts}{active}")
 }
 
-/// What its guards want the user to know.
+/// The notes of an application's guards, as lines for the user.
 pub fn notes(application: &ApplicationStatus) -> impl Iterator<Item = String> {
     application.machines.iter().flat_map(move |(node, findings)| {
         findings.notes.iter().map(move |note| format!("{}: on {node}, {note}", application.name))
     })
 }
 
-/// What is wrong with an application, and what to do about it.
+/// Says what is wrong with an application and what to do about it, or returns `None` if nothing is.
+// RENAME trouble -> describe_problem
 pub fn trouble(application: &ApplicationStatus) -> Option<String> {
     let ApplicationStatus { name, state, guards, standbys, failure, .. } = application;
     Some(match (state, failure) {

@@ -1,11 +1,16 @@
-//! `--definition`: uses a definition that is already on the mount.
+//! Implements `--definition ID` of `app add` and `app update`, which runs a definition that is on the mount already, for
+//! example after a restore.
 //!
-//! Rule 163: it may come from the backup of a cluster that still runs, so its floating address is taken only on request.
+//! # Rules
+//!
+//! - **A floating address is taken only on request.** A stored definition may come from the backup of a cluster that still
+//!   runs, so it brings its address only if the user asks for that. Likewise, while an application has no active machine, a
+//!   guard that finds the address in use is no standby, and does not probe it again by itself. Without this, a copy for tests
+//!   could take the address while production moves to another machine, and get production's orders.
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, block_on};
 use crate::definition::Definition;
 use crate::error::Error;
-use crate::node::block_on;
 use crate::request::Request;
 use crate::{plan, settings};
 use litefs_py_guard::{Options, check_address};
@@ -54,6 +59,7 @@ pub(crate) fn leads_to(
 }
 
 /// A definition that was found on the mount, with the address that it is to have.
+// RENAME Stored -> StoredDefinition
 pub struct Stored {
     id: String,
     pub(crate) definition: Definition,
@@ -61,6 +67,7 @@ pub struct Stored {
 }
 
 impl Stored {
+    /// Reads the definition `id`, and gives it the requested address. Fails if that is new to the application, and in use.
     pub(crate) fn find(
         cluster: &Cluster<'_>,
         request: &Request,
@@ -69,7 +76,7 @@ impl Stored {
     ) -> Result<Self, Error> {
         let stored = cluster.store().read(id)?;
         let definition = readdressed(&stored, request, present)?;
-        let settings = settings::of_definition(cluster, &definition)?;
+        let settings = settings::from_definition(cluster, &definition)?;
         let ip_of = |it: &Definition| it.options.address.map(|address| address.ip);
         if ip_of(&definition) != present.and_then(ip_of) {
             block_on(check_address(&settings))?;
@@ -77,12 +84,12 @@ impl Stored {
         Ok(Self { id: id.to_owned(), is_readdressed: definition != stored, definition })
     }
 
-    /// All of it, for root to approve. That includes the application's secrets.
+    /// Shows the whole definition for root to approve, including the application's secrets.
     pub fn describe(&self) -> String {
-        plan::of_definition(&self.id, &self.definition)
+        plan::describe_stored(&self.id, &self.definition)
     }
 
-    /// Returns the id to approve.
+    /// Stores the definition if its address was changed, and returns the id to approve.
     pub(crate) fn store(&self, cluster: &Cluster<'_>) -> Result<String, Error> {
         if self.is_readdressed {
             Ok(cluster.store().write(&self.definition)?)

@@ -1,4 +1,12 @@
-//! Makes a new definition of an application, and [deploys](crate::deployment) it.
+//! Implements `app update`, which makes a new definition of an application and [deploys](crate::deployment) it.
+//!
+//! A *definition* is the stored description from which all machines run the application: its options, and for a Compose project
+//! its files and pinned images. Each deployed definition is a *release* in the history. A release that fails its first health
+//! check is *taken back* automatically.
+//!
+//! [`Update::plan`] applies the command line to the present definition, and inspects the application on this machine again,
+//! which gives an [`Adoption`]. With `--definition`, it takes a stored definition instead. [`Update::run`] deploys the result,
+//! unless nothing has changed, or `--pull` has only brought an image that was rejected before.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -7,14 +15,12 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 
 use crate::add::{check_ports, settings_here};
-use crate::cluster::Cluster;
-use crate::definition::{Adoption, Definition, ProjectCopy, Pull, Wishes, provide_images};
-use crate::deployment::{Deployed, Deployment, check_can_save};
+use crate::cluster::{Cluster, block_on};
+use crate::definition::{Adoption, Definition, ProjectCopy, Pull, AdoptionOptions, provide_images};
+use crate::deployment::{Deployed, Deployment, check_can_save, Strategy};
 use crate::error::Error;
 use crate::neighbours::{self, Ties};
-use crate::node::block_on;
 use crate::request::Request;
-use crate::rolling::Strategy;
 use crate::stored::Stored;
 use crate::{backup, plan, settings};
 use litefs_py_base::approvals::Approval;
@@ -24,11 +30,13 @@ use litefs_py_base::releases::{
 use litefs_py_guard::compose::Invocation;
 use litefs_py_guard::{Workload, check_address, list};
 
+/// A sentence of the plan, on when a failed update cannot be taken back.
 const OWN_CONNECTIONS: &str = "If it connects to anything but itself before that, clients may come that way, so it stays until you roll it back.";
 
 /// What the user has given to `app update`.
 #[derive(Debug, Clone, Default)]
 pub struct UpdateRequest {
+    /// The arguments that `app add` has too.
     pub common: Request,
     /// The newest images of the project are pulled first.
     pub pull: bool,
@@ -40,7 +48,7 @@ pub struct UpdateRequest {
     pub as_started: bool,
 }
 
-/// The last definition, with the changes of the command line.
+/// Returns the last definition's options and command with the changes of the command line, as a new definition.
 fn changed(
     cluster: &Cluster<'_>,
     args: &UpdateRequest,
@@ -53,14 +61,15 @@ fn changed(
         kept.unit.clear();
         command.clone_from(&args.common.command);
     }
-    // Whether a word names a volume depends on the workload.
+    // Whether a value names a volume or a path depends on whether this is a Compose project.
     let mut named = args.common.given.clone();
     named.compose.extend(kept.compose.clone());
     named.make_absolute(&cluster.config.mount.path);
     Ok(Definition::new(&cluster.config.node.name, kept.changed(&args.unset, &named)?, command))
 }
 
-/// Gives Compose the options that it had for the last definition, unless there are new ones.
+/// Gives `invocation` the Compose options of the last definition, unless the command line has new ones. Fails if the user's
+/// files on this machine conflict with an earlier update.
 fn inherit(
     cluster: &Cluster<'_>,
     args: &UpdateRequest,
@@ -83,9 +92,9 @@ fn inherit(
                 installation.project_directory().display()
             )));
         }
-        invocation.files = Some(earlier.files)
-            .filter(|files| !files.is_empty())
-            .unwrap_or(invocation.files.clone());
+        if !earlier.files.is_empty() {
+            invocation.files = earlier.files;
+        }
     }
     if invocation.env_files.is_empty() && !args.unset.iter().any(|name| name.ends_with("env-file"))
     {
@@ -100,6 +109,7 @@ fn inherit(
     Ok(())
 }
 
+/// Inspects the application on this machine for the new `definition`. For a Compose project, it first pulls and builds the images.
 fn observe(
     cluster: &Cluster<'_>,
     args: &UpdateRequest,
@@ -107,7 +117,7 @@ fn observe(
     definition: &Definition,
 ) -> Result<Adoption, Error> {
     let mut settings = settings_here(cluster, definition)?;
-    let old = settings::of_definition(cluster, last)?;
+    let old = settings::from_definition(cluster, last)?;
     check_ports(cluster, &settings, &old.listen)?;
     if settings.data() != old.data() {
         let why = format!(
@@ -119,7 +129,7 @@ fn observe(
     }
     match (&mut settings.workload, &old.workload) {
         (Workload::Units { units, .. }, Workload::Units { units: earlier, .. }) => {
-            // On a standby, nothing shows which units and directories are the application's.
+            // On a machine where the service does not run, nothing shows its units and directories, so the known ones stay.
             if !args.common.has_workload() {
                 *units = earlier.clone();
             }
@@ -141,7 +151,7 @@ fn observe(
         }
         _ => {}
     }
-    let wishes = Wishes {
+    let adoption_options = AdoptionOptions {
         copies_images: args.common.copies_images,
         is_as_started: args.as_started,
         is_forced: args.force,
@@ -150,12 +160,13 @@ fn observe(
         if settings.options.address != old.options.address {
             check_address(&settings).await?;
         }
-        Box::pin(Adoption::plan(settings, Some(last), wishes)).await
+        Box::pin(Adoption::plan(settings, Some(last), adoption_options)).await
     })
 }
 
-/// Records in a new definition that code may have been replaced without a trace. That is so if the user has given a new
-/// `--app-version`, or has given nothing new at all, and so must mean the code.
+/// Records in a new definition that the application's program may have been replaced, although no hash shows it. That is so if
+/// the user has given a new `--app-version`. It is also so if nothing at all has changed and `may_be_code` holds, because the user
+/// then must mean the code. `revision` serves as a unique mark.
 fn note_unseen_code(
     definition: &mut Definition,
     present: &Definition,
@@ -172,7 +183,7 @@ fn note_unseen_code(
         if is_replaced { revision } else { earlier };
 }
 
-/// The releases that were taken back, and those that a rollback has left.
+/// The updates that were taken back, and those that came before a rollback.
 fn rejected(history: &ReleaseHistory) -> impl DoubleEndedIterator<Item = &Release> {
     let rolled_back =
         history.effective().filter(|it| it.kind == ReleaseKind::Rollback).map(|it| it.number).max();
@@ -183,7 +194,7 @@ fn rejected(history: &ReleaseHistory) -> impl DoubleEndedIterator<Item = &Releas
     })
 }
 
-/// Whether a `new` definition has all the images that an `earlier` one has beyond the `present` one.
+/// Whether the `new` set of images has all that an `earlier` release added to the `present` set, and that was at least one.
 fn repeats_images(
     new: &BTreeSet<&str>,
     earlier: &BTreeSet<&str>,
@@ -193,20 +204,22 @@ fn repeats_images(
     brought.peek().is_some() && brought.all(|image| new.contains(image))
 }
 
-/// Marks on this machine that an update has begun, so that `app rollback` after its failure does not go back from the
-/// release that works. The mark stays unless [`Self::succeed`] is called.
+/// A marker file on this machine which says that an update has begun, and from which release. It stays unless
+/// [`Self::succeed`] is called, so that `app rollback` after a failed update does not go back from the release that works.
 pub struct Attempt(PathBuf);
 
 impl Attempt {
+    /// Writes the marker, and ignores errors.
     pub fn begin(cluster: &Cluster<'_>) -> Self {
         let path = cluster.installation().attempt_file();
         let present =
             cluster.history().ok().and_then(|it| Some(it.effective().next_back()?.number));
         // A machine that has never run the application lacks the directory.
-        let _ = path
-            .parent()
-            .filter(|_| present.is_some())
-            .map(|it| DirBuilder::new().recursive(true).mode(0o700).create(it));
+        if let Some(directory) = path.parent()
+            && present.is_some()
+        {
+            let _ = DirBuilder::new().recursive(true).mode(0o700).create(directory);
+        }
         let _ = fs::write(&path, present.map_or_default(|it| it.to_string()));
         Self(path)
     }
@@ -224,7 +237,8 @@ impl Attempt {
 }
 
 /// Where the new definition comes from.
-enum Origin {
+enum DefinitionSource {
+    /// It was derived on this machine. `ties` are the applications that have to run on the same machine.
     Observed { definition: Box<Definition>, adoption: Box<Adoption>, ties: Ties },
     Stored(Box<Stored>),
 }
@@ -233,64 +247,66 @@ enum Origin {
 pub struct Update<'a> {
     cluster: &'a Cluster<'a>,
     request: &'a UpdateRequest,
+    /// The cluster's record of the definition that runs now, which is `present`.
     approval: Approval,
     present: Definition,
-    origin: Origin,
+    source: DefinitionSource,
     strategy: Strategy,
 }
 
 impl<'a> Update<'a> {
     pub fn plan(cluster: &'a Cluster<'a>, request: &'a UpdateRequest) -> Result<Self, Error> {
-        let (approval, present) = cluster.present()?;
-        let origin = if let Some(id) = &request.common.definition {
-            Origin::Stored(Box::new(Stored::find(cluster, &request.common, id, Some(&present))?))
+        let (approval, present) = cluster.current_definition()?;
+        let source = if let Some(id) = &request.common.definition {
+            DefinitionSource::Stored(Box::new(Stored::find(cluster, &request.common, id, Some(&present))?))
         } else {
             let mut definition = changed(cluster, request, &present)?;
             let adoption = observe(cluster, request, &present, &definition)?;
-            let status = cluster.application()?.filter(|_| !request.as_started);
-            if let Some(status) = &status
+            if let Some(status) = &cluster.application()?
+                && !request.as_started
                 && let Some((active, findings)) = status.node.as_ref().zip(status.active_findings())
             {
                 adoption.check_decided(active, &findings.left_behind)?;
             }
-            adoption.describe(&mut definition);
-            let ties = neighbours::fit(cluster, &adoption, &mut definition, Some(&present))?;
-            Origin::Observed {
+            adoption.fill_in(&mut definition);
+            let ties = neighbours::check_and_tie(cluster, &adoption, &mut definition, Some(&present))?;
+            DefinitionSource::Observed {
                 definition: Box::new(definition),
                 adoption: Box::new(adoption),
                 ties,
             }
         };
-        let next = match &origin {
-            Origin::Observed { definition, .. } => definition,
-            Origin::Stored(stored) => &stored.definition,
+        let next = match &source {
+            DefinitionSource::Observed { definition, .. } => definition,
+            DefinitionSource::Stored(stored) => &stored.definition,
         };
         let strategy = Strategy::between(cluster, &present, next)?;
-        Ok(Self { cluster, request, approval, present, origin, strategy })
+        Ok(Self { cluster, request, approval, present, source, strategy })
     }
 
     /// The definition from the mount, if the request names one.
     pub fn stored(&self) -> Option<&Stored> {
-        if let Origin::Stored(stored) = &self.origin { Some(stored) } else { None }
+        if let DefinitionSource::Stored(stored) = &self.source { Some(stored) } else { None }
     }
 
-    /// Whether an update that changes nothing else deploys the code at the application's paths. A timer that pulls does
-    /// not mean that, and neither does the statement of this machine's `--app-version`.
+    /// Whether an update that changes nothing else is meant to deploy a program that was replaced at the same path. A
+    /// periodic `--pull` does not mean that, and neither does stating this machine's `--app-version`.
     fn may_mean_code(&self, adoption: &Adoption) -> bool {
         let UpdateRequest { common, pull, as_started, .. } = self.request;
         let is_pull = *pull && adoption.capture.is_some();
         adoption.has_outside_code() && !is_pull && !as_started && common.given.app_version.is_none()
     }
 
+    /// The plan as text for the user. It is empty for a stored definition, which [`Self::stored`] describes.
     pub fn describe(&self) -> Result<String, Error> {
-        let Origin::Observed { definition, adoption, ties } = &self.origin else {
+        let DefinitionSource::Observed { definition, adoption, ties } = &self.source else {
             return Ok(String::new());
         };
         let Self { cluster, present, .. } = self;
         let settings = adoption.settings();
-        let mut text = plan::of_adoption(cluster, adoption, ties);
+        let mut text = plan::describe_adoption(cluster, adoption, ties);
         if settings.every_machine != present.options.every_machine {
-            text += &plan::of_mode(settings);
+            text += &plan::describe_mode(settings);
         }
         let mut definition = (**definition).clone();
         note_unseen_code(
@@ -305,7 +321,7 @@ impl<'a> Update<'a> {
             return Ok(text);
         }
         check_can_save(cluster, settings)?;
-        let after_failure = match (adoption.obstacle_to_holding(), replacement) {
+        let after_failure = match (adoption.obstacle_to_holding_clients(), replacement) {
             _ if self.request.as_started => {
                 "It has run already, so it stays even if it does not pass.".to_owned()
             }
@@ -338,20 +354,21 @@ impl<'a> Update<'a> {
         Ok(text)
     }
 
-    /// Where the originals of the directories are that the update has copied to the mount.
+    /// Tells the user where the original files are kept, for the directories that the update has copied to the mount.
     pub fn asides(&self) -> String {
-        match &self.origin {
-            Origin::Observed { adoption, .. } => plan::of_asides(adoption),
-            Origin::Stored(_) => String::new(),
+        match &self.source {
+            DefinitionSource::Observed { adoption, .. } => plan::describe_originals(adoption),
+            DefinitionSource::Stored(_) => String::new(),
         }
     }
 
+    /// Carries out the plan.
     pub fn run(&self) -> Result<Deployed, Error> {
-        match &self.origin {
-            Origin::Observed { definition, adoption, .. } => {
+        match &self.source {
+            DefinitionSource::Observed { definition, adoption, .. } => {
                 self.deploy_observed((**definition).clone(), adoption)
             }
-            Origin::Stored(stored) => self.deploy_stored(stored),
+            DefinitionSource::Stored(stored) => self.deploy_stored(stored),
         }
     }
 
@@ -363,7 +380,8 @@ impl<'a> Update<'a> {
         Deployed::Nothing { why: format!("{} has this definition already", self.cluster.name) }
     }
 
-    /// Says why a pull does not deploy this definition. Fails if that would also hold back other changes.
+    /// For `--pull`: returns [`Deployed::Nothing`] if the definition has the images of a rejected release, and `None` if it
+    /// can be deployed. Fails if skipping it would also hold back other changes.
     fn skip_rejected(&self, definition: &Definition) -> Result<Option<Deployed>, Error> {
         let name = self.cluster.name;
         let history = self.cluster.history()?;
@@ -401,16 +419,17 @@ impl<'a> Update<'a> {
     ) -> Result<Deployed, Error> {
         let Self { cluster, request, present, .. } = self;
         let mut deployment = self.begin()?;
-        cluster.state_version(&request.common.given)?;
+        cluster.record_app_version(&request.common.given)?;
         let store = cluster.store();
         cluster
-            .during("storing the definition", || adoption.store_project(&store, &mut definition))?;
+            .with_step("storing the definition", || adoption.store_project(&store, &mut definition))?;
         note_unseen_code(
             &mut definition,
             present,
             self.may_mean_code(adoption),
             self.approval.revision,
         );
+        // A definition that is too large is refused before anything is copied.
         store.encode(&definition)?;
         // A definition of version 0.5 has no record of its code, which is no reason for a stop.
         let is_unrecorded = present.code.is_none()
@@ -451,7 +470,7 @@ impl<'a> Update<'a> {
     }
 
     fn deploy_stored(&self, stored: &Stored) -> Result<Deployed, Error> {
-        let settings = settings::of_definition(self.cluster, &stored.definition)?;
+        let settings = settings::from_definition(self.cluster, &stored.definition)?;
         if stored.definition.is_same_as(&self.present) {
             return Ok(self.unchanged());
         }
@@ -461,7 +480,7 @@ impl<'a> Update<'a> {
             return deployment.roll();
         }
         deployment.save()?;
-        // Whoever names a stored definition has chosen its images.
+        // The user has chosen this definition's images, so the record that would refuse older ones is cleared.
         deployment.switch(|_| Ok(settings.forget_images()?))
     }
 }

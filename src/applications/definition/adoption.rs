@@ -1,7 +1,13 @@
-//! Takes over an application of this machine, or prepares a new definition of one that has been added.
+//! Plans how the cluster takes over an application that runs on this machine (`app add`), or how it replaces the definition
+//! of one that it runs already (`app update`), and then copies the data for that.
 //!
-//! The plan comes from an [observation](super::observer), and changes nothing. All that can be checked is checked there.
-//! The [transfer](super::transfer) of the data then leaves the original as it is.
+//! A *definition* is the stored description from which the *guard*, the supervisor on each machine, runs the application.
+//! A *place* is a directory or file of the application that is kept on the replicated mount, and its *original* is what this
+//! machine has at the usual path. A *need* is something that each machine must have, such as a user or a free port.
+//!
+//! [`Adoption::plan`] [observes](super::observation) the application, checks all that can be checked, and changes nothing.
+//! The caller then uses [`Adoption::begin_transfer`] while the application still runs, stops it, and uses
+//! [`Adoption::complete_transfer`]. The original files are only read.
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs::Metadata;
@@ -9,14 +15,14 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::claims::Claims;
+use super::host_resources::Claims;
 use super::database_copy::is_large_database;
 use super::kept_container::{KeptContainer, with_scratch};
 use super::mirror::{Progress, copy_all};
-use super::observer::Observation;
+use super::observation::Observation;
 use super::original::Original;
 use super::transfer::{Transfer, check_unwritten};
-use super::{Capture, Code, Definition, Installation, Store, WayBack};
+use super::{Capture, Code, Definition, Installation, Store, UndoPlan};
 use litefs_py_base::accounts::Accounts;
 use litefs_py_base::report::size;
 use litefs_py_guard::compose::{Container, shows};
@@ -36,31 +42,36 @@ use litefs_py_guard::sharing;
 use litefs_py_guard::tree::{Extent, join, remove_all, walk};
 use litefs_py_guard::usual_paths::UsualPaths;
 
-/// From this size on, a directory may be a library that the user would rather keep on a share.
+/// From this size on, a directory may be a media library that the user would rather keep on a network share.
 const LIBRARY_BYTES: u64 = 10 << 30;
 
-/// A unit may allow any time, but a machine on which it hangs has to give up, and systemd ends the guard after 10 minutes.
+/// Upper limits for the start and stop timeouts that are taken from a systemd unit. A unit may allow any time, but a machine
+/// on which it hangs has to give up, and systemd ends the guard after 10 minutes.
 const ACTIVATION_TIME_MAX: Duration = Duration::from_mins(15);
 const DEACTIVATION_TIME_MAX: Duration = Duration::from_mins(5);
 
-/// What a small machine takes to install a definition, and what it gets through in a second while the application is down.
+/// Figures of a small machine, for estimating the downtime: the time to install a definition, and the rates of the work that
+/// is done while the application is stopped.
 const INSTALLATION_TIME: Duration = Duration::from_secs(5);
 const CHECKED_FILES_PER_SECOND: u64 = 20_000;
 const COMPARED_BYTES_PER_SECOND: u64 = 500 << 20;
 const CONVERTED_BYTES_PER_SECOND: u64 = 25 << 20;
 
-/// What a place begins with.
+/// What a place contains when the new definition first runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Content {
+pub enum InitialContent {
+    /// The previous definition has replicated the place already.
     OnTheMount,
+    /// This machine has no files for the place.
     Empty,
-    /// A copy of the original.
+    /// The place gets a copy of the original, which has this many files and bytes.
     Copy(Extent),
 }
 
-/// The options of the command that are no part of the definition.
+/// The options of the command that are not stored in the definition.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Wishes {
+pub struct AdoptionOptions {
+    /// The images go through the mount, even if the other machines could pull them.
     pub copies_images: bool,
     /// The update takes over the containers that the user has started.
     pub is_as_started: bool,
@@ -68,26 +79,32 @@ pub struct Wishes {
     pub is_forced: bool,
 }
 
+/// The plan for running an application under a new definition: what is replicated, what has to be copied, and what each
+/// machine needs.
 pub struct Adoption {
     settings: Settings,
+    /// The command, units or Compose project that the settings resolve to on this machine.
     payload: Payload,
-    seen: Observation,
+    observation: Observation,
+    /// The application as it ran before an addition. For an update it is [`Original::Command`], which needs no stop here.
     original: Original,
     /// The application has no definition yet.
     is_new: bool,
+    /// The total size of the large SQLite databases that are copied.
     database_bytes: u64,
-    /// How much is copied only after the stop.
+    /// The size of the files in containers' writable layers, which can be copied only after the stop.
     downtime_bytes: u64,
-    pub places: Vec<(Place, Content)>,
+    pub places: Vec<(Place, InitialContent)>,
     /// The places of the last definition that the new one lacks.
     pub dropped: Vec<PathBuf>,
+    /// The files and images that go into the definition, if the application is a Compose project.
     pub capture: Option<Capture>,
 }
 
-/// What the user should know about these files of a place.
+/// Returns warnings for the user about the files of a place.
 fn notes_on(place: &Place, entries: &[(PathBuf, Metadata)]) -> Vec<String> {
     let label = &place.label;
-    let names = || entries.iter().filter_map(|(within, _)| within.file_name()?.to_str());
+    let names = || entries.iter().filter_map(|(relative, _)| relative.file_name()?.to_str());
     let mut notes = Vec::new();
     if names().any(|name| ["PG_VERSION", "ibdata1"].contains(&name)) {
         notes.push(format!(
@@ -107,11 +124,14 @@ fn notes_on(place: &Place, entries: &[(PathBuf, Metadata)]) -> Vec<String> {
 }
 
 impl Adoption {
-    /// The places of the `last` definition are on the mount already, and any other must not be.
+    /// Observes the application, and checks that the cluster can run it with these settings.
+    ///
+    /// `last` is the current definition for an update, and `None` for an addition. Its places are on the mount already, and
+    /// any other place must not exist there yet.
     pub async fn plan(
         mut settings: Settings,
         last: Option<&Definition>,
-        wishes: Wishes,
+        adoption_options: AdoptionOptions,
     ) -> Result<Self, GuardError> {
         if let Some(origin) = last.and_then(|last| last.origin.as_ref()) {
             return Err(GuardError::Usage(format!(
@@ -125,19 +145,19 @@ impl Adoption {
         if matches!(settings.workload, Workload::Command(_)) && settings.user.is_none() {
             settings.user = last.and_then(|last| last.options.user.clone());
         }
-        let mut seen = Observation::begin(&mut settings, earlier, is_new).await?;
-        if wishes.is_forced {
-            seen.observed.parents = Parents::default();
+        let mut observation = Observation::begin(&mut settings, earlier, is_new).await?;
+        if adoption_options.is_forced {
+            observation.observed.parents = Parents::default();
         }
-        settings.mode = Mode::Adopted(Box::new(seen.observed.clone()));
+        settings.mode = Mode::Adopted(Box::new(observation.observed.clone()));
         let payload = Payload::resolve(&settings).await?;
-        seen.complete(&settings, &payload).await?;
+        observation.complete(&settings, &payload).await?;
         let original =
-            if is_new { Original::of(&payload, &seen.started).await? } else { Original::Command };
+            if is_new { Original::record(&payload, &observation.started).await? } else { Original::Command };
         let mut adoption = Self {
             settings,
             payload,
-            seen,
+            observation,
             original,
             is_new,
             database_bytes: 0,
@@ -150,7 +170,7 @@ impl Adoption {
         if adoption.settings.every_machine {
             sharing::check_servers(&adoption.settings, &adoption.payload)?;
         }
-        adoption.plan_workload(last, wishes).await?;
+        adoption.plan_workload(last, adoption_options).await?;
         let mut checked = adoption.needs();
         checked.retain(|need| adoption.is_checked(need));
         needs::check(checked, adoption.payload.docker()).await?;
@@ -158,23 +178,26 @@ impl Adoption {
         Ok(adoption)
     }
 
-    /// The application itself has its ports now, and a missing network is created only when the user has agreed.
+    /// Whether planning verifies this need on this machine. A running application occupies its own ports, and a missing
+    /// network is created only once the user has agreed to the plan, so those are skipped.
     fn is_checked(&self, need: &Need) -> bool {
         let is_created = |name: &String| {
             let creates = |it: &Need| matches!(it, Need::Network { name: its, creation: Some(_) } if its == name);
-            self.seen.observed.needs.iter().any(creates)
+            self.observation.observed.needs.iter().any(creates)
         };
         match need {
             Need::Network { name, .. } => !is_created(name),
-            Need::FreePort(_) => self.is_new && self.seen.pids.is_empty(),
+            Need::FreePort(_) => self.is_new && self.observation.pids.is_empty(),
             _ => true,
         }
     }
 
-    /// Finds out what each place begins with, and whether it can be copied.
+    /// Determines the initial content of each place, and fails if one cannot be copied safely. `known` are the places of the
+    /// previous definition.
     async fn survey(&mut self, known: &[PathBuf]) -> Result<(), GuardError> {
         let data = self.settings.data();
-        let begun_on = begun_on(&data).filter(|_| self.is_new);
+        // An interrupted addition leaves a marker with its node's name. Only that node may overwrite the partial copy.
+        let begun_on = if self.is_new { begun_on(&data) } else { None };
         if begun_on.as_ref().is_some_and(|node| *node != self.settings.node) {
             check_complete(&data)?;
         }
@@ -193,40 +216,40 @@ impl Adoption {
                 Some(original) => {
                     let entries = walk(original).map_err(failed("read", original))?;
                     let own: HashSet<_> =
-                        entries.iter().map(|(_, found)| FileId::of(found)).collect();
+                        entries.iter().map(|(_, metadata)| FileId::of(metadata)).collect();
                     let unjournaled =
-                        unjournaled_databases(&self.seen.pids, |file| own.contains(&file));
-                    for (within, found) in &entries {
-                        let path = join(original, within);
-                        if found.file_type().is_char_device() || found.file_type().is_block_device()
+                        unjournaled_databases(&self.observation.pids, |file| own.contains(&file));
+                    for (relative, metadata) in &entries {
+                        let path = join(original, relative);
+                        if metadata.file_type().is_char_device() || metadata.file_type().is_block_device()
                         {
                             return Err(GuardError::Input(format!(
                                 "the mount cannot store the device {}; remove it",
                                 path.display()
                             )));
                         }
-                        if unjournaled.contains(&FileId::of(found)) {
+                        if unjournaled.contains(&FileId::of(metadata)) {
                             return Err(GuardError::Input(format!(
                                 "{} is written with journal_mode OFF or MEMORY, which the mount refuses; set another mode, or give --local {} if the application can rebuild all that is there",
                                 path.display(),
                                 original.display()
                             )));
                         }
-                        if is_large_database(&path, found) {
-                            self.database_bytes += found.len();
+                        if is_large_database(&path, metadata) {
+                            self.database_bytes += metadata.len();
                         }
                     }
                     files.extend(own);
-                    self.seen.notes.extend(notes_on(place, &entries));
-                    Content::Copy(Extent::of(&entries))
+                    self.observation.notes.extend(notes_on(place, &entries));
+                    InitialContent::Copy(Extent::of(&entries))
                 }
-                None if is_there => Content::OnTheMount,
+                None if is_there => InitialContent::OnTheMount,
                 None => match self.container_with(place) {
                     Some((_, _, extent)) => {
                         self.downtime_bytes += extent.bytes;
-                        Content::Copy(extent)
+                        InitialContent::Copy(extent)
                     }
-                    None => Content::Empty,
+                    None => InitialContent::Empty,
                 },
             };
             self.places.push((place.clone(), content));
@@ -237,7 +260,7 @@ impl Adoption {
         self.dropped =
             known.iter().filter(|known| !is_kept(known)).map(|it| data.join(it)).collect();
         let Some(project) = self.payload.project() else {
-            return check_unwritten(&files, &self.seen.pids);
+            return check_unwritten(&files, &self.observation.pids);
         };
         for neighbour in project.neighbours().await? {
             let is_written = |place: &&Place| {
@@ -250,10 +273,11 @@ impl Adoption {
                 )));
             }
         }
-        check_unwritten(&files, &self.seen.pids)
+        check_unwritten(&files, &self.observation.pids)
     }
 
-    /// The container that has the files of a place in its own layer, with their path there.
+    /// Finds the container whose writable layer has the files of a place. Returns it with the files' path in it and their
+    /// size, or `None` unless the user has chosen to replicate that path.
     fn container_with(&self, place: &Place) -> Option<(&Container, PathBuf, Extent)> {
         let (_, layout) = self.payload.plan.as_deref()?;
         let chosen = layout
@@ -261,7 +285,7 @@ impl Adoption {
             .iter()
             .find(|it| it.place.directory == place.directory)?
             .container_path()?;
-        let (container, extent) = self.seen.containers.holder_of(&chosen)?;
+        let (container, extent) = self.observation.containers.holder_of(&chosen)?;
         self.settings.choices.in_containers.contains(&chosen).then_some((
             container,
             chosen.path,
@@ -269,8 +293,9 @@ impl Adoption {
         ))
     }
 
-    /// Rule 167: fails unless an update takes along or gives up what the guard of the `active` machine has reported. The
-    /// update replaces the containers, and its release may start on another machine.
+    /// Fails if an update would lose the data in `left_behind`: the unreplicated paths at which the guard of the `active`
+    /// machine has found files. Each has to be replicated from here, or declared local, because the update replaces the
+    /// containers, and the new release may start on another machine.
     pub fn check_decided(&self, active: &str, left_behind: &[String]) -> Result<(), GuardError> {
         let choices = &self.settings.choices;
         let in_containers = choices.in_containers.iter().map(|it| it.path.as_path());
@@ -291,21 +316,22 @@ impl Adoption {
         }
     }
 
+    /// Makes the checks that depend on the kind of application. For a Compose project, it also chooses the files and images.
     async fn plan_workload(
         &mut self,
         last: Option<&Definition>,
-        wishes: Wishes,
+        adoption_options: AdoptionOptions,
     ) -> Result<(), GuardError> {
-        if wishes.is_forced {
-            self.seen.observed.ports.clear();
-            self.seen.observed.needs.retain(|need| !need.is_used_by_instance());
+        if adoption_options.is_forced {
+            self.observation.observed.ports.clear();
+            self.observation.observed.needs.retain(|need| !need.is_used_by_instance());
         }
         if let Some((project, plan)) = self.payload.planned_project() {
-            let is_as_started = self.is_new || wishes.is_as_started;
+            let is_as_started = self.is_new || adoption_options.is_as_started;
             if is_as_started {
-                self.seen.started.check(&project.docker, &plan.0, &plan.1).await?;
+                self.observation.started.check(&project.docker, &plan.0, &plan.1).await?;
             }
-            let started = is_as_started.then_some(&self.seen.started);
+            let started = is_as_started.then_some(&self.observation.started);
             let last = last.and_then(|last| last.project.as_ref());
             let mut capture = Capture::plan(
                 &project.docker,
@@ -313,52 +339,55 @@ impl Adoption {
                 &self.settings.choices,
                 started,
                 last,
-                wishes.copies_images,
+                adoption_options.copies_images,
             )
             .await?;
             if let Workload::Compose { invocation, .. } = &self.settings.workload {
                 capture.keep_invocation(invocation);
             }
             capture.check_readable(&self.settings.name).await?;
-            if !self.is_new && !wishes.is_forced {
+            if !self.is_new && !adoption_options.is_forced {
                 capture.check_age(&self.settings.data())?;
             }
             if !is_as_started {
-                capture.forget_unpublished(&mut self.seen.observed.ports, last);
+                capture.forget_unpublished(&mut self.observation.observed.ports, last);
             }
-            self.seen.observed.frozen.clone_from(capture.frozen());
+            self.observation.observed.frozen.clone_from(capture.frozen());
             self.capture = Some(capture);
         } else if let Workload::Units { units, is_derived } = &self.settings.workload {
             if *is_derived && self.places.is_empty() && self.is_new {
-                if self.seen.pids.is_empty() {
+                if self.observation.pids.is_empty() {
                     let why = "it is not running, and does not say where it keeps its data; start it, or name that with --replicate";
                     return Err(units.main.failure(why.to_owned()));
                 }
-                self.seen.notes.push(
+                self.observation.notes.push(
                     "it has no data that can be seen; if it has some, name that with --replicate"
                         .into(),
                 );
             }
-        } else if let Some(to) = first_in_use(&self.settings.to).await.filter(|_| self.is_new) {
+        } else if let Some(to) = first_in_use(&self.settings.to).await
+            && self.is_new
+        {
             return Err(GuardError::TargetInUse(to));
         }
         Ok(())
     }
 
+    /// The places that have to be copied to the mount.
     fn copies(&self) -> Vec<&Place> {
         self.places
             .iter()
-            .filter(|(_, content)| matches!(content, Content::Copy(_)))
+            .filter(|(_, content)| matches!(content, InitialContent::Copy(_)))
             .map(|(place, _)| place)
             .collect()
     }
 
-    /// All that goes to the mount, including the images.
+    /// The number and the size of all files that go to the mount, including the images.
     pub fn extent(&self) -> Extent {
         let images = self.capture.iter().flat_map(Capture::images).filter_map(|(_, bytes)| bytes);
         let mut all = Extent { files: 0, bytes: images.sum() };
         for (_, content) in &self.places {
-            if let Content::Copy(extent) = content {
+            if let InitialContent::Copy(extent) = content {
                 all.files += extent.files;
                 all.bytes += extent.bytes;
             }
@@ -366,8 +395,8 @@ impl Adoption {
         all
     }
 
-    /// How long the application will be down, apart from its own stop and start. Only an addition converts the databases
-    /// beforehand, and then has to compare them.
+    /// Estimates how long the application will be down, apart from its own stop and start. An addition converts the databases
+    /// to replicated ones beforehand, and only has to compare them. An update converts them during the downtime.
     pub fn expected_downtime(&self) -> Duration {
         let speed =
             if self.is_new { COMPARED_BYTES_PER_SECOND } else { CONVERTED_BYTES_PER_SECOND };
@@ -393,30 +422,30 @@ impl Adoption {
         )))
     }
 
-    /// What stays on each machine by itself.
+    /// The paths that are not replicated, so that each machine has its own.
     fn local(&self) -> BTreeSet<PathBuf> {
         let Some(((_, layout), capture)) = self.payload.plan.as_deref().zip(self.capture.as_ref())
         else {
-            return self.settings.choices.local.iter().chain(&self.seen.local).cloned().collect();
+            return self.settings.choices.local.iter().chain(&self.observation.local).cloned().collect();
         };
         layout.local.iter().filter(|path| !capture.includes(path)).cloned().collect()
     }
 
-    /// The same for people, together with what stays in the containers.
+    /// Lists [`Self::local`] for the user, together with what stays in the containers' writable layers.
     pub fn local_names(&self) -> impl Iterator<Item = String> {
         let paths = self.local().into_iter().map(|path| path.display().to_string());
-        paths.chain(self.seen.local_in_containers.iter().cloned())
+        paths.chain(self.observation.local_in_containers.iter().cloned())
     }
 
-    /// The directories in which it has no file yet, and which the guard watches.
+    /// The unreplicated directories in which the application has no file yet. The guard reports files that appear there.
     pub fn watched(&self) -> impl Iterator<Item = &Path> {
-        self.seen.observed.watched.iter().map(PathBuf::as_path)
+        self.observation.observed.watched.iter().map(PathBuf::as_path)
     }
 
     /// What each machine has to have.
     pub fn needs(&self) -> Vec<Need> {
         let mut needs = self.payload.needs_of_files(&self.settings);
-        needs::merge(&mut needs, &self.seen.observed.needs);
+        needs::merge(&mut needs, &self.observation.observed.needs);
         needs
     }
 
@@ -429,17 +458,17 @@ impl Adoption {
                 None
             }
         };
-        let listening = self.seen.observed.ports.iter().filter(|(_, ports)| !ports.is_empty());
+        let listening = self.observation.observed.ports.iter().filter(|(_, ports)| !ports.is_empty());
         listening.map(move |(service, ports)| {
             (name(service).unwrap_or(service), litefs_py_guard::observation::list(ports))
         })
     }
 
-    /// Where the originals of the copied places are, once the guard has started here.
+    /// Lists for the user where the original files and containers are kept once the guard has started here.
     pub fn asides(&self) -> Vec<String> {
         let paths = UsualPaths::of(Installation::new(&self.settings.name).directory()).ok();
-        let describe = |(place, content): &(Place, Content)| {
-            let Content::Copy(extent) = content else { return None };
+        let describe = |(place, content): &(Place, InitialContent)| {
+            let InitialContent::Copy(extent) = content else { return None };
             let original = place.original.as_ref()?;
             let kept = match paths.as_ref().and_then(|paths| paths.aside(place)) {
                 Some(aside) => aside.display().to_string(),
@@ -456,13 +485,14 @@ impl Adoption {
         self.places.iter().filter_map(describe).chain(containers).collect()
     }
 
+    /// The remarks for the user that planning has collected.
     pub fn notes(&self) -> impl Iterator<Item = &String> {
         let of_project = self.payload.plan.iter().flat_map(|plan| &plan.1.notes);
-        of_project.chain(self.capture.iter().flat_map(Capture::notes)).chain(&self.seen.notes)
+        of_project.chain(self.capture.iter().flat_map(Capture::notes)).chain(&self.observation.notes)
     }
 
-    /// Spells out in a definition what has been derived on this machine, except for the project's archives.
-    pub fn describe(&self, definition: &mut Definition) {
+    /// Writes all that was derived on this machine into `definition`. [`Self::store_project`] adds a project's archives.
+    pub fn fill_in(&self, definition: &mut Definition) {
         definition.places = self.places.iter().map(|(place, _)| place.directory.clone()).collect();
         let options = &mut definition.options;
         options.data = Some(self.settings.data());
@@ -473,15 +503,15 @@ impl Adoption {
             options.replicate =
                 self.places.iter().filter_map(|(place, _)| place.original.clone()).collect();
         }
-        let mut observed = self.seen.observed.clone();
+        let mut observed = self.observation.observed.clone();
         if let Some(units) = self.payload.units() {
             options.unit = units.all().cloned().collect();
-            let seconds = |given: Option<Duration>, property, time_max| {
-                units
-                    .own_timeout(property)
-                    .filter(|_| given.is_none())
-                    .map_or(0, |own| own.min(time_max).as_secs())
-            };
+            // The unit's own timeout applies only if the user has given none. 0 means that there is none to apply.
+            let seconds =
+                |given: Option<Duration>, property, time_max| match units.own_timeout(property) {
+                    Some(own) if given.is_none() => own.min(time_max).as_secs(),
+                    _ => 0,
+                };
             observed.activation_seconds =
                 seconds(options.start_timeout, "TimeoutStartUSec", ACTIVATION_TIME_MAX);
             observed.deactivation_seconds =
@@ -491,24 +521,25 @@ impl Adoption {
         definition.code = Some(self.code());
     }
 
-    /// What this machine shows of the code that is no part of the definition.
+    /// Hashes the programs and checkouts that the application runs on this machine, and that the definition does not contain.
     pub fn code(&self) -> Code {
         Code::read(&self.settings, &self.payload)
     }
 
-    /// Whether it can run other code although its definition stays the same. A project can if it binds a directory that
-    /// is not frozen.
+    /// Whether the application can run other code although its definition stays the same. A command or a service always can.
+    /// A project can if it binds a directory whose files are not *frozen*, that is, stored in the definition.
     pub fn has_outside_code(&self) -> bool {
         let Some((_, layout)) = self.payload.plan.as_deref() else { return true };
         layout.moved.iter().any(|it| it.entry.bind_source().is_some())
             || self.local().iter().any(|path| path.is_absolute() && path.is_dir())
     }
 
-    /// What the application of a definition that has been [described](Self::describe) takes on each machine.
-    pub fn claims(&self, definition: &Definition) -> Claims {
+    /// The ports, names and paths that the application occupies on each machine. `definition` has to be
+    /// [filled in](Self::fill_in) already.
+    pub fn host_resources(&self, definition: &Definition) -> Claims {
         let project =
             self.payload.plan.as_deref().map(|(model, _)| (&model.config, model.directory()));
-        definition.claims_with(project)
+        definition.host_resources_with(project)
     }
 
     /// Writes the archives of a project to the mount, and completes its definition.
@@ -532,8 +563,11 @@ impl Adoption {
         let marker =
             (self.is_new && !self.places.is_empty()).then_some(self.settings.node.as_str());
         let transfer = Transfer::begin(&data, &self.copies(), marker, progress)?;
-        // The numbers in a container's files are the container's own.
-        if let Some(observed) = definition.observed.as_mut().filter(|_| self.capture.is_none()) {
+        // The names of the files' owners are recorded, so that other machines can map them to their own uids and gids. That
+        // is not done for a project, because the ids in a container's files are the container's own.
+        if let Some(observed) = definition.observed.as_mut()
+            && self.capture.is_none()
+        {
             let (uids, gids): (BTreeSet<_>, BTreeSet<_>) = transfer.owners().unzip();
             observed.users.extend(Accounts::users().names_of(uids));
             observed.groups.extend(Accounts::groups().names_of(gids));
@@ -553,14 +587,14 @@ impl Adoption {
             .observed
             .as_ref()
             .filter(|it| !it.users.is_empty() && !self.places.is_empty());
-        // The record of the owners has to be right for the files that join the others.
+        // The directory records which uid and gid stand for each name. That has to be right for the newly copied files too.
         if let Some(observed) = observed
-            .filter(|_| !self.copies().is_empty() || self.is_new || !self.seen.pids.is_empty())
+            && (!self.copies().is_empty() || self.is_new || !self.observation.pids.is_empty())
         {
             owners::adopt(&data, observed, &transfer.copies())
                 .map_err(failed("change the owners in", &data))?;
         }
-        for (place, _) in self.places.iter().filter(|(_, content)| *content == Content::Empty) {
+        for (place, _) in self.places.iter().filter(|(_, content)| *content == InitialContent::Empty) {
             // The application may have made it only as it stopped.
             if let Some(original) = place.original.as_ref().filter(|path| path.exists()) {
                 copy_all(&place.label, original, &data.join(&place.directory), progress)?;
@@ -572,17 +606,17 @@ impl Adoption {
         transfer.complete(progress)
     }
 
-    /// Does nothing unless the files of the place are in the layer of a container.
+    /// Copies a place out of the writable layer of a container. Does nothing if its files are not there.
     fn copy_from_container(&self, place: &Place, progress: Progress<'_>) -> Result<(), GuardError> {
-        let Some((container, directory, _)) =
-            self.container_with(place).filter(|_| place.original.is_none())
-        else {
+        let Some((container, directory, _)) = self.container_with(place) else { return Ok(()) };
+        if place.original.is_some() {
             return Ok(());
-        };
+        }
         let target = self.settings.data().join(&place.directory);
         let scratch = Installation::new(&self.settings.name).scratch_directory();
         let copy = || {
-            // An update has no original, and the container of a guard cannot be read without its permit.
+            // An update has kept no container yet, and keeps one here. A guarded container cannot be read directly without
+            // its permit, a file that exists only while this machine may run the application.
             let kept =
                 self.original.kept().iter().find(|it| it.original == container.name()).cloned();
             let kept = kept.map_or_else(|| KeptContainer::keep(container, Vec::new()), Ok)?;
@@ -598,16 +632,18 @@ impl Adoption {
         self.original.was_running() || self.extent().files > 0
     }
 
+    /// Stops the units or the project that ran before the addition. The user stops a command.
     pub fn stop_original(&self) -> Result<(), GuardError> {
         self.original
             .stop(&Installation::new(&self.settings.name))
             .map_err(GuardError::system("stop the application"))
     }
 
-    /// For the addition that makes this release, on an approval of this revision. Call it before the transfer begins.
-    pub fn way_back(&self, release: u64, revision: u64) -> WayBack {
+    /// Returns how to undo the addition that makes `release`. `revision` is that of root's last approval of a definition
+    /// under this name, or 0. Call it before the transfer begins.
+    pub fn undo_plan(&self, release: u64, revision: u64) -> UndoPlan {
         let data = self.settings.data();
-        WayBack {
+        UndoPlan {
             release,
             revision,
             revival: self.original.revival(),
@@ -622,24 +658,25 @@ impl Adoption {
         !self.copies().is_empty()
     }
 
-    /// Why this machine could not make all clients wait until a new release has passed its first check.
-    pub fn obstacle_to_holding(&self) -> Option<&'static str> {
+    /// Why this machine could not make all clients wait until a new release has passed its first check, or `None` if it can.
+    pub fn obstacle_to_holding_clients(&self) -> Option<&'static str> {
         let of_socket = |_| "other users can reach its Unix socket";
         let of_connection = |_| "it is connected to the Unix socket of another program";
-        holding::obstacle(&self.settings, &self.payload, Some(&self.seen.observed))
+        holding::obstacle(&self.settings, &self.payload, Some(&self.observation.observed))
             .or_else(|| holding::shared_socket(&self.payload).map(of_socket))
             .or_else(|| holding::outside_socket(&self.payload.processes()).map(of_connection))
     }
 
-    /// How the instance that runs on this machine now differs from the original.
+    /// Describes the first difference between the guarded application that runs here and the original, if there is one.
     pub async fn first_change(&self) -> Result<Option<String>, GuardError> {
-        self.original.first_change(&self.seen.observed.hostnames, &self.seen.decided).await
+        self.original.first_change(&self.observation.observed.hostnames, &self.observation.decided).await
     }
 
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
 
+    /// Whether the guard restricts the paths to which the application can write.
     pub fn is_confined(&self) -> bool {
         self.payload.confinement.writable().is_some()
     }

@@ -1,4 +1,12 @@
-//! Takes a Compose project from the user's directory into a definition: its resolved model, its files and its images.
+//! Packs the user's Compose project into a *definition*, the stored description from which every machine runs the application.
+//!
+//! `app add` and `app update` call [`Capture::plan`] to choose what is taken, and [`Capture::store`] to write it to the
+//! [`Store`] on the replicated mount. There are three parts:
+//!
+//! - The *model* is the resolved Compose configuration, with its paths changed to each machine's copy of the project.
+//! - The project's files go into a tar archive. Those that the containers only read are *frozen*: a change of them arrives
+//!   only with an update. Directories with data are replicated instead, and are left out.
+//! - Each image is *pinned* to one exact version: by its digest if a public registry has it, and otherwise as an archive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -9,7 +17,7 @@ use std::process::{Command, Stdio};
 use serde_json::Value;
 
 use super::installation::Installation;
-use super::project_copy::{ImageArchive, PinnedImage, ProjectCopy};
+use super::content::{ImageArchive, PinnedImage, ProjectCopy};
 use super::{Definition, Store};
 use litefs_py_base::durable;
 use litefs_py_base::report::size;
@@ -25,39 +33,41 @@ use litefs_py_guard::tree::Extent;
 use litefs_py_guard::usual_paths::ASIDE_SUFFIX;
 use litefs_py_mesh::http::percent_encode_path;
 
-/// How much the files that the containers only read may have together.
+/// The limit for the total size of the frozen files.
 const FILES_BYTES_MAX: u64 = 256 << 20;
 
-/// How much the sources of the images that the project builds may have together.
+/// The limit for the total size of the build contexts.
 const SOURCES_BYTES_MAX: u64 = 64 << 20;
 
 /// The other files at the top of the project are kept up to this size, so that it can be edited on each machine.
 const OWN_FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// An image, and how the other machines get it.
-struct Chosen {
+struct ChosenImage {
     image: Image,
-    /// It is `None` if the image has to be packed first.
+    /// `None` means that the image has to be exported to the store first.
     pinned: Option<PinnedImage>,
 }
 
-/// What will be taken. Making it changes nothing.
+/// The files and images of a Compose project that will go into a definition. Planning it changes nothing.
 pub struct Capture {
     model: Model,
+    /// The options for Compose that are stored for later updates.
     invocation: Invocation,
-    /// These three are relative to the project's directory. The containers read the `frozen` ones among the `files`, and
-    /// the `replicated` ones are left out of them.
+    /// The paths that go into the archive. Like the next two sets, they are relative to the project's directory.
     files: BTreeSet<PathBuf>,
+    /// The subset of `files` that the containers read.
     frozen: BTreeSet<PathBuf>,
+    /// The paths with replicated data, which the archive leaves out.
     replicated: BTreeSet<PathBuf>,
-    /// The paths in the project's directory that stay where they are.
+    /// The paths in the project's directory that are neither stored nor replicated, so that each machine has its own.
     local: Vec<PathBuf>,
-    /// By their names in the user's file.
-    images: BTreeMap<String, Chosen>,
+    /// The images, by their names in the user's Compose file.
+    images: BTreeMap<String, ChosenImage>,
     notes: Vec<String>,
 }
 
-/// The digest of an image, if a registry hands that out without a login.
+/// The digest of an image, if a registry serves it without a login.
 async fn public_digest(docker: &Docker, image: &Image) -> Option<String> {
     for digest in image.repo_digests.iter().flatten() {
         let path = format!("/distribution/{}/json", percent_encode_path(digest));
@@ -110,7 +120,8 @@ pub async fn provide_images(given: &Invocation, which: Pull) -> Result<(), Guard
     Ok(())
 }
 
-/// Lists the files in a directory of sources. Returns false as soon as they have more than `room_bytes`.
+/// Adds the files of a build context to `found`, and subtracts their sizes from `room_bytes`. Returns false as soon as they
+/// do not fit.
 fn list_sources(
     directory: &Path,
     is_skipped: &dyn Fn(&Path) -> bool,
@@ -145,7 +156,7 @@ pub(super) fn pack_image(
     Ok(PinnedImage { name: name.to_owned(), reference, archive: Some(archive) })
 }
 
-/// Stores the output of a program.
+/// Runs a command, writes its output to the store, and returns the id of that file.
 fn store_output(store: &Store, mut command: Command) -> Result<String, GuardError> {
     let failed = GuardError::system("pack the project");
     let mut child =
@@ -161,8 +172,9 @@ fn store_output(store: &Store, mut command: Command) -> Result<String, GuardErro
 }
 
 impl Capture {
-    /// It takes the images that the `started` containers have, and otherwise those that the names stand for. With
-    /// `copies_images`, no machine will need a registry.
+    /// Chooses the files and the images of a project. It takes the images of the `started` containers, and otherwise those
+    /// that the names stand for on this machine. `last` is the project of the previous definition, whose pinned images are
+    /// reused. With `copies_images`, all images are exported, so that no machine needs a registry.
     pub(super) async fn plan(
         docker: &Docker,
         (model, layout): &(Model, Layout),
@@ -172,7 +184,7 @@ impl Capture {
         copies_images: bool,
     ) -> Result<Self, GuardError> {
         let directory = model.directory();
-        let within = |path: &Path| Some(path.strip_prefix(directory).ok()?.to_owned());
+        let relative = |path: &Path| Some(path.strip_prefix(directory).ok()?.to_owned());
         let read = layout
             .local
             .iter()
@@ -184,7 +196,7 @@ impl Capture {
         let (local, read): (Vec<_>, Vec<_>) =
             read.partition(|path| choices.is_local(path) || is_special(path));
         let replicated =
-            layout.places().iter().filter_map(|place| within(place.original.as_ref()?)).collect();
+            layout.places().iter().filter_map(|place| relative(place.original.as_ref()?)).collect();
         let mut capture = Self {
             model: model.clone(),
             invocation: model.invocation.clone(),
@@ -192,7 +204,7 @@ impl Capture {
             frozen: read
                 .iter()
                 .filter(|path| path.exists())
-                .filter_map(|path| within(path))
+                .filter_map(|path| relative(path))
                 .collect(),
             replicated,
             local,
@@ -204,17 +216,17 @@ impl Capture {
         Ok(capture)
     }
 
+    /// Fills `files`: the frozen paths, the small files at the top of the project, all that Compose reads, and the build
+    /// contexts that fit.
     fn choose_files(&mut self, choices: &Choices) -> Result<(), GuardError> {
         let directory = self.model.directory();
         let sizes: Vec<_> = self
             .frozen
             .iter()
-            .map(|within| (Extent::at(&directory.join(within)).bytes, directory.join(within)))
+            .map(|relative| (Extent::at(&directory.join(relative)).bytes, directory.join(relative)))
             .collect();
-        if let Some((_, largest)) = sizes
-            .iter()
-            .max()
-            .filter(|_| sizes.iter().map(|it| it.0).sum::<u64>() > FILES_BYTES_MAX)
+        if let Some((_, largest)) = sizes.iter().max()
+            && sizes.iter().map(|(bytes, _)| bytes).sum::<u64>() > FILES_BYTES_MAX
         {
             return Err(GuardError::Input(format!(
                 "the project's read-only files have more than {}; give --replicate {1} or --local {1}",
@@ -225,7 +237,7 @@ impl Capture {
         let link = self.model.invocation.files.first().and_then(|file| override_link(file));
         let is_skipped = |path: &Path| {
             choices.is_local(path)
-                || self.replicated.iter().any(|within| directory.join(within) == path)
+                || self.replicated.iter().any(|relative| directory.join(relative) == path)
                 || path.ends_with(".git")
                 || Some(path) == link.as_deref()
                 || path
@@ -283,6 +295,7 @@ impl Capture {
         Ok(())
     }
 
+    /// Finds the image of each service, and pins it if the previous definition or a public registry has it.
     async fn choose_images(
         &mut self,
         docker: &Docker,
@@ -318,7 +331,7 @@ impl Capture {
                     archive: None,
                 });
             }
-            self.images.insert(name, Chosen { image, pinned });
+            self.images.insert(name, ChosenImage { image, pinned });
         }
         Ok(())
     }
@@ -333,7 +346,7 @@ impl Capture {
     pub fn images(&self) -> impl Iterator<Item = (&String, Option<u64>)> {
         self.images
             .iter()
-            .map(|(name, Chosen { image, pinned })| (name, pinned.is_none().then_some(image.size)))
+            .map(|(name, ChosenImage { image, pinned })| (name, pinned.is_none().then_some(image.size)))
     }
 
     /// The paths that the containers only read, relative to the project's directory.
@@ -354,7 +367,8 @@ impl Capture {
         path.starts_with(self.model.directory()) && !self.local.iter().any(|it| it == path)
     }
 
-    /// Rule 125: refuses an image that is older than the last one that ran, because it may damage migrated data.
+    /// Refuses an image that is older than the last one that ran on the application's directory `data`, because older
+    /// software may damage data that a newer version has migrated.
     pub(super) fn check_age(&self, data: &Path) -> Result<(), GuardError> {
         let config = &self.model.config;
         let image_of = |service: &String| {
@@ -368,7 +382,8 @@ impl Capture {
         )))
     }
 
-    /// A port that the user no longer publishes may be gone on purpose.
+    /// Removes from the expected `ports` those that the `last` project published and this one does not. The user may have
+    /// dropped them on purpose.
     pub(super) fn forget_unpublished(
         &self,
         ports: &mut BTreeMap<String, BTreeSet<Port>>,
@@ -384,7 +399,7 @@ impl Capture {
         }
     }
 
-    /// Lets Compose read the file that the guards will run.
+    /// Fails unless Compose can read the model in the form in which it will be stored.
     pub(super) async fn check_readable(&self, application: &str) -> Result<(), GuardError> {
         let directory = guard_directory(application);
         let name = "check.json";
@@ -401,10 +416,12 @@ impl Capture {
         })
     }
 
-    /// The path in a copy of the project in `directory`.
+    /// Maps a path of the user's project to a copy of the project in `directory`. A path that is not stored stays the same.
     fn relocate(&self, path: &Path, directory: &Path) -> PathBuf {
-        let within = path.strip_prefix(self.model.directory()).ok().filter(|_| self.includes(path));
-        within.map_or_else(|| path.to_owned(), |within| directory.join(within))
+        match path.strip_prefix(self.model.directory()) {
+            Ok(relative) if self.includes(path) => directory.join(relative),
+            _ => path.to_owned(),
+        }
     }
 
     /// The model for a copy of the project in `directory`.
@@ -432,6 +449,7 @@ impl Capture {
         config
     }
 
+    /// Writes the tar archive of `files` to the store, and returns its id.
     fn store_files(&self, store: &Store) -> Result<String, GuardError> {
         let mut tar = tool::command("tar");
         tar.args([
@@ -476,7 +494,7 @@ impl Capture {
         installation: &Installation,
         definition: &mut Definition,
     ) -> Result<(), GuardError> {
-        let pin = |(name, Chosen { image, pinned }): (&String, &Chosen)| match pinned {
+        let pin = |(name, ChosenImage { image, pinned }): (&String, &ChosenImage)| match pinned {
             Some(pinned) => Ok(pinned.clone()),
             None => pack_image(name, image, store, installation),
         };

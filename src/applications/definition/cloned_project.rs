@@ -1,4 +1,8 @@
-//! Rule 165: changes the Compose file of a project so that a copy can run beside it, and shares nothing that it can change.
+//! Rewrites the Compose configuration of an application for `app clone`, which runs a copy beside the original.
+//!
+//! The clone must not be able to affect the original or its clients. So it gets names and networks of its own, publishes no
+//! port, and can only read the paths that it shares. By default it cannot connect outwards either, not even through a Unix
+//! socket. A service that could escape these limits is refused.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -9,8 +13,8 @@ use litefs_py_guard::compose::config::{Config, Resource, Service, Text, Volume};
 use litefs_py_guard::error::GuardError;
 use litefs_py_guard::isolation::Outbound;
 
-/// An internal network still reaches all that listens on the machine, unless that has no address in it (Docker's manual,
-/// "Bridge network driver").
+/// The bridge option that gives the host no address in a network. Without it, an internal network still reaches all that
+/// listens on the host (Docker's manual, "Bridge network driver").
 const WITHOUT_MACHINE: &str = "com.docker.network.bridge.inhibit_ipv4";
 
 /// With one of these, a container can mount or open what it was not given (`capabilities(7)`).
@@ -20,18 +24,22 @@ const ESCAPING_CAPABILITIES: [&str; 5] =
 /// The drivers for logs that send nothing away from the machine.
 const LOCAL_LOGGING: [&str; 4] = ["json-file", "local", "journald", "none"];
 
+/// Turns the Compose configuration of an original into that of its clone.
 pub(super) struct ProjectCloner<'a> {
     /// The clone's project name.
     pub name: &'a str,
-    /// The machines' copies of the original project and of the clone.
-    pub directories: (&'a Path, &'a Path),
-    /// The original's replicated places, and the paths of the machine among them.
+    /// The directories in which each machine has the project's files, for the original and for the clone.
+    pub original_directory: &'a Path,
+    pub clone_directory: &'a Path,
+    /// The original's replicated paths, relative to its directory on the mount. The clone gets copies of them.
     pub places: &'a [PathBuf],
+    /// The paths of the machine that the original replicates, as given to `--replicate`.
     pub replicated: &'a [PathBuf],
+    /// Whether the clone may connect to anything but itself.
     pub outbound: Outbound,
 }
 
-/// Why a service would reach the original, whatever its networks.
+/// Why a service could reach the original even from networks of its own, or `None` if it could not.
 fn escape_of(service: &Service) -> Option<&'static str> {
     let is_foreign = |mode: &str| mode == "host" || mode.starts_with("container:");
     let shares = |key| service.rest.get(key).and_then(Value::as_str).is_some_and(is_foreign);
@@ -65,12 +73,13 @@ fn escape_of(service: &Service) -> Option<&'static str> {
 }
 
 impl ProjectCloner<'_> {
+    /// Maps a path in the original's project directory to the clone's. Other paths stay the same.
     pub fn relocate(&self, path: &Path) -> PathBuf {
-        let (original, own) = self.directories;
-        path.strip_prefix(original).map_or_else(|_| path.to_owned(), |within| own.join(within))
+        path.strip_prefix(self.original_directory)
+            .map_or_else(|_| path.to_owned(), |within| self.clone_directory.join(within))
     }
 
-    /// Returns what the user should know.
+    /// Rewrites `config` for the clone, and returns notes for the user. Fails if a service cannot be isolated.
     pub fn change(&self, config: &mut Config) -> Result<Vec<String>, GuardError> {
         config.check_keys()?;
         let mut notes = Vec::new();
@@ -111,12 +120,15 @@ impl ProjectCloner<'_> {
         Ok(notes)
     }
 
-    /// Turns each use of a volume that is a directory of the machine into a bind, which the guard can seal.
+    /// Turns each use of a volume that is really a directory of the machine into a bind mount. The clone's supervisor can
+    /// serve a bind from a read-only overlay of the machine's files.
     fn bind_directories(&self, config: &mut Config) {
         for entry in config.services.values_mut().flat_map(|service| &mut service.volumes) {
             let key = entry.source.as_ref().map_or("", Text::escaped);
             let directory = config.volumes.get(key).and_then(Resource::bound_directory);
-            if let Some(mut directory) = directory.filter(|_| !self.is_replicated(key)) {
+            if let Some(mut directory) = directory
+                && !self.is_replicated(key)
+            {
                 directory.extend(entry.rest.get("volume").and_then(|it| it["subpath"].as_str()));
                 let bind = Volume::strict_bind(&directory, entry.target.clone());
                 *entry = Volume { read_only: entry.read_only, ..bind };
@@ -128,7 +140,8 @@ impl ProjectCloner<'_> {
         self.places.contains(&Path::new("volumes").join(volume))
     }
 
-    /// Returns the keys of the volumes whose files the original has too, such as those of a share.
+    /// Gives the volumes names of the clone's own. Returns the keys of those whose files the original still has too, such as
+    /// external volumes and network shares.
     fn change_volumes(&self, config: &mut Config) -> BTreeSet<String> {
         let mut shared = BTreeSet::new();
         for (key, volume) in &mut config.volumes {
@@ -150,6 +163,7 @@ impl ProjectCloner<'_> {
         shared
     }
 
+    /// Removes a service's name, ports, labels, devices and fixed addresses, and makes its shared mounts read-only.
     fn change_service(
         &self,
         name: &str,
@@ -185,7 +199,7 @@ impl ProjectCloner<'_> {
             let is_shared = match entry.bind_source() {
                 Some(source) => {
                     entry.source = Some(Text::of_path(&self.relocate(&source)));
-                    !source.starts_with(self.directories.0)
+                    !source.starts_with(self.original_directory)
                         && !self.replicated.iter().any(|it| source.starts_with(it))
                 }
                 None => {
@@ -210,7 +224,8 @@ mod tests {
     fn cloned(model: Value, outbound: Outbound) -> Result<Value, String> {
         let cloner = ProjectCloner {
             name: "copy",
-            directories: ("/apps/shop".as_ref(), "/apps/copy".as_ref()),
+            original_directory: "/apps/shop".as_ref(),
+            clone_directory: "/apps/copy".as_ref(),
             places: &["volumes/db".into()],
             replicated: &["/srv/uploads".into()],
             outbound,
@@ -224,7 +239,6 @@ mod tests {
         json!({"type": "bind", "source": source, "target": "/a"})
     }
 
-    /// Rule 165.
     #[test]
     fn a_cloned_project_has_no_name_port_network_or_writable_path_of_its_original() {
         cov_mark::check!(shared_path_becomes_read_only);

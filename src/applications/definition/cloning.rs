@@ -1,11 +1,18 @@
-//! Makes the definition of a clone from that of its original.
+//! Derives the definition of a clone from that of its original, for `app clone`.
+//!
+//! A *definition* is the stored description from which each machine's *guard* (its supervisor) runs an application. A clone is
+//! a second application with a copy of the data, for tests. It must not affect the original, so it loses the floating address,
+//! the health checks and the ties to other applications, and by default runs in a network of its own.
+//!
+//! Clients reach the clone through a bridge: `--listen` forwards to a free port of the machine (the definition's `to`), and the
+//! guard connects that to an [`InnerPort`] in the clone's network. [`ProjectCloner`] rewrites a Compose project.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use super::capture::pack_image;
 use super::cloned_project::ProjectCloner;
-use super::project_copy::PinnedImage;
+use super::content::{PinnedImage};
 use super::{Definition, Installation, Store};
 use litefs_py_guard::compose::Docker;
 use litefs_py_guard::compose::config::Config;
@@ -18,6 +25,7 @@ use litefs_py_guard::options::{Endpoint, Options};
 
 /// What the user can choose about a clone.
 #[derive(Debug, Clone, Default, clap::Args)]
+// RENAME CloneWishes -> CloneOptions
 pub struct CloneWishes {
     /// Accept clients of the clone here, such as 127.0.0.1:3000. Repeat it for several ports.
     #[arg(long, value_name = "ADDRESS", value_parser = Endpoint::of_text)]
@@ -47,20 +55,24 @@ fn service_and_image(text: &str) -> Result<(String, String), &'static str> {
 
 /// A clone that is about to be made. Planning it changes nothing.
 pub struct Cloning {
+    /// The clone's definition. For a project, [`Self::store_project`] completes it.
     pub definition: Definition,
+    /// Remarks for the user on how the clone differs from the original.
     pub notes: Vec<String>,
     installation: Installation,
-    /// The images that the user has chosen, with their services.
+    /// The services for which the user has chosen another image, each with that image.
     images: Vec<(String, Image)>,
 }
 
-/// What the cluster knows about the two applications.
-pub struct Pair<'a> {
+/// The names and the directories of the original and of its clone.
+pub struct ClonePair<'a> {
+    /// The original's name.
     pub original: &'a str,
     /// The original's directory, relative to the mount.
     pub directory: &'a Path,
+    /// The clone's name.
     pub name: &'a str,
-    /// The clone's directory.
+    /// The absolute path of the clone's directory on the mount.
     pub data: PathBuf,
 }
 
@@ -68,7 +80,8 @@ fn usage<T>(why: String) -> Result<T, GuardError> {
     Err(GuardError::Usage(why))
 }
 
-/// The TCP ports at which the original has its clients, as it sees them. Those of `--to` come in their order.
+/// The TCP ports on which the original accepts clients, numbered as inside its containers. They are those behind its `--to`,
+/// in that order, or else the published ones, or else those on which it was seen listening.
 fn served_ports(original: &Definition, config: Option<&Config>) -> Vec<InnerPort> {
     let services = config.iter().flat_map(|config| &config.services);
     let published = services.flat_map(|(name, one)| one.ports.iter().map(move |port| (name, port)));
@@ -110,6 +123,7 @@ impl CloneWishes {
         if self.allow_outbound { Outbound::Allowed } else { Outbound::Blocked }
     }
 
+    /// Fails if these options do not apply to this kind of application, or if the clone could not be isolated.
     fn check(&self, original: &Definition) -> Result<(), GuardError> {
         let is_project = original.project.is_some();
         if original.origin.is_some() {
@@ -127,7 +141,7 @@ impl CloneWishes {
         }
     }
 
-    /// Where each `--listen` leads.
+    /// Returns the port inside the clone for each `--listen`. The default is the ports that the original has `served`.
     fn ports(
         &self,
         served: Vec<InnerPort>,
@@ -155,31 +169,31 @@ impl CloneWishes {
 }
 
 impl Cloning {
-    /// `free_ports` are ports of the machines that nobody has.
+    /// Makes the clone's definition on the machine of `node`. `free_ports` yields unused ports for the bridges.
     pub async fn plan(
         original: &Definition,
-        pair: &Pair<'_>,
-        wishes: &CloneWishes,
+        pair: &ClonePair<'_>,
+        clone_options: &CloneWishes,
         node: &str,
         free_ports: impl Iterator<Item = u16>,
     ) -> Result<Self, GuardError> {
-        wishes.check(original)?;
+        clone_options.check(original)?;
         let config = original.project.as_ref().map(super::ProjectCopy::config).transpose();
         let mut config = config
             .map_err(|error| GuardError::Input(format!("cannot read the project: {error}")))?;
         let served = served_ports(original, config.as_ref());
-        for service in wishes.without.iter().chain(wishes.image.iter().map(|(service, _)| service))
+        for service in clone_options.without.iter().chain(clone_options.image.iter().map(|(service, _)| service))
         {
             if !config.as_ref().is_some_and(|config| config.services.contains_key(service)) {
                 return usage(format!("the project has no service {service:?}"));
             }
         }
         if let Some(it) = &mut config {
-            it.services.retain(|name, _| !wishes.without.contains(name));
+            it.services.retain(|name, _| !clone_options.without.contains(name));
         }
-        let mut ports = wishes.ports(served.clone(), config.as_ref())?;
+        let mut ports = clone_options.ports(served.clone(), config.as_ref())?;
         let mut to: Vec<_> = free_ports.take(ports.len()).collect();
-        if wishes.allow_outbound && config.is_none() {
+        if clone_options.allow_outbound && config.is_none() {
             // It is in the machine's network, so it needs no bridge.
             if let Some(taken) = ports.iter().find(|port| served.contains(port)) {
                 return usage(format!(
@@ -192,13 +206,13 @@ impl Cloning {
         node.clone_into(&mut definition.node);
         definition.options = Options {
             data: Some(pair.data.clone()),
-            listen: wishes.listen.clone(),
+            listen: clone_options.listen.clone(),
             proxy_protocol: original.options.proxy_protocol && !to.is_empty(),
             to: to.into_iter().map(Endpoint::of_port).collect(),
             ..without_ties(&original.options)
         };
-        if !wishes.command.is_empty() {
-            definition.command.clone_from(&wishes.command);
+        if !clone_options.command.is_empty() {
+            definition.command.clone_from(&clone_options.command);
         }
         let observed = definition.observed.get_or_insert_default();
         observed.ties.clear();
@@ -210,12 +224,12 @@ impl Cloning {
             directory: pair.directory.to_owned(),
             units: Vec::new(),
             ports,
-            outbound: wishes.outbound(),
+            outbound: clone_options.outbound(),
         };
         let installation = Installation::new(pair.name);
         let mut cloning = Self { definition, notes: Vec::new(), installation, images: Vec::new() };
         match config {
-            Some(config) => cloning.plan_project(config, pair, wishes).await?,
+            Some(config) => cloning.plan_project(config, pair, clone_options).await?,
             None => origin.units = cloning.plan_units(pair.name)?,
         }
         cloning.definition.origin = Some(origin);
@@ -223,7 +237,8 @@ impl Cloning {
         Ok(cloning)
     }
 
-    /// Returns the original's services that are cloned: the main one, and those that keep running beside it.
+    /// Gives the clone's systemd units names of their own. Returns the original's units that are cloned: the main one, and
+    /// the services that keep running beside it.
     fn plan_units(
         &mut self,
         name: &str,
@@ -246,11 +261,12 @@ impl Cloning {
         Ok(cloned)
     }
 
+    /// Rewrites the Compose project in the clone's definition, and looks up the images that the user has chosen.
     async fn plan_project(
         &mut self,
         mut config: Config,
-        pair: &Pair<'_>,
-        wishes: &CloneWishes,
+        pair: &ClonePair<'_>,
+        clone_options: &CloneWishes,
     ) -> Result<(), GuardError> {
         let Definition { options, places, project: Some(project), observed, .. } =
             &mut self.definition
@@ -262,19 +278,20 @@ impl Cloning {
         let cloner = ProjectCloner {
             // Compose allows neither capitals nor dots.
             name: &pair.name.to_lowercase().replace('.', "-"),
-            directories: (&directories[0], &directories[1]),
+            original_directory: &directories[0],
+            clone_directory: &directories[1],
             places,
             replicated: &options.replicate.clone(),
-            outbound: wishes.outbound(),
+            outbound: clone_options.outbound(),
         };
         for service in config.services.values_mut() {
-            service.depends_on.retain(|name, _| !wishes.without.contains(name));
+            service.depends_on.retain(|name, _| !clone_options.without.contains(name));
         }
         if let Some(it) = observed {
             it.ports.retain(|name, _| config.services.contains_key(name));
         }
         self.notes = cloner.change(&mut config)?;
-        // A choice about what no service has any more would be refused as a typing error.
+        // The guard would refuse a `--replicate` or `--local` that no remaining service mounts, as a typing error.
         let is_used = |choice: &PathBuf| {
             config
                 .mounts()
@@ -288,7 +305,7 @@ impl Cloning {
         project.files.clone_from(&options.compose);
         project.invocation = None;
         project.model = serde_json::to_value(&config).unwrap_or_default();
-        for (service, name) in &wishes.image {
+        for (service, name) in &clone_options.image {
             let found = Image::find(&Docker::find().await?, name).await?;
             self.images.push((
                 service.clone(),
@@ -312,14 +329,15 @@ impl Cloning {
         let services = || model["services"].as_object().into_iter().flatten();
         project.images.retain(|image| services().any(|(_, one)| one["image"] == image.reference));
         for PinnedImage { name, reference, .. } in &mut project.images {
-            // The user's names stay the original's.
+            // The tags from the user's Compose file have to keep naming the original's images.
             name.clone_from(reference);
         }
         Ok(())
     }
 }
 
-/// The options without those that lead to the original, or tie it to others. A clone runs on one machine.
+/// Returns the options without those that lead to the original, or that tie it to other applications. A clone runs on one
+/// machine at a time.
 fn without_ties(options: &Options) -> Options {
     Options {
         address: None,

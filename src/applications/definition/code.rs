@@ -1,7 +1,11 @@
-//! The code of an application that is no part of its definition: a program, a checkout or a folder that is bound into a
-//! container. It can be replaced at the same path, and going back does not bring it back.
+//! Detects that an application's code has been replaced outside of the cluster's control.
 //!
-//! A definition records what could be seen of that code. Data go back under a definition only while that is unchanged.
+//! The stored *definition* of an application pins its container images. It does not contain a program on the machine, a Git
+//! checkout, or a folder that is bound into a container. The user can replace those at the same path, and a rollback does not
+//! bring them back, so it would run the new code on the old data.
+//!
+//! Each definition therefore records hashes of that code in a [`Code`]. A rollback or a failed update starts an earlier
+//! definition on its earlier data only while [`Code::why_replaced`] finds no change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -20,12 +24,15 @@ use litefs_py_guard::places::is_of_a_run;
 use litefs_py_guard::settings::Settings;
 use litefs_py_guard::tree::{join, walk};
 
+/// A fingerprint of the code that an application runs, and that its definition does not contain.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Code {
-    /// A hash of what each path was. A relative path is a folder in the application's directory.
+    /// The hash of each path when the definition was made. A relative path is a folder in the application's directory on the
+    /// replicated mount.
     pub paths: BTreeMap<PathBuf, String>,
-    /// The revision of the last update that has deployed code of which these paths show nothing, or 0.
+    /// Marks the last update that was meant to deploy new code although no hash changed. It is the revision of the approved
+    /// definition that this update replaced, or 0 if there was no such update.
     pub unseen_revision: u64,
 }
 
@@ -43,8 +50,8 @@ fn commit_of(path: &Path) -> Option<String> {
     packed.lines().find_map(|line| Some(line.strip_suffix(branch)?.strip_suffix(' ')?.to_owned()))
 }
 
-/// For a path of the machine, this covers where its links lead, its checkout, and the content of a file. For a folder in
-/// the application's directory, it covers all files.
+/// Hashes the code at a path. For an absolute path, the hash covers where its links lead, its Git commit, and the content if
+/// it is a file. For a folder in the application's directory `data`, it covers the names and contents of all files.
 fn hash_of(path: &Path, data: &Path) -> String {
     let mut hash = Sha256::new();
     let mut add = |part: &[u8]| hash.update(Sha256::digest(part));
@@ -63,7 +70,8 @@ fn hash_of(path: &Path, data: &Path) -> String {
     hex(&hash.finalize()[..16])
 }
 
-/// The code that these words name: the first file that is no interpreter, and the directories.
+/// Finds the code that a command line names: its directories, and the first file that is neither an interpreter nor a
+/// database. Paths for which `is_data` holds are ignored.
 fn named_in(words: &str, is_data: &dyn Fn(&Path) -> bool) -> BTreeSet<PathBuf> {
     let words = words.split(|it: char| it.is_whitespace() || "'\";".contains(it));
     let paths = words.filter_map(|word| path_in(word.as_bytes())).filter(|path| !is_data(path));
@@ -79,7 +87,8 @@ fn may_have_code(directory: &Path) -> bool {
     directory.is_dir() && !belongs_to_the_machine(directory) && !directory.starts_with("/etc")
 }
 
-/// The replicated folders of a project that only such services bind as others wait for, like one that applies migrations.
+/// The replicated folders of a Compose project that are mounted only by one-shot services on whose completion others depend.
+/// Such a folder typically holds migration scripts, which are code.
 fn folders_of_jobs(model: &Model, layout: &Layout) -> BTreeSet<PathBuf> {
     let conditions = model.config.services.values().flat_map(|service| &service.depends_on);
     let awaited =
@@ -97,10 +106,10 @@ fn folders_of_jobs(model: &Model, layout: &Layout) -> BTreeSet<PathBuf> {
 }
 
 impl Code {
-    /// Looks at the code of an application on this machine.
+    /// Finds and hashes the code of an application on this machine. `payload` is its command, units or Compose project.
     pub(super) fn read(settings: &Settings, payload: &Payload) -> Self {
         let choices = &settings.choices;
-        // A local directory may have the program beside what that writes.
+        // A directory given to `--local` may have the program beside its data, so not all that is below it counts as data.
         let is_data = |path: &Path| {
             path.starts_with(&settings.mount)
                 || payload
@@ -137,6 +146,7 @@ impl Code {
         Self::at(paths, &settings.data())
     }
 
+    /// Hashes these paths. `data` is the application's directory.
     pub(crate) fn at(paths: impl IntoIterator<Item = PathBuf>, data: &Path) -> Self {
         let hashed = |path: PathBuf| {
             let hash = hash_of(&path, data);
@@ -145,10 +155,12 @@ impl Code {
         Self { paths: paths.into_iter().map(hashed).collect(), unseen_revision: 0 }
     }
 
-    /// Why this code would not run if it replaced a `later` one now. `data` is the application's directory.
+    /// Says why going back from the `later` code would not bring this code back, or returns `None` if it would. `data` is the
+    /// application's directory.
     pub fn why_replaced(&self, later: &Self, data: &Path) -> Option<String> {
         let has_changed = |(path, hash): &(&PathBuf, &String)| {
-            // The data that were saved for the later code have its folders.
+            // A folder that differs in the later definition was changed before the data were saved for that update, so
+            // restoring those data does not bring the earlier folder back.
             let is_in_saved_data =
                 path.is_relative() && later.paths.get(*path).is_some_and(|its| its != *hash);
             is_in_saved_data || hash_of(path, data) != **hash

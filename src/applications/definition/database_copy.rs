@@ -1,8 +1,12 @@
-//! The copy of a large SQLite database, which is a database of the mount already while its original is in use.
+//! Keeps a replicated copy of a large SQLite database up to date while `app add` has not yet stopped the application.
 //!
-//! Otherwise the mount would convert it when the application first opens it, which takes about as long as the copy did. The
-//! original is read without SQLite and without a lock, so its application notices nothing. So a pass may mix several states.
-//! Rule 195: the copy counts as exact only if the mount's checksum of it is that of the original.
+//! The replicated mount stores a copied database as an ordinary file, and *converts* it to a replicated database when SQLite
+//! first opens it. That takes about as long as the copy did, and would add to the downtime. So the [`Mirror`](super::mirror)
+//! that copies the directory converts it in advance, and each further *pass* writes the changed pages in one transaction.
+//!
+//! The original is read without SQLite and without a lock, so its application notices nothing, but a pass may mix several
+//! states. A copy therefore counts as *exact* only if the original did not change during the pass, and the mount's checksum
+//! of the copy equals that of the original.
 
 use std::fs::Metadata;
 use std::hash::{BuildHasher, RandomState};
@@ -16,38 +20,40 @@ use litefs_py_guard::gaps::is_database;
 use litefs_py_guard::tree::BLOCK_BYTES;
 use litefs_py_store::{DatabaseHeader, LaterPages, PageWriter, SqliteFile, SqliteFileError};
 
-/// A smaller database is converted in an instant.
+/// Only databases above this size are converted in advance. A smaller one is converted in an instant.
 const BYTES_MIN: u64 = 1 << 20;
 
-/// A thread reads so much at once.
+/// How much of the original one thread reads at a time.
 const SEGMENT_BYTES: usize = 16 * BLOCK_BYTES;
 
-/// The files beside a database that its copy absorbs.
+/// The suffixes of SQLite's files beside a database. A converted copy replaces them too.
 pub(super) const SUFFIXES: [&str; 3] = ["-wal", "-shm", "-journal"];
 
 pub(super) fn is_large_database(path: &Path, found: &Metadata) -> bool {
     found.is_file() && found.len() > BYTES_MIN && is_database(path)
 }
 
+/// A converted database on the mount, and the original that it follows.
 pub(super) struct DatabaseCopy {
     from: PathBuf,
     to: PathBuf,
-    /// Those of the blocks that the copy has, except for its first page.
+    /// The hash of each block of the original as it was last copied. The copy's first page may differ from that.
     block_hashes: Vec<u64>,
-    /// Its first page and its checksum, if the last pass has found it equal to the original.
+    /// The original's first page and the checksum of its other pages, if the last pass has found the copy exact.
     exact: Option<(Vec<u8>, LaterPages)>,
 }
 
-/// What a pass has read of the original.
-struct Reading {
+/// The hashes and the checksum from one reading of the whole original.
+struct Scan {
     file: SqliteFile,
     first_page: Vec<u8>,
     header: DatabaseHeader,
     block_hashes: Vec<u64>,
+    /// The checksum of all pages after the first.
     checksum: LaterPages,
 }
 
-/// Reads so many bytes, unless the database ends first.
+/// Reads `bytes` bytes at `offset`, or fewer if the database ends first.
 fn read(file: &SqliteFile, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {
     let mut buffer = vec![0; bytes];
     let len = file.read_at(offset, &mut buffer)?;
@@ -55,9 +61,10 @@ fn read(file: &SqliteFile, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {
     Ok(buffer)
 }
 
-impl Reading {
-    /// Returns `None` if the original is in the middle of a change.
-    fn of(path: &Path, hasher: &RandomState, advance: &(dyn Fn(u64) + Sync)) -> Option<Self> {
+impl Scan {
+    /// Reads the original in parallel, and tells `advance` the bytes read. Returns `None` if it cannot be read, as happens in
+    /// the middle of a change.
+    fn read(path: &Path, hasher: &RandomState, advance: &(dyn Fn(u64) + Sync)) -> Option<Self> {
         let file = SqliteFile::open(path).ok()?;
         let first_page = file.page(1).ok()?;
         let header = DatabaseHeader::parse(&first_page).ok();
@@ -76,7 +83,8 @@ impl Reading {
         Some(Self { file, first_page, header, block_hashes, checksum })
     }
 
-    /// Whether it has all of one state of the original.
+    /// Whether the scan has seen one complete state: the original has not changed since it was opened, and ends with its last
+    /// page.
     fn is_complete(&self) -> bool {
         self.file.is_unchanged().unwrap_or(false)
             && self.file.ends_with_last_page().unwrap_or(false)
@@ -84,7 +92,8 @@ impl Reading {
 }
 
 impl DatabaseCopy {
-    /// Whether the pages of this original can be copied into a database.
+    /// Whether this original can be copied page by page. One with reserved bytes in its pages cannot. One with a hot journal
+    /// is taken to be in the middle of a transaction, and is tried.
     pub fn is_possible(from: &Path) -> bool {
         match SqliteFile::open(from) {
             Ok(file) => {
@@ -96,8 +105,8 @@ impl DatabaseCopy {
         }
     }
 
-    /// Has the mount convert the ordinary copy `to`, which has blocks with these hashes and no file beside it. Its
-    /// header may change even if this fails.
+    /// Makes the mount convert the ordinary file `to`, a copy of `from` whose blocks have these hashes. It must have no
+    /// journal or WAL beside it. Its header may change even if this fails.
     pub fn convert(from: &Path, to: &Path, block_hashes: &[u64]) -> Result<Self, SqliteFileError> {
         PageWriter::even_out(to)?;
         PageWriter::begin(to)?.checksum()?;
@@ -105,41 +114,43 @@ impl DatabaseCopy {
         Ok(Self { from: from.to_owned(), to: to.to_owned(), block_hashes, exact: None })
     }
 
+    /// Whether the last pass has found the copy equal to one complete state of the original.
     pub fn is_exact(&self) -> bool {
         self.exact.is_some()
     }
 
-    /// Writes the pages that have changed. After an error, the copy is of no use.
+    /// Writes the blocks that have changed since the last pass. If the original cannot be read, the copy stays inexact. After
+    /// an error, the copy is of no use.
     pub fn pass(
         &mut self,
         hasher: &RandomState,
         advance: &(dyn Fn(u64) + Sync),
     ) -> Result<(), SqliteFileError> {
         let last = self.exact.take();
-        let Some(mut reading) = Reading::of(&self.from, hasher, advance) else { return Ok(()) };
-        let found = Some((reading.first_page.clone(), reading.checksum));
-        if last == found && reading.block_hashes == self.block_hashes {
-            self.exact = found.filter(|_| reading.is_complete());
+        let Some(mut scan) = Scan::read(&self.from, hasher, advance) else { return Ok(()) };
+        let found = Some((scan.first_page.clone(), scan.checksum));
+        if last == found && scan.block_hashes == self.block_hashes {
+            self.exact = if scan.is_complete() { found } else { None };
             return Ok(());
         }
         let writer = PageWriter::begin(&self.to)?;
-        if !writer.fits(&reading.header) {
+        if !writer.fits(&scan.header) {
             let why = "the page size or the journal mode of the original has changed".to_owned();
             return Err(SqliteFileError::Update { path: self.to.clone(), why });
         }
-        for (number, hash) in reading.block_hashes.iter_mut().enumerate() {
+        for (number, hash) in scan.block_hashes.iter_mut().enumerate() {
             if self.block_hashes.get(number) != Some(hash) {
                 let offset = (number * BLOCK_BYTES) as u64;
-                let Ok(block) = read(&reading.file, offset, BLOCK_BYTES) else { return Ok(()) };
+                let Ok(block) = read(&scan.file, offset, BLOCK_BYTES) else { return Ok(()) };
                 writer.write(offset, &block)?;
-                // It may have changed again.
+                // The block may have changed again since the scan.
                 *hash = hasher.hash_one(&block[..]);
             }
         }
-        writer.commit(reading.first_page.clone(), reading.file.pages())?;
-        let is_equal = writer.checksum()? == reading.checksum;
-        self.exact = found.filter(|_| is_equal && reading.is_complete());
-        self.block_hashes = reading.block_hashes;
+        writer.commit(scan.first_page.clone(), scan.file.pages())?;
+        let is_equal = writer.checksum()? == scan.checksum;
+        self.exact = if is_equal && scan.is_complete() { found } else { None };
+        self.block_hashes = scan.block_hashes;
         Ok(())
     }
 }

@@ -18,7 +18,7 @@ use super::Definition;
 
 const FORMAT: u32 = 3;
 
-/// Each format begins with this, and no archive does.
+/// A stored definition of any format begins with these bytes, and no archive in the store does.
 pub(super) const BEGINNING: &[u8] = br#"{"format":"#;
 
 #[derive(Serialize)]

@@ -1,4 +1,10 @@
-//! Turns a defined application back into a plain installation on this machine. It has to be stopped.
+//! Implements `app remove --copy-to DIR`, which hands an application back to this machine, to run without the cluster.
+//!
+//! The application's *places*, the directories and files that the cluster has kept on the replicated mount, are copied into
+//! `DIR`. A service or a command also gets them at their *usual paths*, such as `/var/lib/gitea`, and the machine's old files
+//! there are renamed. A Compose project gets its stored files, and an override file that mounts the copied data.
+//!
+//! The application has to be stopped during the copy.
 
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
@@ -17,15 +23,18 @@ use litefs_py_guard::tool::{self, shell_word};
 use litefs_py_guard::tree::{join, remove_all, remove_tree};
 use litefs_py_guard::usual_paths::{self, OwnFiles, free_name_beside};
 
-/// While the copy is incomplete, the directory has this file, and a repetition may empty it.
+/// The destination has this file while the copy is incomplete. It allows a repeated command to empty the destination.
 const MARKER: &str = "litefs-py-app-remove-is-incomplete";
 
-/// The volumes of a project go to this directory in it.
+/// The subdirectory of the destination that gets the volumes of a project.
 const VOLUMES_DIRECTORY: &str = "replicated";
 
+/// The plan for copying an application out of the cluster.
 pub struct Handback {
     settings: Settings,
+    /// The application's command, units or Compose project, with its places.
     payload: Payload,
+    /// The destination.
     directory: PathBuf,
 }
 
@@ -45,7 +54,8 @@ fn keep_differences(file: &mut Config, model: &Config) {
 }
 
 impl Handback {
-    /// Changes nothing. `settings` are those of the application's guard on this machine.
+    /// Checks that `directory` can take the copy, and changes nothing. `settings` are those with which this machine
+    /// supervises the application.
     pub async fn plan(settings: Settings, directory: PathBuf) -> Result<Self, GuardError> {
         let is_empty = match fs::read_dir(&directory) {
             Ok(mut entries) => entries.next().is_none(),
@@ -72,13 +82,13 @@ impl Handback {
         Err(GuardError::Input(format!("--copy-to {}: {why}; choose another", directory.display())))
     }
 
-    /// The places whose usual paths get the present data.
+    /// The places whose usual paths get the present data, each with that path. A Compose project has none.
     pub fn replaced(&self) -> impl Iterator<Item = (&Place, &PathBuf)> {
-        let places = self.payload.places.iter().filter(|_| self.payload.project().is_none());
-        places.filter_map(|place| Some((place, place.original.as_ref()?)))
+        let places = if self.payload.project().is_none() { &self.payload.places[..] } else { &[] };
+        places.iter().filter_map(|place| Some((place, place.original.as_ref()?)))
     }
 
-    /// Returns the command that starts the plain installation, if there is one.
+    /// Makes the copy. Returns the shell command that starts the plain installation, or `None` if the application is a command.
     pub fn copy(
         &self,
         definition: &Definition,
@@ -102,6 +112,7 @@ impl Handback {
         Ok(command)
     }
 
+    /// Copies the data of a service or a command to the destination and to the usual paths.
     fn copy_places(&self, progress: Progress<'_>) -> Result<Option<String>, GuardError> {
         let data = self.settings.data();
         if let Some(observed) = self.payload.with_owners() {
@@ -123,8 +134,9 @@ impl Handback {
             }
             if copy.exists() {
                 copy_all(&place.label, &copy, original, progress)?;
-                let units = self.payload.units().filter(|_| self.payload.with_owners().is_none());
-                if let Some(units) = units {
+                if let Some(units) = self.payload.units()
+                    && self.payload.with_owners().is_none()
+                {
                     units
                         .give(original, original)
                         .map_err(failed("change the owner of", original))?;
@@ -136,6 +148,7 @@ impl Handback {
         Ok(Some(command))
     }
 
+    /// Unpacks a Compose project, copies its data beside it, and returns the command that starts it.
     fn copy_project(
         &self,
         project: &ProjectCopy,
@@ -153,7 +166,7 @@ impl Handback {
             let target: PathBuf = target_of(place);
             let source = self.settings.data().join(&place.directory);
             if source.exists() {
-                // The definition has some of the same files if the whole project is replicated.
+                // If the whole project directory is replicated, some of the same files have just been unpacked.
                 for entry in fs::read_dir(&target)
                     .into_iter()
                     .flatten()
@@ -168,7 +181,7 @@ impl Handback {
             }
         }
         for image in &project.images {
-            // The data belongs to these versions. It fails for a name that has a digest, which needs no tag.
+            // The data belong to these versions of the images. Tagging fails for a name with a digest, which needs no tag.
             let _ = tool::docker(&["tag", &image.reference, &image.name]);
         }
         // The user's file may name any path absolutely, or relative to the directory where it was.
@@ -191,6 +204,8 @@ impl Handback {
         self.write_compose_files(project, &installed, volumes)
     }
 
+    /// Writes `volumes` as an override file, and returns the `docker compose up` command that uses it. `installed` is the
+    /// directory from which the cluster has run the project.
     fn write_compose_files(
         &self,
         project: &ProjectCopy,
@@ -210,6 +225,7 @@ impl Handback {
             left_out: given.left_out,
             name: None,
         };
+        // Compose finds an override with this name by itself, so that the command needs no `--file`.
         let mut automatic =
             if let [only] = &invocation.files[..] { override_link(only) } else { None };
         if let Ok(printed) = tool::output(invocation.command().args(["config", "--format=json"])) {
@@ -224,16 +240,13 @@ impl Handback {
             automatic = None;
         }
         let own = automatic.clone().unwrap_or_else(|| directory.join("compose.replicated.yaml"));
-        // The copy of a project that is replicated as a whole has the guard's link here.
+        // If the project is replicated as a whole, the copy has the supervisor's symbolic link here.
         let _ = fs::remove_file(&own);
         write(&own, serde_json::to_string_pretty(&volumes).unwrap_or_default() + "\n")?;
         invocation.files.push(own);
         let word = |file: &PathBuf| shell_word(file.strip_prefix(directory).unwrap_or(file));
-        let files = invocation
-            .files
-            .iter()
-            .filter(|_| automatic.is_none())
-            .map(|file| format!(" --file {}", word(file)));
+        let named_files = if automatic.is_none() { &invocation.files[..] } else { &[] };
+        let files = named_files.iter().map(|file| format!(" --file {}", word(file)));
         let env_files =
             invocation.env_files.iter().map(|file| format!(" --env-file {}", word(file)));
         let profiles = invocation

@@ -1,5 +1,8 @@
-//! An image on the mount: the output of `docker save`, cut so that each layer is a file of its own. Two versions of an
-//! image then share most files, and neither the other machines nor the backup get those again.
+//! Exports a container image to the [`Store`] on the replicated mount, for machines that cannot pull it from a registry.
+//!
+//! The output of `docker save` is a tar file. It is cut into pieces so that each layer is a file of its own, and the store
+//! names each file after its hash. Two versions of an image then share most files, and neither the other machines nor the
+//! backup get those again. Concatenating the pieces gives the input for `docker load`.
 
 use std::fs::File;
 use std::io;
@@ -10,7 +13,7 @@ use std::path::Path;
 use serde_json::Value;
 
 use super::Store;
-use super::project_copy::ImageArchive;
+use super::content::{ImageArchive};
 use super::store::nameless_file;
 use litefs_py_guard::error::{GuardError, failed};
 use litefs_py_guard::tool;
@@ -20,7 +23,7 @@ use litefs_py_guard::tool;
 const BLOCK_BYTES: u64 = 512;
 const SIZE_FIELD: Range<usize> = 124..136;
 
-/// A smaller member stays with the headers around it.
+/// A member of the tar file below this size gets no piece of its own, and stays with the headers around it.
 const LAYER_BYTES_MIN: u64 = 64 << 10;
 
 /// The size of the member that this header announces. GNU tar and Go write a size from 8 GiB on in base 256.
@@ -32,7 +35,7 @@ fn member_bytes(header: &[u8]) -> Option<u64> {
     }
 }
 
-/// The ranges cover the whole file, also if it is not understood.
+/// Returns the byte ranges of the pieces. They cover the whole file, even if it is no valid tar file.
 fn pieces_of(archive: &File) -> io::Result<Vec<Range<u64>>> {
     let len = archive.metadata()?.len();
     let mut cuts = vec![0];
@@ -51,7 +54,8 @@ fn pieces_of(archive: &File) -> io::Result<Vec<Range<u64>>> {
     Ok(cuts.windows(2).map(|pair| pair[0]..pair[1]).collect())
 }
 
-/// With containerd's store, `docker save` leaves out the layers that it has only unpacked (moby, issue 49473).
+/// Fails if the export lacks a layer or its configuration. With containerd's image store, `docker save` leaves out the layers
+/// that it has only in unpacked form (moby, issue 49473).
 fn check_layers(archive: &File, name: &str) -> Result<(), GuardError> {
     let tar = |words: &[&str]| {
         let mut input = archive.try_clone()?;

@@ -1,4 +1,7 @@
-//! A container as it was before Compose replaced it. All calls block.
+//! Preserves a container whose writable layer has files, before `app add` lets Compose replace it.
+//!
+//! The preserved copy is the source for directories that the user wants replicated, and for putting the files back if the
+//! addition is undone. All functions block.
 //!
 //! Compose removes every container that has the labels of a service, and labels cannot be changed. So the original is
 //! committed to an image, of which a stopped container without those labels is made.
@@ -17,24 +20,27 @@ use litefs_py_guard::tool::{self, docker};
 use litefs_py_guard::tree::remove_directory;
 use litefs_py_guard::usual_paths::ASIDE_SUFFIX;
 
-/// As many as Docker shows.
+/// The number of digits of a container's id that go into names, which is as many as Docker shows.
 const SHORT_ID_DIGITS: usize = 12;
 
+/// A stopped container that has the files of one of the user's original containers.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct KeptContainer {
+    /// The name of the copy.
     pub name: String,
-    /// The name of the original, and its service.
+    /// The name of the original container.
     pub original: String,
+    /// The Compose service of the original.
     pub service: String,
     /// The files outside its volumes that are neither logs, caches nor temporary files.
     pub files: Vec<PathBuf>,
 }
 
-/// Gives the output of one program to another.
+/// Runs `from | to`, and fails if either does.
 fn pipe(from: &mut Command, to: &mut Command) -> io::Result<()> {
     let mut source = from.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     let taken = tool::output(to.stdin(source.stdout.take().map_or_else(Stdio::null, Stdio::from)));
-    // The command still has the pipe, on which the first program would wait for ever.
+    // `to` still holds the reading end of the pipe, so the first program could block on it for ever.
     to.stdin(Stdio::null());
     let given = tool::judge(from, source.wait_with_output());
     taken.and(given).map(drop)
@@ -58,12 +64,12 @@ pub(super) fn with_scratch<T>(
 }
 
 impl KeptContainer {
-    /// The container has to be stopped.
+    /// Makes a copy of `container`, which has to be stopped. `files` are the ones that [`Self::put_back`] restores.
     pub fn keep(container: &Container, files: Vec<PathBuf>) -> io::Result<Self> {
         let id = container.id.get(..SHORT_ID_DIGITS).unwrap_or_default();
         let name = format!("{}-{id}{ASIDE_SUFFIX}", container.name());
         let image = format!("localhost/litefs-py-original:{id}");
-        // There is one only after an earlier attempt with the very same container.
+        // A container of this name exists only after an earlier attempt with the same original.
         let _ = docker(&["rm", "--volumes", &name]);
         docker(&[
             "commit",
@@ -98,12 +104,12 @@ impl KeptContainer {
         Ok(scratch.join(directory.file_name().unwrap_or_default()))
     }
 
-    /// Gives its files to a new container with the original's name.
+    /// Copies `files` into a new container that has the original's name.
     pub fn put_back(&self, scratch: &Path) -> io::Result<()> {
         if self.files.is_empty() {
             return Ok(());
         }
-        // The directories above the files come along for their owners.
+        // The directories above the files are included, so that they get their owners back.
         let all = self
             .files
             .iter()

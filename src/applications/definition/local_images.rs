@@ -1,4 +1,10 @@
-//! The images of an application on one machine: those that it needs are fetched, and those of expired releases are removed.
+//! Manages an application's container images on one machine: fetches those that it needs, and removes those of releases that
+//! have expired.
+//!
+//! The stored *definition* of a release has two identifiers for each image. Its *reference* is a digest or a generated tag that
+//! always means the same image. Its *name* is what the user's Compose file says, such as `shop:latest`, and is kept pointing to
+//! the current image for the user's own commands. Two files in the directory of the application's local *installation* record
+//! both, so that only the application's own images are ever removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -7,24 +13,27 @@ use std::path::Path;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::project_copy::PinnedImage;
+use super::content::{PinnedImage};
 use super::{Definition, Store};
 use litefs_py_base::durable;
 use litefs_py_guard::error::{GuardError, failed};
 use litefs_py_guard::tool::{self, docker};
 
-/// This file of an installation has the references of the images that it has brought to the machine.
-const RECORD_FILE: &str = "images.json";
+/// The file with the references of the images that an installation has used.
+const REFERENCES_FILE: &str = "images.json";
 
-/// This one has the names that the user's files have had for each of them.
+/// The file with the [`Names`] of those images.
 const NAMES_FILE: &str = "image-names.json";
 
+/// For each reference, the names under which the user's Compose files have listed the image.
 type Names = BTreeMap<String, BTreeSet<String>>;
 
+/// The id of the image with this name or reference, or `None` if Docker lacks it or does not answer.
 fn id_of(name: &str) -> Option<String> {
     docker(&["image", "inspect", "--format={{.Id}}", name]).ok()
 }
 
+/// Applies `change` to the value in a JSON file, and writes it only if it has changed. An unreadable file counts as empty.
 fn change_file<T: Clone + Default + PartialEq + Serialize + DeserializeOwned>(
     path: &Path,
     change: impl FnOnce(&mut T),
@@ -39,20 +48,23 @@ fn change_file<T: Clone + Default + PartialEq + Serialize + DeserializeOwned>(
     write().map_err(failed("write", path))
 }
 
-/// Notes the images of a definition that is or was installed, so that they are removed in the end.
+/// Records the images of a definition that is or was installed, so that [`remove_except`] can remove them later.
 pub(super) fn record(definition: &Definition, installation: &Path) -> Result<(), GuardError> {
-    change_file(&installation.join(RECORD_FILE), |all: &mut BTreeSet<String>| {
+    change_file(&installation.join(REFERENCES_FILE), |all: &mut BTreeSet<String>| {
         all.extend(definition.images().map(|it| it.reference.clone()));
     })?;
     change_file(&installation.join(NAMES_FILE), |names: &mut Names| {
-        // The names in the file of a clone are those of the original, or what the user only wants to try.
-        for image in definition.images().filter(|_| definition.mode().policy().replaces_original) {
+        // A clone's names are not recorded. They are the original's, or those of images that the user only wants to try.
+        if !definition.mode().policy().replaces_original {
+            return;
+        }
+        for image in definition.images() {
             names.entry(image.reference.clone()).or_default().insert(image.name.clone());
         }
     })
 }
 
-/// Leaves the images of a definition that is removed to the user, under their names.
+/// Forgets the names of a removed definition's images, so that those tags, and with them the images, stay for the user.
 pub(super) fn leave_names(definition: &Definition, installation: &Path) -> Result<(), GuardError> {
     change_file(&installation.join(NAMES_FILE), |names: &mut Names| {
         names.retain(|reference, _| definition.images().all(|it| it.reference != *reference));
@@ -86,7 +98,8 @@ pub(super) fn fetch(
     Ok(())
 }
 
-/// Gives the user's names to the images of `new`. If one has not been fetched yet, its name comes back with it.
+/// Moves the user's names from the images of `old` to those of `new`. If a new image has not been fetched yet, the name is
+/// removed, and [`fetch`] sets it later.
 pub(super) fn pass_on_names(old: &Definition, new: &Definition) {
     for image in old.images().filter(|it| !it.name.contains('@') && it.name != it.reference) {
         let successor = new.images().find(|it| it.name == image.name && *it != image);
@@ -118,15 +131,15 @@ fn remove(reference: &str, names: Option<&BTreeSet<String>>, kept: &BTreeSet<Str
     docker(&["image", "rm", reference]).is_ok()
 }
 
-/// Removes the images of an installation, except those with the references in `kept`. One that a container has is tried
-/// again at the next call.
+/// Removes the images of an installation, except those with the references in `kept`. An image that a container still uses is
+/// tried again at the next call.
 pub(super) fn remove_except(
     kept: &BTreeSet<String>,
     installation: &Path,
 ) -> Result<(), GuardError> {
     let mut outcome = Ok(());
     change_file(&installation.join(NAMES_FILE), |names: &mut Names| {
-        outcome = change_file(&installation.join(RECORD_FILE), |all: &mut BTreeSet<String>| {
+        outcome = change_file(&installation.join(REFERENCES_FILE), |all: &mut BTreeSet<String>| {
             all.retain(|it| kept.contains(it) || !remove(it, names.get(it), kept));
             names.retain(|reference, _| all.contains(reference));
         });

@@ -1,9 +1,19 @@
-//! Rule 126: copies a directory or a file while it is in use, and later copies only what has changed, without missing
-//! a write.
+//! Copies a directory or a file while it is in use, like repeated runs of `rsync`, without missing a write.
 //!
-//! A file's times do not show every change. Two writes can fall into one tick of the clock, and a write through a mapping
-//! changes no time once its page is dirty. So a file is skipped only if it was *settled* at the last pass: nobody could
-//! write to it, and its last change was some time ago. All others are read again, and compared by the hashes of their blocks.
+//! This keeps an application's downtime short when its data move to or from the replicated FUSE mount. A [`Mirror`] makes
+//! *passes* while the application runs, each of which copies what has changed, and a last pass once it has stopped. A large
+//! SQLite database can be *converted* between passes: it then is a replicated database of the mount instead of an ordinary file,
+//! and a [`DatabaseCopy`] updates it page by page.
+//!
+//! # Rules
+//!
+//! - **Only settled files are skipped.** A pass skips a file with unchanged times only if it was *settled* at the pass before:
+//!   no process had it open for writing, and its last change was some time before that pass. All other files are read again, and
+//!   compared by the hashes of their blocks. Without this, the copy would lack writes that change no time: two writes can fall
+//!   into one tick of the clock, and a write through a mapping changes no time once its page is dirty.
+//! - **A converted database has to match.** It is kept only if, after the last pass, the mount's checksum of its pages is that
+//!   of the stopped original. Otherwise the original's files are copied again. Without this, the application could start on a
+//!   mix of several states, or without its last commits.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::{self, DirBuilder, File, Metadata};
@@ -32,18 +42,19 @@ use litefs_py_store::beside;
 
 const BUFFER_BYTES: usize = 16 * BLOCK_BYTES;
 
-/// Some file systems store only whole seconds.
+/// How old a file's last change has to be for it to count as settled. Some file systems store only whole seconds.
 const SETTLING_TIME: Duration = Duration::from_secs(2);
 
 /// The longest list of the names of extended attributes, and the longest value (xattr(7)).
 const XATTR_BYTES_MAX: usize = 64 << 10;
 
-/// It gets the name of what is being copied, the bytes that are done, and all bytes.
+/// A callback for progress. Its arguments are the name of what is being copied, the bytes done, and the total bytes.
 pub type Progress<'a> = &'a (dyn Fn(&str, u64, u64) + Sync);
 
-/// An entry as the last pass has found it.
-struct Copied {
-    found: Metadata,
+/// The state of one file, directory or link of the original, as a pass has found it.
+struct Entry {
+    metadata: Metadata,
+    /// Whether any later change is certain to show in the metadata.
     is_settled: bool,
     /// Another name of the same file, to which the copy is a hard link.
     link_to: Option<PathBuf>,
@@ -54,35 +65,38 @@ struct Copied {
 struct Converted {
     copy: DatabaseCopy,
     /// The original and the files beside it, as the last pass has found them.
-    files: Vec<Copied>,
+    files: Vec<Entry>,
 }
 
+/// The copy of one directory or file, with what the last pass has learnt about the original.
 pub struct Mirror {
+    /// The name of the original in progress reports.
     label: String,
     from: PathBuf,
     to: PathBuf,
-    copied: BTreeMap<PathBuf, Copied>,
-    /// Their files are not in `copied`.
+    /// The entries that the copy has, by their paths relative to `from`.
+    copied: BTreeMap<PathBuf, Entry>,
+    /// The converted databases, by their relative paths. Their files are not in `copied`.
     converted: BTreeMap<PathBuf, Converted>,
     hasher: RandomState,
 }
 
-impl Copied {
-    /// Whether nothing can have changed since.
-    fn is_still(&self, now: &Self) -> bool {
-        self.is_settled && is_unchanged(&now.found, &self.found)
+impl Entry {
+    /// Whether this entry was settled, and `now` shows no change since.
+    fn shows_no_change(&self, now: &Self) -> bool {
+        self.is_settled && is_unchanged(&now.metadata, &self.metadata)
     }
 }
 
-/// A database's own file comes first.
+/// The paths of a database and of SQLite's files beside it, beginning with the database itself.
 fn files_of(database: &Path) -> impl Iterator<Item = PathBuf> {
     [""].into_iter().chain(SUFFIXES).map(|suffix| beside(database, suffix))
 }
 
-/// Whether the database is there, and its files are ordinary ones with one name each.
-fn is_plain(entries: &BTreeMap<PathBuf, Copied>, database: &Path) -> bool {
-    let mut files = files_of(database).filter_map(|within| entries.get(&within));
-    entries.contains_key(database) && files.all(|one| one.found.is_file() && one.found.nlink() == 1)
+/// Whether the database exists, and all its files are regular files without further hard links.
+fn has_regular_files(entries: &BTreeMap<PathBuf, Entry>, database: &Path) -> bool {
+    let mut files = files_of(database).filter_map(|relative| entries.get(&relative));
+    entries.contains_key(database) && files.all(|entry| entry.metadata.is_file() && entry.metadata.nlink() == 1)
 }
 
 fn is_unchanged(now: &Metadata, before: &Metadata) -> bool {
@@ -92,12 +106,12 @@ fn is_unchanged(now: &Metadata, before: &Metadata) -> bool {
     stamp(now) == stamp(before)
 }
 
-/// On the mount, the times of a database's files say nothing about its content.
+/// Whether this is a SQLite database or a WAL. On the mount, the times of those say nothing about their content.
 fn is_of_database(path: &Path) -> bool {
     path.as_os_str().as_encoded_bytes().ends_with(b"-wal") || is_database(path)
 }
 
-/// Leaves out those that the other file system does not store.
+/// Copies the extended attributes, except those that the destination's file system refuses.
 fn copy_xattrs(from: &Path, to: &Path) {
     if !rustix::fs::llistxattr(from, &mut [0_u8; 0][..]).is_ok_and(|len| len > 0) {
         return;
@@ -112,22 +126,23 @@ fn copy_xattrs(from: &Path, to: &Path) {
     }
 }
 
-/// Each change is a commit on the mount, so it makes only those that are needed.
-pub(super) fn copy_attributes(found: &Metadata, to: &Path) -> io::Result<()> {
+/// Gives `to` the owner, the mode and the modification time of `metadata`. It makes only the calls that change something,
+/// because each is a replicated commit on the mount.
+pub(super) fn copy_attributes(metadata: &Metadata, to: &Path) -> io::Result<()> {
     let present = to.symlink_metadata()?;
-    let changes_owner = (present.uid(), present.gid()) != (found.uid(), found.gid())
+    let changes_owner = (present.uid(), present.gid()) != (metadata.uid(), metadata.gid())
         && rustix::process::geteuid().is_root();
     if changes_owner {
-        lchown(to, Some(found.uid()), Some(found.gid()))?;
+        lchown(to, Some(metadata.uid()), Some(metadata.gid()))?;
     }
     // A new owner clears the set-ID bits (chown(2)).
-    if !found.is_symlink()
-        && (present.mode() != found.mode() || (changes_owner && found.mode() & 0o6000 != 0))
+    if !metadata.is_symlink()
+        && (present.mode() != metadata.mode() || (changes_owner && metadata.mode() & 0o6000 != 0))
     {
-        fs::set_permissions(to, found.permissions())?;
+        fs::set_permissions(to, metadata.permissions())?;
     }
-    if (present.mtime(), present.mtime_nsec()) != (found.mtime(), found.mtime_nsec()) {
-        let time = Timespec { tv_sec: found.mtime(), tv_nsec: found.mtime_nsec() };
+    if (present.mtime(), present.mtime_nsec()) != (metadata.mtime(), metadata.mtime_nsec()) {
+        let time = Timespec { tv_sec: metadata.mtime(), tv_nsec: metadata.mtime_nsec() };
         let times = Timestamps { last_access: time, last_modification: time };
         rustix::fs::utimensat(CWD, to, &times, AtFlags::SYMLINK_NOFOLLOW)?;
     }
@@ -141,7 +156,7 @@ fn read_up_to(file: &File, buffer: &mut Vec<u8>) -> io::Result<usize> {
 }
 
 impl Mirror {
-    /// `to` may be an empty directory already.
+    /// Prepares a copy of `from` at `to`, which may be an empty directory already.
     pub fn new(label: &str, from: &Path, to: &Path) -> Self {
         Self {
             label: label.to_owned(),
@@ -153,17 +168,19 @@ impl Mirror {
         }
     }
 
-    pub fn copy(&self) -> &Path {
+    /// The path of the copy.
+    pub fn destination(&self) -> &Path {
         &self.to
     }
 
-    /// What the last pass has found.
+    /// The metadata of all entries that the last pass has found in the original.
     pub fn entries(&self) -> impl Iterator<Item = &Metadata> {
-        let converted = self.converted.values().flat_map(|one| &one.files);
-        self.copied.values().chain(converted).map(|one| &one.found)
+        let converted = self.converted.values().flat_map(|entry| &entry.files);
+        self.copied.values().chain(converted).map(|entry| &entry.metadata)
     }
 
-    /// Renames the copy, unless it is there. The mount would turn its databases back into files.
+    /// Moves the copy to `target`, unless it is there. Do this before converting a database, because a rename on the mount
+    /// turns the databases back into ordinary files.
     pub fn move_to(&mut self, target: &Path) -> io::Result<()> {
         if self.to != target {
             target.parent().iter().try_for_each(fs::create_dir_all)?;
@@ -173,96 +190,100 @@ impl Mirror {
         Ok(())
     }
 
-    /// The databases that the mount would take long to convert.
+    /// The relative paths of the databases that are worth converting in advance, because the mount would take long for them.
     pub fn large_databases(&self) -> Vec<PathBuf> {
-        let is_large = |(within, one): &(&PathBuf, &Copied)| {
-            let from = join(&self.from, within);
-            within.file_name().is_some()
-                && is_large_database(&from, &one.found)
-                && is_plain(&self.copied, within)
+        let is_large = |(relative, entry): &(&PathBuf, &Entry)| {
+            let from = join(&self.from, relative);
+            relative.file_name().is_some()
+                && is_large_database(&from, &entry.metadata)
+                && has_regular_files(&self.copied, relative)
                 && DatabaseCopy::is_possible(&from)
         };
-        self.copied.iter().filter(is_large).map(|(within, _)| within.clone()).collect()
+        self.copied.iter().filter(is_large).map(|(relative, _)| relative.clone()).collect()
     }
 
-    /// Has the mount convert one of the [`Self::large_databases`]. If it does not, the copy stays an ordinary file. In
+    /// Converts the copy of one of the [`Self::large_databases`]. If the mount refuses, the copy stays an ordinary file. In
     /// both cases, it needs another pass.
-    pub fn convert(&mut self, within: &Path, progress: Progress<'_>) -> Result<(), GuardError> {
-        for other in files_of(within).skip(1).filter(|other| self.copied.remove(other).is_some()) {
+    pub fn convert(&mut self, relative: &Path, progress: Progress<'_>) -> Result<(), GuardError> {
+        for other in files_of(relative).skip(1).filter(|other| self.copied.remove(other).is_some()) {
             let path = join(&self.to, &other);
             remove_all(&path).map_err(failed("remove", &path))?;
         }
-        if let Some(directory) = within.parent().and_then(|parent| self.copied.get_mut(parent)) {
+        if let Some(directory) = relative.parent().and_then(|parent| self.copied.get_mut(parent)) {
             directory.is_settled = false;
         }
-        let Some(mut file) = self.copied.remove(within) else { return Ok(()) };
-        let from = join(&self.from, within);
-        progress(&format!("converting {}", from.display()), 0, file.found.len());
-        match DatabaseCopy::convert(&from, &join(&self.to, within), &file.block_hashes) {
+        let Some(mut file) = self.copied.remove(relative) else { return Ok(()) };
+        let from = join(&self.from, relative);
+        progress(&format!("converting {}", from.display()), 0, file.metadata.len());
+        match DatabaseCopy::convert(&from, &join(&self.to, relative), &file.block_hashes) {
             Ok(copy) => {
-                self.converted.insert(within.to_owned(), Converted { copy, files: Vec::new() });
+                self.converted.insert(relative.to_owned(), Converted { copy, files: Vec::new() });
             }
             Err(error) => {
                 tracing::warn!(%error, "a database is converted only when it is first opened");
                 file.is_settled = false;
-                // Its header may have changed.
+                // The attempt may have changed the header, so the hash of the first block is spoilt to have it copied again.
                 file.block_hashes.iter_mut().take(1).for_each(|hash| *hash = !*hash);
-                self.copied.insert(within.to_owned(), file);
+                self.copied.insert(relative.to_owned(), file);
             }
         }
         Ok(())
     }
 
-    /// Like [`Self::pass`], when nothing writes any more. Rule 195: a database that is not exact even then, for example
-    /// because it has a hot journal, is copied again as ordinary files.
+    /// Like [`Self::pass`], for when nothing writes any more. A converted database that does not match its original even
+    /// then, for example because that has a hot journal, is copied again as ordinary files.
     pub fn last_pass(&mut self, progress: Progress<'_>) -> Result<(), GuardError> {
         self.pass(progress)?;
         let inexact: Vec<_> = self.converted.extract_if(.., |_, it| !it.copy.is_exact()).collect();
-        for (within, _) in &inexact {
-            let path = join(&self.to, within);
+        for (relative, _) in &inexact {
+            let path = join(&self.to, relative);
             remove_all(&path).map_err(failed("remove", &path))?;
         }
         if inexact.is_empty() { Ok(()) } else { self.pass(progress).map(drop) }
     }
 
-    /// Makes the copy equal to the original, which is exact only if nothing writes meanwhile. Returns what it had to read.
+    /// Brings the copy up to date. The result is exact only if nothing writes meanwhile. Returns the number and the size of
+    /// the files that had to be read.
     pub fn pass(&mut self, progress: Progress<'_>) -> Result<Extent, GuardError> {
         self.try_pass(progress).map_err(failed("copy", &self.from))
     }
 
     fn try_pass(&mut self, progress: Progress<'_>) -> io::Result<Extent> {
+        // List the original, and decide which entries are settled. Of several hard links, the first name gets the content.
         let began = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let written: HashSet<_> =
             pids().flat_map(written_files).filter_map(|(link, _)| FileId::at(&link)).collect();
         let is_on_mount = is_mounted(&self.from);
         let mut first_names = HashMap::new();
         let mut present = BTreeMap::new();
-        for (within, found) in
-            walk(&self.from)?.into_iter().filter(|(_, found)| !found.file_type().is_socket())
+        for (relative, metadata) in
+            walk(&self.from)?.into_iter().filter(|(_, metadata)| !metadata.file_type().is_socket())
         {
-            let id = FileId::of(&found);
-            let first = (found.is_file() && found.nlink() > 1)
-                .then(|| first_names.entry(id).or_insert_with(|| within.clone()).clone());
-            let is_settled = found.ctime().unsigned_abs()
+            let id = FileId::of(&metadata);
+            let first = (metadata.is_file() && metadata.nlink() > 1)
+                .then(|| first_names.entry(id).or_insert_with(|| relative.clone()).clone());
+            let is_settled = metadata.ctime().unsigned_abs()
                 < began.saturating_sub(SETTLING_TIME).as_secs()
                 && !written.contains(&id)
-                && !(is_on_mount && is_of_database(&join(&self.from, &within)));
-            let link_to = first.filter(|first| *first != within);
-            present.insert(within, Copied { found, is_settled, link_to, block_hashes: Vec::new() });
+                && !(is_on_mount && is_of_database(&join(&self.from, &relative)));
+            let link_to = first.filter(|first| *first != relative);
+            present.insert(relative, Entry { metadata, is_settled, link_to, block_hashes: Vec::new() });
         }
+        // Remove from the copy what is gone, and keep in `present` only what may have changed.
         self.update_converted(&mut present, progress)?;
         self.remove_outdated(&present)?;
         present
-            .retain(|within, now| !self.copied.get(within).is_some_and(|last| last.is_still(now)));
+            .retain(|relative, now| !self.copied.get(relative).is_some_and(|last| last.shows_no_change(now)));
         let changed: Vec<_> = present.into_iter().collect();
         let (directories, others): (Vec<_>, Vec<_>) =
-            changed.into_iter().partition(|(_, one)| one.found.is_dir());
+            changed.into_iter().partition(|(_, entry)| entry.metadata.is_dir());
         let (links, files): (Vec<_>, Vec<_>) =
-            others.into_iter().partition(|(_, one)| one.link_to.is_some());
+            others.into_iter().partition(|(_, entry)| entry.link_to.is_some());
+        // Copy directories, then files, then hard links. The directories get their modes and times last.
         self.create_directories(&directories)?;
         let read = Extent {
             files: files.len() as u64,
-            bytes: files.iter().map(|(_, one)| one.found.len()).sum(),
+            bytes: files.iter().map(|(_, entry)| entry.metadata.len()).sum(),
         };
         let done_bytes = AtomicU64::new(0);
         let advance = |bytes| {
@@ -272,136 +293,138 @@ impl Mirror {
                 read.bytes,
             );
         };
-        let copy_one = |(within, one): &(PathBuf, Copied)| {
+        let copy_one = |(relative, entry): &(PathBuf, Entry)| {
             let named = |error: io::Error| {
-                io::Error::new(error.kind(), format!("{}: {error}", within.display()))
+                io::Error::new(error.kind(), format!("{}: {error}", relative.display()))
             };
-            self.copy_entry(within, &one.found, &advance).map_err(named)
+            self.copy_entry(relative, &entry.metadata, &advance).map_err(named)
         };
         let hashes = in_parallel(MOUNT_THREADS, &files, copy_one)?;
-        for ((within, one), block_hashes) in files.into_iter().zip(hashes) {
+        for ((relative, entry), block_hashes) in files.into_iter().zip(hashes) {
             self.copied
-                .extend(block_hashes.map(|block_hashes| (within, Copied { block_hashes, ..one })));
+                .extend(block_hashes.map(|block_hashes| (relative, Entry { block_hashes, ..entry })));
         }
-        for (within, one) in links {
-            let first = one.link_to.as_ref().filter(|first| self.copied.contains_key(*first));
+        for (relative, entry) in links {
+            let first = entry.link_to.as_ref().filter(|first| self.copied.contains_key(*first));
             let Some(first) = first else { continue };
-            if !self.copied.contains_key(&within) {
-                fs::hard_link(join(&self.to, first), join(&self.to, &within))?;
+            if !self.copied.contains_key(&relative) {
+                fs::hard_link(join(&self.to, first), join(&self.to, &relative))?;
             }
-            self.copied.insert(within, one);
+            self.copied.insert(relative, entry);
         }
-        in_parallel(MOUNT_THREADS, &directories, |(within, one)| self.finish(within, &one.found))?;
+        in_parallel(MOUNT_THREADS, &directories, |(relative, entry)| self.copy_metadata(relative, &entry.metadata))?;
         self.copied.extend(directories);
         Ok(read)
     }
 
-    /// Updates the converted databases, and takes their files out of `present`. One that cannot be updated is removed, and
-    /// its files stay there.
+    /// Updates the converted databases, and takes their files out of `present`. A database that cannot be updated is removed
+    /// from the copy. Its files stay in `present`, so that they are copied as ordinary ones.
     fn update_converted(
         &mut self,
-        present: &mut BTreeMap<PathBuf, Copied>,
+        present: &mut BTreeMap<PathBuf, Entry>,
         progress: Progress<'_>,
     ) -> io::Result<()> {
-        for (within, Converted { mut copy, files }) in std::mem::take(&mut self.converted) {
-            let now: Vec<_> = files_of(&within).filter_map(|it| present.get(&it)).collect();
-            let is_still = now.len() == files.len()
-                && files.iter().zip(&now).all(|(last, now)| last.is_still(now));
-            let is_kept = is_plain(present, &within)
-                && ((is_still && copy.is_exact())
-                    || self.update(&mut copy, &now[0].found, progress));
+        for (relative, Converted { mut copy, files }) in std::mem::take(&mut self.converted) {
+            let now: Vec<_> = files_of(&relative).filter_map(|it| present.get(&it)).collect();
+            let shows_no_change = now.len() == files.len()
+                && files.iter().zip(&now).all(|(last, now)| last.shows_no_change(now));
+            let is_kept = has_regular_files(present, &relative)
+                && ((shows_no_change && copy.is_exact())
+                    || self.update(&mut copy, &now[0].metadata, progress));
             if is_kept {
-                self.finish(&within, &now[0].found)?;
-                let files = files_of(&within).filter_map(|it| present.remove(&it)).collect();
-                self.converted.insert(within, Converted { copy, files });
+                self.copy_metadata(&relative, &now[0].metadata)?;
+                let files = files_of(&relative).filter_map(|it| present.remove(&it)).collect();
+                self.converted.insert(relative, Converted { copy, files });
             } else {
-                remove_all(&join(&self.to, &within))?;
+                remove_all(&join(&self.to, &relative))?;
             }
         }
         Ok(())
     }
 
-    /// Returns whether the copy is still of use.
-    fn update(&self, copy: &mut DatabaseCopy, found: &Metadata, progress: Progress<'_>) -> bool {
+    /// Writes the changed pages of a converted database. Returns whether the copy is still usable.
+    fn update(&self, copy: &mut DatabaseCopy, metadata: &Metadata, progress: Progress<'_>) -> bool {
         let done_bytes = AtomicU64::new(0);
         let advance = |bytes| {
             let done = done_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
-            progress(&self.label, done.min(found.len()), found.len());
+            progress(&self.label, done.min(metadata.len()), metadata.len());
         };
         let failed = |error: &_| tracing::warn!(%error, "a database is copied again");
         copy.pass(&self.hasher, &advance).inspect_err(failed).is_ok()
     }
 
-    /// Removes the copies that cannot be changed in place into what is there now.
-    fn remove_outdated(&mut self, present: &BTreeMap<PathBuf, Copied>) -> io::Result<()> {
-        let is_kept = |within: &PathBuf, last: &Copied| {
-            present.get(within).is_some_and(|now| {
-                let is_same_file = FileId::of(&now.found) == FileId::of(&last.found)
+    /// Removes the entries of the copy that are gone from the original, or that cannot be updated in place.
+    fn remove_outdated(&mut self, present: &BTreeMap<PathBuf, Entry>) -> io::Result<()> {
+        let is_kept = |relative: &PathBuf, last: &Entry| {
+            present.get(relative).is_some_and(|now| {
+                let is_same_file = FileId::of(&now.metadata) == FileId::of(&last.metadata)
                     && now.link_to == last.link_to;
-                let is_alone = now.found.nlink() == 1 && last.found.nlink() == 1;
-                let may_change = last.found.is_file() && (is_same_file || is_alone);
-                now.found.file_type() == last.found.file_type()
-                    && (last.found.is_dir() || may_change || last.is_still(now))
+                let is_alone = now.metadata.nlink() == 1 && last.metadata.nlink() == 1;
+                let may_change = last.metadata.is_file() && (is_same_file || is_alone);
+                now.metadata.file_type() == last.metadata.file_type()
+                    && (last.metadata.is_dir() || may_change || last.shows_no_change(now))
             })
         };
-        let outdated = self.copied.iter().filter(|(within, last)| !is_kept(within, last));
-        let outdated: Vec<_> = outdated.map(|(within, _)| within.clone()).collect();
-        // What is in a directory follows it directly.
+        let outdated = self.copied.iter().filter(|(relative, last)| !is_kept(relative, last));
+        let outdated: Vec<_> = outdated.map(|(relative, _)| relative.clone()).collect();
+        // The paths are sorted, so the entries of a directory follow it directly.
         let mut outermost = outdated.clone();
         outermost.dedup_by(|inner, outer| inner.starts_with(outer));
-        in_parallel(MOUNT_THREADS, &outermost, |within| remove_all(&join(&self.to, within)))?;
-        for within in outdated {
-            self.copied.remove(&within);
+        in_parallel(MOUNT_THREADS, &outermost, |relative| remove_all(&join(&self.to, relative)))?;
+        for relative in outdated {
+            self.copied.remove(&relative);
         }
         Ok(())
     }
 
-    fn create_directories(&self, directories: &[(PathBuf, Copied)]) -> io::Result<()> {
+    /// Creates the new directories, one depth at a time, and those of one depth in parallel.
+    fn create_directories(&self, directories: &[(PathBuf, Entry)]) -> io::Result<()> {
         let mut new: Vec<_> =
-            directories.iter().filter(|(within, _)| !self.copied.contains_key(within)).collect();
-        let depth = |(within, _): &&(PathBuf, Copied)| within.iter().count();
+            directories.iter().filter(|(relative, _)| !self.copied.contains_key(relative)).collect();
+        let depth = |(relative, _): &&(PathBuf, Entry)| relative.iter().count();
         new.sort_by_key(depth);
         for level in new.chunk_by(|a, b| depth(a) == depth(b)) {
-            in_parallel(MOUNT_THREADS, level, |(within, one)| {
+            in_parallel(MOUNT_THREADS, level, |(relative, entry)| {
                 DirBuilder::new()
                     .recursive(true)
-                    .mode(one.found.mode() & 0o777 | 0o700)
-                    .create(join(&self.to, within))
+                    .mode(entry.metadata.mode() & 0o777 | 0o700)
+                    .create(join(&self.to, relative))
             })?;
         }
         Ok(())
     }
 
-    /// Returns the hashes of its blocks, or `None` if it has been removed meanwhile.
+    /// Copies a file, a symbolic link or a special file. Returns the hashes of its blocks, or `None` if the original has been
+    /// removed meanwhile.
     fn copy_entry(
         &self,
-        within: &Path,
-        found: &Metadata,
+        relative: &Path,
+        metadata: &Metadata,
         advance: &dyn Fn(u64),
     ) -> io::Result<Option<Vec<u64>>> {
-        let from = join(&self.from, within);
-        let to = join(&self.to, within);
+        let from = join(&self.from, relative);
+        let to = join(&self.to, relative);
         let mut hashes = Vec::new();
-        if found.is_symlink() {
+        if metadata.is_symlink() {
             let Some(target) = unless_removed(fs::read_link(&from))? else { return Ok(None) };
             symlink(target, &to)?;
-        } else if found.is_file() {
-            let follows = if within == Path::new("") { 0 } else { libc::O_NOFOLLOW };
+        } else if metadata.is_file() {
+            let follows = if relative == Path::new("") { 0 } else { libc::O_NOFOLLOW };
             let opened =
                 File::options().read(true).custom_flags(follows | libc::O_NONBLOCK).open(&from);
             let Some(source) = unless_removed(opened)? else { return Ok(None) };
-            hashes = self.copy_blocks(&source, within, found, advance)?;
+            hashes = self.copy_blocks(&source, relative, metadata, advance)?;
         } else {
-            let mode = Mode::from_raw_mode(found.mode());
+            let mode = Mode::from_raw_mode(metadata.mode());
             rustix::fs::mknodat(
                 CWD,
                 &to,
-                FileType::from_raw_mode(found.mode()),
+                FileType::from_raw_mode(metadata.mode()),
                 mode,
-                found.rdev(),
+                metadata.rdev(),
             )?;
         }
-        self.finish(within, found).map(|()| Some(hashes))
+        self.copy_metadata(relative, metadata).map(|()| Some(hashes))
     }
 
     /// Writes only the blocks that differ from the last pass. If the original has holes, new blocks of zeros become holes.
@@ -409,23 +432,23 @@ impl Mirror {
     fn copy_blocks(
         &self,
         source: &File,
-        within: &Path,
-        found: &Metadata,
+        relative: &Path,
+        metadata: &Metadata,
         advance: &dyn Fn(u64),
     ) -> io::Result<Vec<u64>> {
-        let last = self.copied.get(within).map(|last| &last.block_hashes[..]);
+        let last = self.copied.get(relative).map(|last| &last.block_hashes[..]);
         let open = || {
             File::options()
                 .write(true)
                 .create(last.is_none())
-                .mode(found.mode() & 0o777)
-                .open(join(&self.to, within))
+                .mode(metadata.mode() & 0o777)
+                .open(join(&self.to, relative))
         };
         let mut target = if last.is_none() { Some(open()?) } else { None };
         // stat(2) counts in units of 512 bytes.
-        let has_holes = found.blocks() * 512 < found.len();
+        let has_holes = metadata.blocks() * 512 < metadata.len();
         let mut hashes = Vec::new();
-        let mut buffer = Vec::with_capacity(BUFFER_BYTES.min(found.len() as usize + 1));
+        let mut buffer = Vec::with_capacity(BUFFER_BYTES.min(metadata.len() as usize + 1));
         let mut len = 0;
         while read_up_to(source, &mut buffer)? > 0 {
             for block in buffer.chunks(BLOCK_BYTES) {
@@ -443,7 +466,7 @@ impl Mirror {
                 len += block.len() as u64;
             }
             advance(buffer.len() as u64);
-            // A file that has grown behind a short block would shift all later ones.
+            // Stop after a short read. If the file grows meanwhile, more data would no longer be aligned to blocks.
             if buffer.len() < BUFFER_BYTES {
                 break;
             }
@@ -453,20 +476,21 @@ impl Mirror {
             if file.metadata()?.len() != len {
                 file.set_len(len)?;
             }
-            // Dropping the file would hide an error of its close, and on the mount that is what publishes it.
+            // On the mount, closing a file replicates it, and dropping the `File` would hide an error of that.
             file.sync_all()?;
         }
         Ok(hashes)
     }
 
-    fn finish(&self, within: &Path, found: &Metadata) -> io::Result<()> {
-        let to = join(&self.to, within);
-        copy_xattrs(&join(&self.from, within), &to);
-        copy_attributes(found, &to)
+    /// Gives an entry of the copy the attributes of the original.
+    fn copy_metadata(&self, relative: &Path, metadata: &Metadata) -> io::Result<()> {
+        let to = join(&self.to, relative);
+        copy_xattrs(&join(&self.from, relative), &to);
+        copy_attributes(metadata, &to)
     }
 }
 
-/// Copies what nothing writes, and syncs the copy.
+/// Copies a directory or a file to which nothing writes, in one pass, and syncs the copy.
 pub fn copy_all(
     label: &str,
     from: &Path,
@@ -486,14 +510,14 @@ mod tests {
 
     /// Each entry's name, mode, time and content, and how many names its file has.
     fn listing(top: &Path) -> BTreeMap<PathBuf, String> {
-        let describe = |(within, found): (PathBuf, Metadata)| {
-            let path = top.join(&within);
-            let content = if found.is_file() {
-                Some((fs::read(&path).unwrap(), found.nlink(), found.mtime_nsec()))
+        let describe = |(relative, metadata): (PathBuf, Metadata)| {
+            let path = top.join(&relative);
+            let content = if metadata.is_file() {
+                Some((fs::read(&path).unwrap(), metadata.nlink(), metadata.mtime_nsec()))
             } else {
                 None
             };
-            (within, format!("{:o} {content:?} {:?}", found.mode(), fs::read_link(path).ok()))
+            (relative, format!("{:o} {content:?} {:?}", metadata.mode(), fs::read_link(path).ok()))
         };
         walk(top).unwrap().into_iter().map(describe).collect()
     }
@@ -538,14 +562,14 @@ mod tests {
         copy_all("from", &from, &to, &|_, _, _| {}).unwrap();
         for name in ["silence", "sparse"] {
             let [original, copy] = [&from, &to].map(|directory| {
-                let found = directory.join(name).metadata().unwrap();
-                found.blocks() * 512 < found.len()
+                let metadata = directory.join(name).metadata().unwrap();
+                metadata.blocks() * 512 < metadata.len()
             });
             assert_eq!(copy, original, "{name}");
         }
     }
 
-    /// Rule 126: otherwise the copy lacks a write that has changed no time, as one through a mapping does.
+    /// Otherwise the copy would lack a write that has changed no time, as one through a mapping does.
     #[test]
     fn only_a_settled_file_is_skipped_for_its_times() {
         let top = tempfile::tempdir().unwrap();
@@ -567,7 +591,7 @@ mod tests {
         assert_eq!(mirror.pass(&|_, _, _| {}).unwrap(), Extent { files: 1, bytes: 4 });
     }
 
-    /// Rule 195. No mount keeps the position of the copy here, so the test writes it.
+    /// No mount keeps the `-pos` file with the copy's checksum here, so the test writes it.
     #[test]
     fn a_converted_database_stays_only_if_it_has_the_checksum_of_its_original() {
         for is_intact in [true, false] {

@@ -1,25 +1,29 @@
-//! Applications that are defined once for all machines (docs/internals/decisions/definitions-and-approvals.md).
+//! Describes an application once, so that every machine of the cluster can run it, and moves its data onto the replicated
+//! mount and off it again ([decision](../../../docs/internals/decisions/definitions-and-approvals.md)).
 //!
-//! A [`Definition`] has the options of the application's guards, and what an [`observer`] has seen of it. For a Compose
-//! project, it also has a [`project_copy`], which a [`capture`] makes. The [`store`] keeps definitions on the mount in their
-//! [`format`](mod@format), and each machine makes an [`installation`] of the one that root has approved, with an [`editable`]
-//! project. No two have the same [`claims`]. The [`code`] that each machine has for itself is only described.
+//! An application is a command, some systemd units or a Compose project. On each machine, a *guard* process supervises it.
+//! Its *places* are the directories and files that it expects at their usual paths, and that are kept on the mount.
 //!
-//! The [`adoption`] of an application stops the [`original`] for the end of the [`transfer`] of its data, with a [`way_back`], and the
-//! [`handback`] copies that out again. Both use a [`mirror`], and so does the copy from which to [`undo`] an update. A large
-//! database becomes a [`database_copy`]. A plan also covers the [`containers_data`] outside the volumes, and an original
-//! container stays as a [`kept_container`]. All calls block, except those that are async.
+//! - A [`Definition`] holds the options of the guards, and what was observed of the running application. For a Compose
+//!   project it also holds a [`ProjectCopy`], which a [`Capture`] makes. [`Code`] has hashes of the programs that each
+//!   machine provides itself, and [`HostResources`] lists what two applications must not share.
+//! - The [`Store`] keeps the definitions on the mount. Root *approves* one of them by its hash, and each machine then makes
+//!   a local [`Installation`] of that one.
+//! - An [`Adoption`] plans a new definition from what runs on this machine. Its [`Transfer`] copies the places to the mount,
+//!   and an [`UndoPlan`] says how to start the original again if the addition fails.
+//! - [`Cloning`] derives the definition of an isolated copy, and a [`Handback`] turns an application back into a plain
+//!   installation that needs no cluster.
+//!
+//! All functions block, except those that are `async`.
 
 mod adoption;
 mod capture;
-mod claims;
+mod host_resources;
 mod cloned_project;
 mod cloning;
 mod code;
-mod containers_data;
 mod content;
 mod database_copy;
-mod editable;
 mod format;
 mod handback;
 mod image_archive;
@@ -27,27 +31,22 @@ mod installation;
 mod kept_container;
 mod local_images;
 mod mirror;
-mod observer;
+mod observation;
 mod original;
-mod project_copy;
-mod readdress;
 mod store;
 mod transfer;
-mod undo;
-mod way_back;
 
-pub use adoption::{Adoption, Content, Wishes};
+pub use adoption::{Adoption, InitialContent, AdoptionOptions};
 pub use capture::{Capture, Pull, provide_images};
-pub use claims::Claims;
-pub use cloning::{CloneWishes, Cloning, Pair};
+pub use host_resources::Claims;
+pub use cloning::{CloneWishes, Cloning, ClonePair};
 pub use code::Code;
-pub use content::Definition;
+pub use content::{Definition, ProjectCopy};
 pub use handback::Handback;
 pub use installation::{Installation, SERVICE};
 pub use mirror::{Progress, copy_all};
-pub use original::Successor;
-pub use project_copy::ProjectCopy;
+pub use original::{Successor, StoredWayBack, UndoPlan};
 pub use store::Store;
 pub use transfer::Transfer;
-pub use undo::{UndoCopy, failed_name, has_room_to_undo};
-pub use way_back::{StoredWayBack, WayBack};
+pub(crate) use mirror::Mirror;
+pub(crate) use transfer::catch_up;

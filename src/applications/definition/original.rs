@@ -1,41 +1,55 @@
-//! An application as it ran before `app add`: how to stop it, what its successor has to be, and how to bring it back.
+//! Handles the *original* of an application, which is how it ran on this machine before `app add` put it under the cluster's
+//! control.
+//!
+//! An [`Original`] is recorded while the addition is planned. It stops the systemd units or the Compose project, and later
+//! compares their supervised *successor* with them. If the addition fails, an [`UndoPlan`] starts the original again, and takes
+//! the copied data off the replicated mount. That plan is written to the local disk before the stop, so that the machine's
+//! `app serve` service can carry it out if the command has died.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io;
+use std::fs::{self, DirBuilder, File};
+use std::{io};
+use std::os::unix::fs::{DirBuilderExt};
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::sync::{OnceLock};
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use super::Installation;
-use super::kept_container::KeptContainer;
-use litefs_py_base::accounts::Accounts;
-use litefs_py_base::durable;
-use litefs_py_guard::compose::images::Image;
-use litefs_py_guard::compose::layer::{Layer, START_TIME};
+use crate::local_copy::{keep_failed};
+use litefs_py_base::accounts::{Accounts};
+use litefs_py_base::{durable};
 use litefs_py_guard::compose::{Docker, Invocation, Started};
-use litefs_py_guard::confinement::directory_to_choose;
-use litefs_py_guard::error::GuardError;
-use litefs_py_guard::observation::Process;
-use litefs_py_guard::paths::guard_directory;
-use litefs_py_guard::payload::Payload;
+use litefs_py_guard::compose::images::{Image};
+use litefs_py_guard::compose::layer::{Layer, START_TIME};
+use litefs_py_guard::confinement::{directory_to_choose};
+use litefs_py_guard::error::{GuardError, failed};
+use litefs_py_guard::incomplete_copy::{begun_on};
+use litefs_py_guard::observation::{Process};
+use litefs_py_guard::paths::{guard_directory};
+use litefs_py_guard::payload::{Payload};
 use litefs_py_guard::systemd::{Units, systemctl};
-use litefs_py_guard::tool;
-use litefs_py_guard::tree::unless_removed;
+use litefs_py_guard::{tool};
+use litefs_py_guard::tree::{remove_all, unless_removed};
+use super::{Installation};
+use super::installation::{KEPT_CONTAINERS_EXTENSION};
+use super::kept_container::{KeptContainer};
+use super::transfer::{discard};
 
-/// How often a new container is asked for a file that it has to write as it starts.
+/// How often a new container is checked for a file that it has to write as it starts.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The state of an application before its addition, by its kind.
 pub(super) enum Original {
-    /// The user stops a command.
+    /// A command, which the user has to stop. There is nothing to record.
     Command,
     Units {
         units: Units,
+        /// The names of the units that were active.
         active: Vec<String>,
-        /// They are disabled when the application is removed.
+        /// The enabled units that start the application. They are disabled when the application is removed.
         starters: BTreeSet<String>,
+        /// The user of the main process, if it was running as a user with a name.
         uid: Option<u32>,
     },
     Project {
@@ -44,35 +58,39 @@ pub(super) enum Original {
         started: Started,
         /// A Compose file that makes the same containers again.
         override_file: Vec<u8>,
-        /// Those of its containers that had files of their own when they stopped.
+        /// Copies of the containers that had files in their writable layers. [`Original::stop`] sets this.
         kept: OnceLock<Vec<KeptContainer>>,
     },
 }
 
-/// How an original is started again.
+/// The stored instructions for starting an original again.
 #[derive(Serialize, Deserialize)]
-pub(super) enum Revival {
+pub(super) enum RestartPlan {
     Nothing,
     Units { active: Vec<String>, starters: BTreeSet<String>, was_running: bool },
     Project { invocation: Invocation, services: BTreeSet<String>, override_file: Vec<u8> },
 }
 
-/// What has been in the place of the original since it stopped.
+/// What has replaced the original since it stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Successor {
+    /// Nothing has, so its units and containers are as they were.
     None,
-    /// A definition was approved, and has been removed again.
+    /// The cluster had installed the application, and has removed it again. That has disabled its units, or replaced its
+    /// containers.
     Removed,
 }
 
-impl Revival {
-    /// Returns whether the application itself was running.
+impl RestartPlan {
+    /// Starts the original again. Returns whether the application itself was running before, and not only a socket or the like.
     pub fn run(&self, application: &str, successor: Successor) -> io::Result<bool> {
         match self {
             Self::Nothing => Ok(false),
             Self::Units { active, starters, was_running } => {
-                for starter in starters.iter().filter(|_| successor == Successor::Removed) {
-                    systemctl(&["enable", "--", starter])?;
+                if successor == Successor::Removed {
+                    for starter in starters {
+                        systemctl(&["enable", "--", starter])?;
+                    }
                 }
                 // A socket has to start before its service, which is listed first.
                 active
@@ -138,7 +156,8 @@ fn stop_and_keep(invocation: &Invocation, started: &Started) -> io::Result<Vec<K
     Ok(kept)
 }
 
-/// The first file of an original container that its successor among `now` does not write as it starts. Blocks.
+/// Describes the first file of an original container that its successor among `now` has not recreated within [`START_TIME`].
+/// Files below the `decided` paths are ignored. This blocks.
 fn first_lost_file(kept: &KeptContainer, now: &Started, decided: &[PathBuf]) -> Option<String> {
     let successor = now.running().find(|it| it.name() == kept.original)?;
     let root = PathBuf::from(format!("/proc/{}/root", successor.state.pid));
@@ -173,7 +192,8 @@ fn main_uid(units: &Units) -> Option<u32> {
 }
 
 impl Original {
-    pub async fn of(payload: &Payload, started: &Started) -> Result<Self, GuardError> {
+    /// Records the present state of the application. `started` are the containers of a Compose project.
+    pub async fn record(payload: &Payload, started: &Started) -> Result<Self, GuardError> {
         if let Some(units) = payload.units() {
             let active =
                 units.all().filter(|unit| unit.is_active()).map(|unit| unit.0.clone()).collect();
@@ -222,7 +242,7 @@ impl Original {
             Self::Units { units, .. } => units.systemctl(&["stop"]),
             Self::Project { invocation, started, kept, .. } => {
                 let all = stop_and_keep(invocation, started)?;
-                // Only a project that was running has a way back, beside which the list is stored.
+                // Only a project that was running is started again by an `UndoPlan`, beside which the list is stored.
                 if self.was_running() {
                     durable::write(
                         &installation.kept_containers_file(),
@@ -235,7 +255,7 @@ impl Original {
         }
     }
 
-    /// It is empty until the stop.
+    /// The copies of the containers that had files in their writable layers. There are none until the stop.
     pub fn kept(&self) -> &[KeptContainer] {
         if let Self::Project { kept, .. } = self {
             kept.get().map_or(&[], Vec::as_slice)
@@ -244,26 +264,26 @@ impl Original {
         }
     }
 
-    pub fn revival(&self) -> Revival {
+    pub fn revival(&self) -> RestartPlan {
         match self {
-            Self::Units { active, starters, .. } => Revival::Units {
+            Self::Units { active, starters, .. } => RestartPlan::Units {
                 active: active.clone(),
                 starters: starters.clone(),
                 was_running: self.was_running(),
             },
             Self::Project { invocation, started, override_file, .. } if self.was_running() => {
-                Revival::Project {
+                RestartPlan::Project {
                     invocation: invocation.clone(),
                     services: started.running().map(|one| one.service().to_owned()).collect(),
                     override_file: override_file.clone(),
                 }
             }
-            Self::Command | Self::Project { .. } => Revival::Nothing,
+            Self::Command | Self::Project { .. } => RestartPlan::Nothing,
         }
     }
 
-    /// How the instance that runs on this machine now differs from it. `decided` are the paths in its containers that are
-    /// replicated or local.
+    /// Describes the first way in which the successor differs from the original, such as its user, a container's settings or
+    /// a missing file. `decided` are the paths in the containers that the user has chosen to replicate or to give up.
     pub async fn first_change(
         &self,
         hostnames: &BTreeMap<String, String>,
@@ -290,5 +310,103 @@ impl Original {
                 None => None,
             },
         })
+    }
+}
+
+/// All that is needed to undo an addition on the machine where it began.
+#[derive(Serialize, Deserialize)]
+pub struct UndoPlan {
+    /// The release that the addition makes.
+    pub release: u64,
+    /// The revision of the application's approval (root's choice of a definition) before the addition, or 0 if it had none.
+    pub revision: u64,
+    pub(super) revival: RestartPlan,
+    /// The application's directory on the mount.
+    pub(super) data: PathBuf,
+    /// The application's directory did not exist before.
+    pub(super) is_new_directory: bool,
+    /// The paths in that directory to which the addition copies data.
+    pub(super) copies: Vec<PathBuf>,
+}
+
+/// An [`UndoPlan`] in a file, with an exclusive lock on the file, so that only one process acts on it.
+// RENAME StoredWayBack -> StoredUndoPlan
+pub struct StoredWayBack {
+    pub undo_plan: UndoPlan,
+    path: PathBuf,
+    _lock: File,
+}
+
+fn path_of(installation: &Installation) -> PathBuf {
+    installation.undo_directory().with_added_extension("add")
+}
+
+impl UndoPlan {
+    /// Writes the plan to the local disk, and locks the file.
+    pub fn store(self, installation: &Installation) -> Result<StoredWayBack, GuardError> {
+        let path = path_of(installation);
+        let store = || {
+            let directory = path.parent().unwrap_or(Path::new("/"));
+            DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
+            durable::write_with_mode(directory, &name, 0o600, &serde_json::to_vec(&self)?)?;
+            let lock = File::open(&path)?;
+            lock.lock().map(|()| lock)
+        };
+        let lock = store().map_err(failed("write", &path))?;
+        Ok(StoredWayBack { undo_plan: self, path, _lock: lock })
+    }
+
+    /// Starts the application as it ran before. Returns whether it did run.
+    pub fn restart_original(&self, application: &str, successor: Successor) -> Result<bool, GuardError> {
+        self.revival
+            .run(application, successor)
+            .map_err(GuardError::system("start the application again"))
+    }
+
+    /// Takes the copied data off the mount. If the addition created the directory and completed the copy, the application may
+    /// have run on it. The directory is then renamed instead, and this returns its new path.
+    pub fn clear_mount(&self) -> Result<Option<PathBuf>, GuardError> {
+        if !self.is_new_directory {
+            return discard(&self.data, &self.copies).map(|()| None);
+        }
+        if self.data.exists() && begun_on(&self.data).is_none() {
+            return keep_failed(&self.data).map(Some);
+        }
+        remove_all(&self.data).map(|()| None).map_err(failed("remove", &self.data))
+    }
+}
+
+impl StoredWayBack {
+    /// The names of the applications that have a stored plan on this machine.
+    pub fn applications(installations: &Path) -> Vec<String> {
+        let directory =
+            Installation::without_service(installations, "any").undo_directory().with_file_name("");
+        let names = fs::read_dir(directory).into_iter().flatten().flatten();
+        names
+            .filter_map(|it| Some(it.file_name().to_str()?.strip_suffix(".add")?.to_owned()))
+            .collect()
+    }
+
+    /// Locks and reads the stored plan, or returns `None` if there is none. Waits while another process has the lock.
+    pub fn take(installation: &Installation) -> Result<Option<Self>, GuardError> {
+        let path = path_of(installation);
+        let read = || {
+            let lock = File::open(&path)?;
+            lock.lock()?;
+            // Its last holder may have removed it.
+            let undo_plan = serde_json::from_slice(&fs::read(&path)?)?;
+            io::Result::Ok(Self { undo_plan, path: path.clone(), _lock: lock })
+        };
+        match read() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            read => read.map(Some).map_err(failed("read", &path)),
+        }
+    }
+
+    pub fn remove(self) -> Result<(), GuardError> {
+        // Only a project has this list.
+        let _ = fs::remove_file(self.path.with_extension(KEPT_CONTAINERS_EXTENSION));
+        fs::remove_file(&self.path).map_err(failed("remove", &self.path))
     }
 }

@@ -1,7 +1,15 @@
-//! The definitions of one application on the mount, with their archives. Each file is named after its hash.
+//! Stores the definitions of one application on the replicated mount, where every machine can read them.
 //!
-//! Rule 80: the mount is not trusted. A file is used only after its copy has matched the hash that an approval names.
-//! Otherwise whoever can write there would run code as root on all machines.
+//! A *definition* describes how to run one release of the application. The store also has the archives of a Compose project's
+//! files and images. It is content-addressed: the name of each file, its *id*, is its hash. An *approval* is the record in the
+//! Raft log by which root allows all machines to run the definition with one id.
+//!
+//! # Rules
+//!
+//! - **Only approved content runs.** The mount is not trusted. A machine runs a definition only if its hash is in an approval,
+//!   and uses a file only after a private copy of it has matched its id. A node changes an approval only for a caller that has
+//!   put a ticket into its data directory. Without this, whoever can restore a file through the API, or write one from a
+//!   container, would run code as root on all machines.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
@@ -21,6 +29,7 @@ use litefs_py_guard::error::{GuardError, failed};
 use litefs_py_guard::tool;
 use litefs_py_guard::tree::remove_tree;
 
+/// The name of a file while it is being written.
 const PARTIAL: &str = "partial";
 
 /// An id is this much of a SHA-256, so that it can be typed.
@@ -28,6 +37,7 @@ const ID_BYTES: usize = 16;
 const DEFINITION_BYTES_MAX: u64 = 16 << 20;
 const BUFFER_BYTES: usize = 1 << 20;
 
+/// The directory on the mount that has one application's definitions and archives.
 pub struct Store {
     directory: PathBuf,
 }
@@ -52,7 +62,7 @@ fn create_private(path: &Path) -> io::Result<File> {
     File::options().read(true).write(true).create_new(true).mode(0o600).open(path)
 }
 
-/// A file without a name in a local directory.
+/// Creates a private temporary file in a local directory, and unlinks it.
 pub(super) fn nameless_file(directory: &Path) -> Result<File, GuardError> {
     let path = directory.join(format!(".{PARTIAL}-{:x}", rand::random::<u64>()));
     DirBuilder::new()
@@ -86,6 +96,7 @@ impl Store {
         self.directory.join(id)
     }
 
+    /// Creates the directory. Fails if other users have access to it or to its parent, because definitions contain secrets.
     fn create(&self) -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
         for directory in self.directory.ancestors().take(2) {
@@ -98,7 +109,7 @@ impl Store {
         Ok(())
     }
 
-    /// Gives this store a file of another one. It takes no room, and stays when the other one removes it.
+    /// Hard-links a file of another store into this one. It takes no room, and stays when the other store removes it.
     pub(super) fn share(&self, other: &Self, id: &str) -> Result<(), GuardError> {
         let path = self.directory.join(id);
         let link = || fs::hard_link(other.directory.join(id), &path);
@@ -108,7 +119,7 @@ impl Store {
         }
     }
 
-    /// Returns the id.
+    /// Stores a file, and returns its id.
     pub(super) fn put(&self, content: &mut impl Read) -> Result<String, GuardError> {
         let put = |content| {
             self.create()?;
@@ -121,7 +132,8 @@ impl Store {
         put(content).map_err(failed("write to", &self.directory))
     }
 
-    /// Like [`Self::put`], for a part of a local file. It writes nothing if the store has that, so the backup gets nothing.
+    /// Like [`Self::put`], for a range of a local file. If the store has an intact file with this content, nothing is
+    /// written, so the backup has nothing to upload either.
     pub(super) fn put_part(
         &self,
         mut file: &File,
@@ -129,7 +141,7 @@ impl Store {
     ) -> Result<String, GuardError> {
         let cannot_read = GuardError::system("read a temporary file");
         let mut content = || {
-            file.seek(SeekFrom::Start(part.start)).map_err(&cannot_read)?;
+            file.seek(SeekFrom::StartOutcome(part.start)).map_err(&cannot_read)?;
             Ok::<_, GuardError>(file.take(part.end - part.start))
         };
         let id = copy(&mut content()?, &mut io::sink()).map_err(&cannot_read)?;
@@ -139,6 +151,7 @@ impl Store {
         self.put(&mut content()?)
     }
 
+    /// Copies up to `bytes_max` bytes of a file to `to`, and then fails unless they match the id.
     fn get(&self, id: &str, bytes_max: u64, to: &mut impl Write) -> Result<(), GuardError> {
         if unhex::<ID_BYTES>(id).is_none() {
             return Err(GuardError::Input(format!("{id:?} is not the id of a definition")));
@@ -155,7 +168,7 @@ impl Store {
         Ok(())
     }
 
-    /// Returns a verified copy of these files, one after the other. It has no name, and is in the local directory `beside`.
+    /// Returns a verified concatenation of these files, as an unlinked temporary file in the local directory `beside`.
     pub(super) fn open(&self, ids: &[String], beside: &Path) -> Result<File, GuardError> {
         let mut file = nameless_file(beside)?;
         ids.iter().try_for_each(|id| self.get(id, u64::MAX, &mut file))?;
@@ -172,7 +185,7 @@ impl Store {
         tool::output(&mut tar).map(drop).map_err(failed("unpack the project in", directory))
     }
 
-    /// Fails for a definition that is too large.
+    /// Returns the bytes that [`Self::write`] would store. Fails for a definition that is too large.
     pub fn encode(&self, definition: &Definition) -> Result<Vec<u8>, GuardError> {
         let bytes = format::encode(definition)
             .map_err(|error| failed("write to", &self.directory)(error.into()))?;
@@ -180,6 +193,7 @@ impl Store {
         Ok(bytes)
     }
 
+    /// Stores a definition, and returns its id.
     pub fn write(&self, definition: &Definition) -> Result<String, GuardError> {
         self.put(&mut &self.encode(definition)?[..])
     }
@@ -188,9 +202,9 @@ impl Store {
         Ok(self.read_with_bytes(id)?.0)
     }
 
-    /// Also returns the definition as it is stored, which is what root has approved.
+    /// Reads a definition, and also returns its stored bytes, which are what root has approved.
     pub(super) fn read_with_bytes(&self, id: &str) -> Result<(Definition, Vec<u8>), GuardError> {
-        // Otherwise one that is too large would count as changed.
+        // Without this check, a definition that is too large would be reported as changed.
         if let Ok(metadata) = self.directory.join(id).metadata() {
             check_size(metadata.len())?;
         }
@@ -201,6 +215,7 @@ impl Store {
         Ok((definition, bytes))
     }
 
+    /// The modification time and the name of each file.
     fn files(&self) -> Vec<(SystemTime, String)> {
         let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
         let describe = |entry: fs::DirEntry| {
@@ -261,7 +276,7 @@ mod tests {
         Definition::new("n1", Options::default(), vec![program.to_owned()])
     }
 
-    /// Rule 80: otherwise whoever can write to the mount runs code as root on all machines.
+    /// Otherwise whoever can write to the mount would run code as root on all machines.
     #[test]
     fn a_definition_that_was_changed_on_the_mount_is_refused() {
         cov_mark::check!(changed_definition_is_refused);

@@ -1,7 +1,10 @@
-//! Brings the places of an application to the mount: most of them while it still runs, and the rest once it has stopped.
+//! Copies an application's *places*, the directories and files that are to be replicated, onto the mount.
 //!
-//! A marker in the application's directory says that a copy is incomplete, so a repetition copies again, and any other
-//! directory is never overwritten.
+//! To keep the downtime short, [`Transfer::begin`] copies most of the data while the application still runs, and
+//! [`Transfer::complete`] copies the rest once it has stopped. Each place has a [`Mirror`], whose *passes* copy what has changed.
+//!
+//! During `app add`, a marker file in the application's directory says that the copy is incomplete. A repeated command
+//! overwrites a directory with that marker, and never any other.
 
 use std::collections::HashSet;
 use std::fs;
@@ -17,22 +20,25 @@ use litefs_py_guard::observation::{FileId, find_user_of};
 use litefs_py_guard::places::Place;
 use litefs_py_guard::tree::remove_all;
 
-/// An update has no marker, so a place gets its name only when it is complete. With a marker, one that has large
-/// databases gets it before they are converted.
+/// The subdirectory in which the copies are made. Each is renamed to its place when it is complete, because `app update` has
+/// no marker. During `app add`, a copy with large databases is renamed earlier, before they are converted to replicated ones.
 const PARTIAL_DIRECTORY: &str = "partial-copy";
 
-/// Passes are repeated while the application runs, until one is this short. One that writes faster than the cluster takes
-/// it never gets there.
+/// Passes are repeated while the application runs, until one takes less than this. An application that writes faster than the
+/// cluster replicates never gets there, so the number of passes is limited too.
 const LAST_PASS_TIME: Duration = Duration::from_secs(1);
 const EARLY_PASSES_MAX: usize = 5;
 
+/// A copy of an application's places that is under way.
 pub struct Transfer {
+    /// The application's directory on the mount.
     data: PathBuf,
-    /// Each with the place that it becomes.
+    /// The mirror of each place, with the final path of its copy.
     mirrors: Vec<(Mirror, PathBuf)>,
 }
 
-/// A copy of files that are being written could be damaged, and the writer would go on with the original.
+/// Fails if a process other than those in `except` has one of these files open for writing. The copy could be damaged, and
+/// the writer would go on with the original.
 pub(super) fn check_unwritten(files: &HashSet<FileId>, except: &[u32]) -> Result<(), GuardError> {
     let writer = find_user_of(except, |file, is_written| is_written && files.contains(&file));
     let Some(writer) = writer else { return Ok(()) };
@@ -40,7 +46,7 @@ pub(super) fn check_unwritten(files: &HashSet<FileId>, except: &[u32]) -> Result
 }
 
 /// Repeats the passes of these mirrors until little is left.
-pub(super) fn catch_up<'a>(
+pub(crate) fn catch_up<'a>(
     mirrors: impl IntoIterator<Item = &'a mut Mirror>,
     progress: Progress<'_>,
 ) -> Result<(), GuardError> {
@@ -56,7 +62,8 @@ pub(super) fn catch_up<'a>(
 }
 
 impl Transfer {
-    /// Copies the places while the application may still run. `marker` is this node's name for a new application.
+    /// Copies the places while the application may still run. `marker` is the content of the marker file: this node's name
+    /// for an addition, and `None` for an update.
     pub(super) fn begin(
         data: &Path,
         places: &[&Place],
@@ -91,6 +98,7 @@ impl Transfer {
         Ok(transfer)
     }
 
+    /// Makes the mount convert the copies of large SQLite databases to replicated ones, which would otherwise delay the start.
     fn convert_databases(&mut self, progress: Progress<'_>) -> Result<(), GuardError> {
         let mut is_behind = false;
         for (mirror, target) in &mut self.mirrors {
@@ -106,16 +114,16 @@ impl Transfer {
 
     /// Where the copies are now, within the application's directory.
     pub(super) fn copies(&self) -> Vec<&Path> {
-        let copies = self.mirrors.iter().map(|(mirror, _)| mirror.copy());
+        let copies = self.mirrors.iter().map(|(mirror, _)| mirror.destination());
         copies.filter_map(|copy| copy.strip_prefix(&self.data).ok()).collect()
     }
 
-    /// The users and the groups that own the files.
+    /// The uid and the gid of each file.
     pub(super) fn owners(&self) -> impl Iterator<Item = (u32, u32)> {
         self.mirrors
             .iter()
             .flat_map(|(mirror, _)| mirror.entries())
-            .map(|found| (found.uid(), found.gid()))
+            .map(|metadata| (metadata.uid(), metadata.gid()))
     }
 
     /// Copies what has changed, and gives the places their names. The application has to be stopped.

@@ -1,5 +1,7 @@
-//! What an application takes on every machine that runs it. Two applications can end up on one machine, so no two may claim
-//! the same.
+//! Lists the resources that an application occupies on each machine that runs it: ports, paths and Docker names.
+//!
+//! After a failover, any two applications can end up on one machine, so no two may use the same resource. Adding, updating
+//! and cloning an application compare its [`HostResources`] with those of all others.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -10,24 +12,29 @@ use litefs_py_guard::observation::{Observed, Port, Protocol};
 use litefs_py_guard::options::Options;
 use litefs_py_guard::places::HOST_DIRECTORY;
 
+/// One thing that only one application on a machine can have.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Claim {
+enum HostResource {
+    /// The name of a Compose project.
     Project(String),
     Container(String),
     Volume(String),
     Port(Port),
+    /// A path of the machine, with all that is below it.
     Path(PathBuf),
 }
 
+/// All that one application occupies on a machine, and the Docker networks that it joins.
 #[derive(Debug, Clone, Default)]
+// RENAME Claims -> HostResources
 pub struct Claims {
-    all: Vec<Claim>,
+    all: Vec<HostResource>,
     /// The networks of a project, and those among them that it expects somebody else to provide.
     networks: BTreeSet<String>,
     external_networks: BTreeSet<String>,
 }
 
-impl Claim {
+impl HostResource {
     fn collides_with(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Port(own), Self::Port(its)) => own.overlaps(its),
@@ -36,7 +43,7 @@ impl Claim {
         }
     }
 
-    /// What it is, and what to do about a collision.
+    /// Names the resource for a message, and says what to do about a collision.
     fn describe(&self) -> String {
         match self {
             Self::Project(name) => format!(
@@ -55,20 +62,23 @@ impl Claim {
 }
 
 impl Claims {
+    /// The ports of `--listen` and `--to`.
+    // RENAME of_options -> from_options
     pub fn of_options(options: &Options) -> Self {
         let ports = options.listen.iter().chain(&options.to).map(|endpoint| Port {
             number: endpoint.port,
             protocol: Protocol::Tcp,
             ip: endpoint.ip(),
         });
-        Self { all: ports.map(Claim::Port).collect(), ..Self::default() }
+        Self { all: ports.map(HostResource::Port).collect(), ..Self::default() }
     }
 
+    /// Adds the names, the published ports and the networks of a Compose project.
     pub fn add_project(&mut self, config: &Config) {
-        self.all.extend((!config.name.is_empty()).then(|| Claim::Project(config.name.clone())));
+        self.all.extend((!config.name.is_empty()).then(|| HostResource::Project(config.name.clone())));
         for service in config.services.values() {
-            self.all.extend(service.container_name.clone().map(Claim::Container));
-            self.all.extend(service.ports.iter().filter_map(Published::port).map(Claim::Port));
+            self.all.extend(service.container_name.clone().map(HostResource::Container));
+            self.all.extend(service.ports.iter().filter_map(Published::port).map(HostResource::Port));
         }
         for (name, network) in config
             .named_networks()
@@ -79,8 +89,9 @@ impl Claims {
         }
     }
 
-    /// The claims of a definition with these parts. `project` comes with the user's directory.
-    pub(super) fn of(
+    /// The resources of an application with these options, observed ports and replicated paths. `places` are relative to its
+    /// directory on the mount. `project` is its Compose configuration, with the directory of the user's files.
+    pub(super) fn from_parts(
         options: &Options,
         observed: Option<&Observed>,
         places: &[PathBuf],
@@ -97,16 +108,16 @@ impl Claims {
         };
         let observed =
             observed.iter().flat_map(|it| &it.ports).filter(|(service, _)| is_on_host(service));
-        claims.all.extend(observed.flat_map(|(_, ports)| ports).copied().map(Claim::Port));
+        claims.all.extend(observed.flat_map(|(_, ports)| ports).copied().map(HostResource::Port));
         for place in places {
             let of_host = place
                 .strip_prefix(HOST_DIRECTORY)
                 .ok()
-                .map(|path| Claim::Path(Path::new("/").join(path)));
+                .map(|path| HostResource::Path(Path::new("/").join(path)));
             let of_project = project.and_then(|(config, directory)| {
                 match place.strip_prefix(PROJECT_DIRECTORY) {
-                    Ok(within) => Some(Claim::Path(directory.join(within))),
-                    Err(_) => Some(Claim::Volume(
+                    Ok(within) => Some(HostResource::Path(directory.join(within))),
+                    Err(_) => Some(HostResource::Volume(
                         config
                             .volumes
                             .get(place.strip_prefix("volumes").ok()?.to_str()?)?
@@ -120,13 +131,13 @@ impl Claims {
         claims
     }
 
-    /// Describes the first claim that `other` has too. What the `earlier` definition of this one had does not count, so that
-    /// an application of version 0.3 can be updated.
+    /// Describes the first resource that `other` uses too. Those that this application's `earlier` definition had are
+    /// ignored, so that an application of version 0.3 can be updated.
     pub fn collision(&self, other: &Self, earlier: &Self) -> Option<String> {
-        let new = self.all.iter().filter(|claim| !earlier.all.contains(claim));
+        let new = self.all.iter().filter(|resource| !earlier.all.contains(resource));
         new.into_iter()
-            .find(|claim| other.all.iter().any(|its| claim.collides_with(its)))
-            .map(Claim::describe)
+            .find(|resource| other.all.iter().any(|its| resource.collides_with(its)))
+            .map(HostResource::describe)
     }
 
     /// A network through which the containers of the two reach each other.

@@ -1,13 +1,18 @@
-//! Brings back the data that an application had at the stop of an operation that has failed, and keeps what the failed
-//! release has written.
+//! Restores an application's data after an update, a rollback or a restore has failed.
+//!
+//! Such an *operation* stops the application, saves its data in the backup or in a local copy, and records that state in the
+//! Raft log as a [`SavedState`]. If the new *release* then fails, [`restore_saved_state`] brings those data back. What the failed
+//! release has written is kept first, as a named restore point in the backup or in a directory beside the application's.
+//!
+//! This module also names the restore points of releases, and removes them when their releases leave the history.
 
 use std::path::Path;
 
-use crate::backup::{REPLACING, Rewind, checksum_of, excluded, has_point, name_some};
+use crate::backup::{REPLACING, BackedUpDirectory, checksum_of, excluded, has_point, list_paths};
 use crate::cluster::Cluster;
-use crate::definition::{copy_all, failed_name};
+use crate::definition::copy_all;
 use crate::error::Error;
-use crate::local_copy;
+use crate::local_copy::{self, failed_name};
 use litefs_py_base::engine::{BackupRequest, Naming, PointName};
 use litefs_py_base::releases::{
     Before, OperationStatus, ReleaseHistory, ReleaseOutcome, SavedState,
@@ -16,13 +21,13 @@ use litefs_py_base::releases::{
 /// The name of a restore point has room for this much of an application's name.
 const NAME_BYTES_MAX: usize = 36;
 
-/// The restore point with what the release has written that failed after this state.
+/// The name of the restore point that keeps what a failed release has written on top of the `saved` state.
 fn failed_point(application: &str, saved: &SavedState) -> Option<PointName> {
     let application = application.get(..NAME_BYTES_MAX).unwrap_or(application);
     PointName::try_from(format!("failed-{application}-{}", saved.entry)).ok()
 }
 
-/// The restore point with the data from before this release, which has rolled.
+/// The name of the restore point with the data from before a rolling update, which does not stop the application.
 pub(crate) fn point_before(application: &str, release: u64) -> Result<PointName, Error> {
     // Two applications whose names begin alike must not share it.
     let hash = checksum_of([application.to_owned()]);
@@ -31,7 +36,7 @@ pub(crate) fn point_before(application: &str, release: u64) -> Result<PointName,
     PointName::try_from(name).map_err(|error| Error::Usage(error.to_string()))
 }
 
-/// Keeps the present data for as long as their release is in the history, and returns where they are.
+/// Keeps the present data in a restore point, or else in a copy on the mount. Returns which, as text for the user.
 fn keep_failed(
     cluster: &Cluster<'_>,
     data: &Path,
@@ -62,11 +67,12 @@ pub(crate) fn forget_expired(
     let expired = before.releases.iter().filter(|it| after.numbered(it.number).is_none());
     let points = expired.filter_map(|release| {
         let saved = before.saved.get(&release.number)?;
-        // Only a stop ends a saved state at an entry of the log.
+        // Only a stop sets `until_entry`, so this release was a rolling update.
         if saved.until_entry.is_none() {
             return point_before(cluster.name, release.number).ok();
         }
-        failed_point(cluster.name, saved).filter(|_| release.outcome == ReleaseOutcome::TakenBack)
+        let is_taken_back = release.outcome == ReleaseOutcome::TakenBack;
+        if is_taken_back { failed_point(cluster.name, saved) } else { None }
     });
     for point in points.filter(|point| has_point(cluster, point)) {
         let request = BackupRequest {
@@ -82,8 +88,8 @@ pub(crate) fn forget_expired(
 }
 
 /// Restores the state that an operation has `saved`, and fails unless the directory then has exactly that. An operation
-/// of version 0.5 has only a time.
-pub(crate) fn revert(
+/// of version 0.5 has recorded only a time, and no `saved` state.
+pub(crate) fn restore_saved_state(
     cluster: &Cluster<'_>,
     directory: &str,
     operation: &OperationStatus,
@@ -93,18 +99,18 @@ pub(crate) fn revert(
     let mut left_out = Vec::new();
     let kept = match operation.before {
         Some(Before::Backup { at_ms }) => {
-            let rewind = match saved {
-                Some(saved) => Rewind::of_state(cluster, directory, saved)?,
-                None => Rewind::of_time(cluster, directory, at_ms)?,
+            let backed_up = match saved {
+                Some(saved) => BackedUpDirectory::find_saved(cluster, directory, saved)?,
+                None => BackedUpDirectory::find_at(cluster, directory, at_ms)?,
             };
-            let mut prepared = rewind.prepare(cluster)?;
+            let mut prepared = backed_up.prepare(cluster)?;
             let mount = cluster.node.mount()?;
             left_out = excluded(&mount, directory);
             let has_written = !prepared.differences(&mount, REPLACING.removes)?.is_empty();
             let kept = (has_written && data.exists())
                 .then(|| keep_failed(cluster, &data, saved))
                 .transpose()?;
-            Rewind::run(cluster, &mut prepared)?;
+            BackedUpDirectory::run(cluster, &mut prepared)?;
             kept
         }
         Some(Before::Copy) => {
@@ -123,7 +129,7 @@ pub(crate) fn revert(
     if !left_out.is_empty() {
         observer.tell(&format!(
             "that is apart from {}, which backup.exclude leaves out",
-            name_some(left_out.iter())
+            list_paths(left_out.iter())
         ));
     }
     if let Some(kept) = kept {

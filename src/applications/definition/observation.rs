@@ -1,54 +1,72 @@
-//! Looks at an application on this machine, and completes its settings by what it sees. It changes nothing.
+//! Inspects an application on this machine through `/proc`, systemd and Docker, to learn what other machines need to run it.
+//!
+//! `app add` and `app update` use it while they plan, and it changes nothing on the machine. [`Observation::begin`] finds the
+//! processes and proposes the *places*, the directories and files that will be kept on the replicated mount. Once the caller
+//! has resolved the settings to a [`Payload`] (the command, units or Compose project with its places),
+//! [`Observation::complete`] records the users, ports, packages and programs. The resulting [`Observed`] goes into the stored
+//! *definition*, and the *guard* that supervises the application on each machine checks that machine against it.
+//!
+//! # Rules
+//!
+//! - **All data are accounted for.** The plan covers each path at which the application has files: it is replicated, or it is
+//!   *local*, which means that each machine has its own. Otherwise the plan is refused, and no planned move leaves known data
+//!   behind. Afterwards the guard lets a service or a command write only to the mount, to those paths, and to the directories
+//!   for temporary files, logs, caches and outgoing mail. Without this, the uploads could be in `/srv`, the cluster would
+//!   report `safe`, and a failover would leave all of them behind.
 
-use std::collections::BTreeSet;
-use std::os::unix::fs::MetadataExt;
+use std::collections::{BTreeSet};
+use std::os::unix::fs::{MetadataExt};
 use std::path::{Path, PathBuf};
 
-use super::Code;
-use super::containers_data::ContainersData;
-use litefs_py_base::accounts::Accounts;
-use litefs_py_base::hex;
-use litefs_py_base::procfs::Stat;
-use litefs_py_guard::accounts::User;
-use litefs_py_guard::compose::{
-    Docker, Layout, Model, Project, Started, choose_written_files, observe_needs, shows,
-};
+use litefs_py_base::accounts::{Accounts};
+use litefs_py_base::{hex};
+use litefs_py_base::procfs::{Stat};
+use litefs_py_guard::accounts::{User};
+use litefs_py_guard::compose::{Container, Docker, Layout, Model, Project, Started, choose_written_files, observe_needs, shows};
+use litefs_py_guard::compose::layer::{ChangedFile, Layer, directories_of};
 use litefs_py_guard::confinement::{Writable, directory_to_choose, mailboxes_of};
-use litefs_py_guard::error::GuardError;
-use litefs_py_guard::gaps::is_database;
-use litefs_py_guard::needs::Need;
-use litefs_py_guard::observation::{
-    Observed, Process, is_interpreter, list, listening_ports, mapped_code, numbers_in, path_in,
-};
-use litefs_py_guard::parents::Parents;
-use litefs_py_guard::payload::Payload;
-use litefs_py_guard::places::{Place, belongs_to_the_machine, undecided};
-use litefs_py_guard::programs;
+use litefs_py_guard::error::{GuardError};
+use litefs_py_guard::gaps::{is_database};
+use litefs_py_guard::needs::{Need};
+use litefs_py_guard::observation::{Observed, Process, is_interpreter, list, listening_ports, mapped_code, numbers_in, path_in};
+use litefs_py_guard::parents::{Parents};
+use litefs_py_guard::payload::{Payload};
+use litefs_py_guard::places::{Choices, ContainerPath, Place, belongs_to_the_machine, undecided};
+use litefs_py_guard::{programs};
 use litefs_py_guard::settings::{Settings, Workload};
 use litefs_py_guard::survey::{Survey, outermost};
-use litefs_py_guard::systemd::software::{packages_of, settings_files};
 use litefs_py_guard::systemd::{DropIn, Evidence, Units};
+use litefs_py_guard::systemd::software::{packages_of, settings_files};
+use litefs_py_guard::tree::{Extent};
+use super::{Code};
 
+/// All that has been learnt about an application on this machine.
 #[derive(Default)]
 pub(super) struct Observation {
+    /// The part that is stored in the definition.
     pub observed: Observed,
     /// The processes that the application has on this machine now.
     pub pids: Vec<u32>,
+    /// The existing containers of a Compose project.
     pub started: Started,
-    /// What it writes and leaves on each machine, beyond what the user has named.
+    /// The paths that the application writes and that stay local, beyond those that the user has named.
     pub local: BTreeSet<PathBuf>,
-    pub containers: ContainersData,
-    /// The same for the layers of its containers, each with its service.
+    pub containers: ContainerLayers,
+    /// The paths that stay in the containers' writable layers, as text for the user that also names the service.
     pub local_in_containers: BTreeSet<String>,
     /// The paths in the containers that are replicated or local.
     pub decided: Vec<PathBuf>,
     /// What the user has given to `--replicate`.
     given: Vec<PathBuf>,
+    /// Whether this is an addition, and not an update.
     is_new: bool,
+    /// Remarks for the user.
     pub notes: Vec<String>,
     processes: Vec<Process>,
 }
 
+/// Collects the clues from which a service's directories are derived: its processes, its units' names, and its users other
+/// than root.
 fn evidence<'a>(units: &Units, processes: &'a [Process]) -> Evidence<'a> {
     let users = Accounts::users();
     let named = units
@@ -59,10 +77,11 @@ fn evidence<'a>(units: &Units, processes: &'a [Process]) -> Evidence<'a> {
     Evidence { processes, names: units.all().map(|unit| unit.stem().to_owned()).collect(), uids }
 }
 
-/// The numbers that a service's command lines, variables and settings name, and its known ports. Blocks.
+/// The numbers that may be fixed ports of a service: its known ports, and all numbers in its command lines, environment and
+/// settings files. This blocks.
 fn named_numbers(pids: &[u32], settings: &Settings, observed: &Observed) -> BTreeSet<u16> {
     let of_process = |pid| ["cmdline", "environ"].map(|name| format!("/proc/{pid}/{name}").into());
-    // A process may choose a free port for its child, and tell it so, as `JupyterHub` does.
+    // Only top-level processes count. One may choose a random port for its child and pass it on, as `JupyterHub` does.
     let is_top = |pid: &&u32| Stat::of(pid).is_some_and(|it| !pids.contains(&it.parent()));
     let files = pids
         .iter()
@@ -77,7 +96,8 @@ fn named_numbers(pids: &[u32], settings: &Settings, observed: &Observed) -> BTre
     numbers
 }
 
-/// The user that a new command runs as by default. Returns `None` for the guard's own, and if there is no data yet.
+/// The owner of a new command's data, as whom the command runs by default. Returns `None` if that is the current user, or if
+/// there is no data yet.
 fn owner_of_data(settings: &Settings) -> Result<Option<String>, GuardError> {
     let own = [settings.data()];
     let tops =
@@ -101,7 +121,8 @@ fn owner_of_data(settings: &Settings) -> Result<Option<String>, GuardError> {
 }
 
 impl Observation {
-    /// Rule 167: fails if a service or a command keeps something that is neither replicated nor local.
+    /// Fails if a service or a command has data at a path that is neither replicated nor local. Also records the caches, and
+    /// the directories that the guard is to watch because they are still empty.
     fn account_for_machine(
         &mut self,
         settings: &Settings,
@@ -119,7 +140,7 @@ impl Observation {
         }
         let choices = &settings.choices;
         self.observed.watched.retain(|it| !choices.is_local(it) && !choices.is_replicated(it));
-        // Later, the guard keeps it from writing anywhere else.
+        // Only an addition searches the machine. Afterwards, the guard keeps the application from writing anywhere else.
         if self.is_new && !settings.shares_machine {
             let units = payload.units();
             let users = units.map_or_else(|| Vec::from_iter(payload.user.clone()), Units::users);
@@ -135,7 +156,7 @@ impl Observation {
                 |it: &PathBuf| !it.exists() || it.is_symlink() || choices.is_replicated(it);
             self.local
                 .extend(caches.into_iter().filter(|it| !is_unused_cache(it)).chain(found.unneeded));
-            // Anybody may have named such a directory, and a line break would begin another setting in a drop-in.
+            // Anybody may have created such a directory, and a line break in its name would add a setting to a systemd drop-in.
             let is_plain =
                 |path: &PathBuf| path.to_str().is_some_and(|it| !it.contains(char::is_control));
             self.observed.watched =
@@ -144,7 +165,7 @@ impl Observation {
         undecided(&settings.name, outermost(open))
     }
 
-    /// Rule 167: fails if a new project keeps something in its containers that is neither replicated nor local.
+    /// Fails if a new Compose project has data in its containers that are neither replicated nor local.
     fn account_for_containers(
         &mut self,
         settings: &Settings,
@@ -164,13 +185,14 @@ impl Observation {
         if !self.is_new {
             return Ok(());
         }
-        let account = self.containers.account(&self.decided, &payload.accepted);
-        self.local_in_containers = account.local;
-        self.notes.extend(account.notes);
-        undecided("outside its volumes, the project", outermost(account.undecided))
+        let report = self.containers.classify(&self.decided, &payload.accepted);
+        self.local_in_containers = report.local;
+        self.notes.extend(report.notes);
+        undecided("outside its volumes, the project", outermost(report.undecided))
     }
 
-    /// Hashes the programs that no package owns: those that are named, the main one, and the libraries beside that.
+    /// Hashes the programs that no package owns, so that only machines with the same files take over. They are those on the
+    /// command line, the main process's script, and the code that it has mapped from its program's directory.
     fn observe_programs(&mut self, settings: &Settings, payload: &Payload) {
         if payload.project().is_some() || settings.shares_machine {
             return;
@@ -185,20 +207,20 @@ impl Observation {
         };
         let named = Code::read(settings, payload).paths.into_keys();
         let mut paths: BTreeSet<_> = named.filter(|it| it.is_file() && is_unowned(it)).collect();
-        // Behind a link, each release has paths of its own.
+        // Behind a symbolic link, each release has paths of its own, so the paths of the running process are not recorded.
         let has_links = paths.iter().any(|path| path.canonicalize().is_ok_and(|it| it != *path));
         match payload.units().map(|units| Process::of(units.main_state().ok()?.pid)) {
             Some(Some(main)) if !has_links => {
                 if is_interpreter(&main.program) {
                     paths.extend(main.script.filter(is_unowned));
-                } else if let Some(top) =
-                    main.program.parent().filter(|_| is_unowned(&main.program))
+                } else if let Some(top) = main.program.parent()
+                    && is_unowned(&main.program)
                 {
                     paths
                         .extend(mapped_code(main.pid).into_iter().filter(|it| it.starts_with(top)));
                 }
             }
-            // Only the active machine sees what the service runs.
+            // The service does not run here, so the programs that were recorded on its active machine are kept.
             Some(None) => {
                 paths.extend(self.observed.programs.keys().filter(|it| it.is_file()).cloned());
             }
@@ -215,7 +237,7 @@ impl Observation {
         }
     }
 
-    /// Notes the directories that a command names, and cannot write.
+    /// Warns about the directories and databases that a command names in its arguments, but will not be able to write.
     fn note_arguments(&mut self, settings: &Settings, writable: &Writable) {
         if let Workload::Command(words) = &settings.workload {
             let named = words.iter().skip(1).filter_map(|word| path_in(word.as_encoded_bytes()));
@@ -230,13 +252,14 @@ impl Observation {
         }
     }
 
-    /// The first look, from which the places follow. `last` is what the last definition has, if this is an update.
+    /// Finds the application's processes and containers, and completes `settings` with its user, its units and the paths to
+    /// replicate. For an update, `last` is the observation in the current definition, if that has one.
     pub async fn begin(
         settings: &mut Settings,
         last: Option<&Observed>,
         is_new: bool,
     ) -> Result<Self, GuardError> {
-        let mut seen = Self {
+        let mut observation = Self {
             observed: last.cloned().unwrap_or_default(),
             given: settings.choices.replicate.clone(),
             is_new,
@@ -251,11 +274,11 @@ impl Observation {
                 units.all().try_for_each(|unit| unit.check(DropIn::Lasting))?;
                 *units =
                     units.with_members().map_err(|error| units.main.failure(error.to_string()))?;
-                seen.pids = units.processes();
-                seen.processes = seen.pids.iter().filter_map(|pid| Process::of(*pid)).collect();
-                // On a standby, whatever its packages have made would look like data.
-                if *is_derived && (is_new || !seen.pids.is_empty()) {
-                    let proposed = evidence(units, &seen.processes)
+                observation.pids = units.processes();
+                observation.processes = observation.pids.iter().filter_map(|pid| Process::of(*pid)).collect();
+                // On a machine where the service does not run, the files that its packages have made would look like data.
+                if *is_derived && (is_new || !observation.pids.is_empty()) {
+                    let proposed = evidence(units, &observation.processes)
                         .propose(&settings.choices, &settings.mount);
                     settings.choices.replicate.extend(proposed);
                 }
@@ -269,19 +292,19 @@ impl Observation {
                 let model = Model::read(invocation).await?;
                 model.config.check_keys()?;
                 choose_written_files(&model, &mut settings.choices);
-                seen.started = Started::find(&docker, &model.config.name).await?;
-                seen.pids = seen.started.processes().concat();
-                // The stopped containers of a standby have what an earlier instance has left.
-                if is_new || !(seen.pids.is_empty() || settings.choices.replicate.is_empty()) {
-                    seen.containers = ContainersData::read(&seen.started)?;
+                observation.started = Started::find(&docker, &model.config.name).await?;
+                observation.pids = observation.started.processes().concat();
+                // An update skips stopped containers, which only have what an earlier run on this machine has left.
+                if is_new || !(observation.pids.is_empty() || settings.choices.replicate.is_empty()) {
+                    observation.containers = ContainerLayers::read(&observation.started)?;
                 }
-                seen.containers.choose(&model, &mut settings.choices, &seen.observed.in_containers);
+                observation.containers.choose(&model, &mut settings.choices, &observation.observed.in_containers);
             }
         }
-        Ok(seen)
+        Ok(observation)
     }
 
-    /// The second look, once the places are known.
+    /// Records the rest, once the places are known. Fails if the application has data that would be left behind.
     pub async fn complete(
         &mut self,
         settings: &Settings,
@@ -302,7 +325,11 @@ impl Observation {
             self.account_for_machine(settings, payload)?;
         }
         self.notes.extend(payload.confinement.gap());
-        self.notes.extend(payload.confinement.note().filter(|_| !settings.shares_machine));
+        if let Some(note) = payload.confinement.note()
+            && !settings.shares_machine
+        {
+            self.notes.push(note);
+        }
         if let Some((project, (model, layout))) = payload.planned_project() {
             self.observed.needs = observe_needs(&project.docker, model, layout).await?;
             self.observe_services(model, &settings.name);
@@ -311,6 +338,7 @@ impl Observation {
         Ok(())
     }
 
+    /// Records the users, settings files, ports and packages of systemd units, and the files that they write outside the places.
     fn observe_units(&mut self, units: &Units, settings: &Settings, places: &[Place]) {
         let evidence = evidence(units, &self.processes);
         let data: Vec<_> = places.iter().filter_map(|place| place.original.clone()).collect();
@@ -393,6 +421,7 @@ impl Observation {
         }
     }
 
+    /// Records the ports and the host names of a project's services, and which of them are unhealthy already.
     fn observe_services(&mut self, model: &Model, application: &str) {
         let observed = &mut self.observed;
         observed.ports.extend(self.started.ports(&observed.port_numbers()));
@@ -436,6 +465,7 @@ impl Observation {
         );
     }
 
+    /// Warns about containers outside the project that use its data or its networks.
     async fn observe_neighbours(
         &mut self,
         project: &Project,
@@ -467,15 +497,126 @@ impl Observation {
             }
             let is_shared =
                 |network: &&String| model.config.named_networks().any(|(own, _)| own == *network);
-            if let Some(network) = neighbour
-                .networks()
-                .find(is_shared)
-                .filter(|_| !neighbour.is_guarded() && !neighbour.is_one_off())
+            if let Some(network) = neighbour.networks().find(is_shared)
+                && !neighbour.is_guarded()
+                && !neighbour.is_one_off()
             {
                 self.notes.push(format!("the container {name} is in its network {network}, and will not move along unless you add it too"));
             }
         }
         self.notes.dedup();
         Ok(())
+    }
+}
+
+/// The containers of a Compose project, with the files that they have written outside their volumes. A failover would lose
+/// those files. All methods block.
+#[derive(Default)]
+pub(super) struct ContainerLayers(Vec<ContainerFiles>);
+
+/// One container, with the changed files in its writable layer.
+struct ContainerFiles {
+    container: Container,
+    layer: Layer,
+    files: Vec<ChangedFile>,
+}
+
+/// The files in the containers' writable layers, sorted by what becomes of them.
+#[derive(Default)]
+pub(super) struct LayerReport {
+    /// The directories with data for which the user still has to give `--replicate` or `--local`.
+    pub undecided: BTreeSet<PathBuf>,
+    /// Logs, caches, temporary files and what the user has left local, each with its service.
+    pub local: BTreeSet<String>,
+    pub notes: Vec<String>,
+}
+
+impl ContainerLayers {
+    /// Reads the writable layers. While the project runs, it skips one-shot containers that have succeeded, because no other
+    /// container could read their files.
+    pub fn read(started: &Started) -> Result<Self, GuardError> {
+        let is_running = started.running().next().is_some();
+        let read = |container: &Container| {
+            let layer = Layer::of(container);
+            let files =
+                layer.files().map_err(GuardError::system("read the layer of a container"))?;
+            Ok(ContainerFiles { container: container.clone(), layer, files })
+        };
+        let holders = started.0.iter().filter(|it| !(is_running && it.has_succeeded()));
+        holders.map(read).collect::<Result<_, _>>().map(Self)
+    }
+
+    /// Moves the paths of `--replicate` that mean directories inside containers to `choices.in_containers`. `known` are those
+    /// of the previous definition.
+    pub fn choose(&self, model: &Model, choices: &mut Choices, known: &BTreeSet<ContainerPath>) {
+        let is_bound = |path: &Path| {
+            model
+                .config
+                .mounts()
+                .filter_map(|(_, it)| it.bind_source())
+                .any(|it| it.starts_with(path))
+        };
+        for path in std::mem::take(&mut choices.replicate) {
+            let is_below =
+                |file: &ChangedFile| file.path.parent().is_some_and(|it| it.starts_with(&path));
+            let holders = self.0.iter().filter(|holder| holder.files.iter().any(is_below));
+            let earlier = known.iter().filter(|it| it.path == path).map(|it| it.service.as_str());
+            let services: BTreeSet<_> =
+                holders.map(|holder| holder.container.service()).chain(earlier).collect();
+            if services.is_empty() || is_bound(&path) || path.parent().is_none() {
+                choices.replicate.push(path);
+            } else {
+                let inside = |service: &str| ContainerPath {
+                    service: service.to_owned(),
+                    path: path.clone(),
+                };
+                choices.in_containers.extend(services.into_iter().map(inside));
+            }
+        }
+    }
+
+    /// The container that has a chosen directory, with how much it has added there.
+    pub fn holder_of(&self, chosen: &ContainerPath) -> Option<(&Container, Extent)> {
+        let ContainerFiles { container, files, .. } =
+            self.0.iter().find(|holder| holder.container.serves(&chosen.service))?;
+        let below = || files.iter().filter(|file| file.path.starts_with(&chosen.path));
+        Some((
+            container,
+            Extent { files: below().count() as u64, bytes: below().map(ChangedFile::bytes).sum() },
+        ))
+    }
+
+    /// Sorts the files. `decided` are the paths in the containers that are replicated or local, and `local` are the latter.
+    pub fn classify(&self, decided: &[PathBuf], local: &[PathBuf]) -> LayerReport {
+        let mut report = LayerReport::default();
+        for ContainerFiles { container, layer, files } in &self.0 {
+            let service = container.service();
+            // A new container recreates the files that the last start has written, and the settings that the first start has
+            // made. Any other file may be data.
+            let is_of_start = |file: &&ChangedFile| {
+                layer.is_of_last_start(file, None)
+                    || (file.path.starts_with("/etc") && layer.is_of_first_start(file))
+            };
+            let (of_start, data): (Vec<_>, Vec<_>) =
+                files.iter().filter(|file| file.matters(decided)).partition(is_of_start);
+            report.undecided.extend(directories_of(data.into_iter()));
+            let stays = files.iter().filter_map(|file| {
+                let chosen =
+                    local.iter().find(|it| file.path.starts_with(it)).map(PathBuf::as_path);
+                let is_listed = |path: &&Path| {
+                    !path.ends_with("__pycache__") && !decided.iter().any(|it| path.starts_with(it))
+                };
+                chosen.or_else(|| file.disposable_path().filter(is_listed))
+            });
+            report.local.extend(stays.map(|path| format!("{} of {service}", path.display())));
+            if !of_start.is_empty() {
+                let directories = directories_of(of_start.into_iter());
+                report.notes.push(format!(
+                    "{service} has written to {} as it started, and its next container has to do that again",
+                    list(directories.iter().map(|it| it.display()))
+                ));
+            }
+        }
+        report
     }
 }
