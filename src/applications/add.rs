@@ -1,9 +1,9 @@
 //! Implements `app add`, which puts an application of this machine under the cluster's control.
 //!
-//! [`plan`] inspects the application, and makes its *definition*, the description from which the *guard* (the supervisor on each
-//! machine) runs it. [`Addition::run`] then copies the data to the replicated mount, stops the *original*, which is the
-//! application as it ran before, and starts it under the guard. That makes the definition the *approved* one, which all machines
-//! install, so that they can take over as *standbys*.
+//! [`plan`] inspects the application, and makes its *definition*, the description from which the *guard* (the
+//! supervisor on each machine) runs it. [`Addition::run`] then copies the data to the replicated mount, stops the
+//! *original*, which is the application as it ran before, and starts it under the guard. That makes the definition the
+//! *approved* one, which all machines install, so that they can take over as *standbys*.
 //!
 //! The addition is an [`Operation`] in the Raft log, so the cluster finishes or undoes it if this process dies. Until the
 //! original stops, nothing changes but the copy on the mount. If the application does not work as before, the original is
@@ -12,7 +12,7 @@
 use std::net::SocketAddr;
 
 use crate::cluster::{Cluster, block_on};
-use crate::definition::{Adoption, Definition, SERVICE, AdoptionOptions};
+use crate::definition::{Adoption, AdoptionOptions, Definition, SERVICE};
 use crate::dev_machine::DevMachine;
 use crate::error::Error;
 use crate::neighbours::{self, Ties};
@@ -40,7 +40,8 @@ pub fn check_command(command: &[String]) -> Result<(), &'static str> {
     }
 }
 
-/// The settings with which this machine inspects the application. Fails if the guards of other machines could not use them.
+/// The settings with which this machine inspects the application. Fails if the guards of other machines could not use
+/// them.
 pub(crate) fn settings_here(
     cluster: &Cluster<'_>,
     definition: &Definition,
@@ -97,8 +98,8 @@ pub(crate) fn check_compatible(cluster: &Cluster<'_>, settings: &Settings) -> Re
     Ok(())
 }
 
-/// On a `dev` cluster, whose nodes share one machine, fails if a `--listen` port is taken. `own` are the addresses that the
-/// application has already.
+/// On a `dev` cluster, whose nodes share one machine, fails if a `--listen` port is taken. `own` are the addresses that
+/// the application has already.
 pub(crate) fn check_ports(
     cluster: &Cluster<'_>,
     settings: &Settings,
@@ -122,7 +123,8 @@ pub enum Plan<'a> {
     Adopt(Box<Addition<'a>>),
 }
 
-/// Finds out what adding the application takes. Apart from undoing an earlier addition that was interrupted, it changes nothing.
+/// Finds out what adding the application takes. Apart from undoing an earlier addition that was interrupted, it changes
+/// nothing.
 pub fn plan<'a>(cluster: &'a Cluster<'a>, request: &'a Request) -> Result<Plan<'a>, Error> {
     let name = cluster.name;
     cluster.check_service()?;
@@ -169,7 +171,8 @@ pub fn plan<'a>(cluster: &'a Cluster<'a>, request: &'a Request) -> Result<Plan<'
     check_ports(cluster, &settings, &[])?;
     let look = async {
         check_address(&settings).await?;
-        let adoption_options = AdoptionOptions { copies_images: request.copies_images, ..AdoptionOptions::default() };
+        let adoption_options =
+            AdoptionOptions { copies_images: request.copies_images, ..AdoptionOptions::default() };
         Box::pin(Adoption::plan(settings, None, adoption_options)).await
     };
     let adoption = cluster.with_step(&format!("looking at {name}"), || block_on(look))?;
@@ -215,10 +218,12 @@ pub(crate) fn launch(
     operation.pause()?;
     operation.act(Action::Try)?;
     match await_start(cluster, &operation, None)? {
-        StartOutcome::Passed | StartOutcome::Untested => placement(cluster, await_running(cluster)?),
-        StartOutcome::Failed { why } | StartOutcome::TakenBack { why } | StartOutcome::Halted { why, .. } => {
-            placement(cluster, Some(why))
+        StartOutcome::Passed | StartOutcome::Untested => {
+            placement(cluster, await_running(cluster)?)
         }
+        StartOutcome::Failed { why }
+        | StartOutcome::TakenBack { why }
+        | StartOutcome::Halted { why, .. } => placement(cluster, Some(why)),
     }
 }
 
@@ -266,7 +271,8 @@ impl Addition<'_> {
         plan::describe_adoption(cluster, adoption, ties) + &steps
     }
 
-    /// Carries out the plan, and returns where the application runs. That text also says where the original files are kept.
+    /// Carries out the plan, and returns where the application runs. That text also says where the original files are
+    /// kept.
     pub fn run(self) -> Result<Placement, Error> {
         let Self { cluster, request, last, mut definition, adoption, ties } = self;
         cluster.serve_here()?;
@@ -337,7 +343,9 @@ fn adopt(
             return Err(Error::Unavailable(format!("{name} was not added: {why}; {advice}")));
         }
         StartOutcome::Failed { why } => Some(why),
-        StartOutcome::Passed | StartOutcome::Untested if adoption.is_plain() => await_running(cluster)?,
+        StartOutcome::Passed | StartOutcome::Untested if adoption.is_plain() => {
+            await_running(cluster)?
+        }
         StartOutcome::Passed | StartOutcome::Untested => await_steadiness(cluster)?,
     };
     failure.map_or(Ok(()), |why| Err(not_running(name, &why)))

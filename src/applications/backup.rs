@@ -1,12 +1,12 @@
 //! Saves an application's directory in the cluster's backup before a change, and restores it for a rollback or a clone.
 //!
-//! The backup has one or more *targets*, which are buckets or directories. About every second, the leader records a *moment* in
-//! each: the position (transaction id and checksum) of every database at one entry of the Raft log. All ordinary files are
-//! stored in one internal database, the *tree*, so a moment covers those too.
+//! The backup has one or more *targets*, which are buckets or directories. About every second, the leader records a
+//! *moment* in each: the position (transaction id and checksum) of every database at one entry of the Raft log. All
+//! ordinary files are stored in one internal database, the *tree*, so a moment covers those too.
 //!
-//! Each target has moments at different times, so a time cannot identify a state. [`save`] describes it by checksums instead,
-//! in a [`SavedState`]. A [`BackedUpDirectory`] finds a moment with those checksums in any target, and restores it.
-//! `directory` is always the application's directory, relative to the replicated mount.
+//! Each target has moments at different times, so a time cannot identify a state. [`save`] describes it by checksums
+//! instead, in a [`SavedState`]. A [`BackedUpDirectory`] finds a moment with those checksums in any target, and
+//! restores it. `directory` is always the application's directory, relative to the replicated mount.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -80,8 +80,8 @@ fn state_of(moment: &Moment, directory: &str) -> SavedState {
     }
 }
 
-/// Whether a moment has the saved state. Its tree may differ if the moment lies within the time in which the application was
-/// stopped, because the tree also has the files of other applications.
+/// Whether a moment has the saved state. Its tree may differ if the moment lies within the time in which the
+/// application was stopped, because the tree also has the files of other applications.
 fn has_state(moment: &Moment, directory: &str, saved: &SavedState) -> bool {
     let its = state_of(moment, directory);
     let is_during_stop = (saved.entry..saved.until_entry.unwrap_or(0)).contains(&moment.index);
@@ -109,8 +109,8 @@ pub fn excluded(mount: &Mount, directory: &str) -> Vec<PathBuf> {
     mount.databases.keys().filter(is_excluded).cloned().collect()
 }
 
-/// Waits until a target has the directory of a stopped application exactly as the mount has it. Returns where that state is
-/// kept, and its checksums.
+/// Waits until a target has the directory of a stopped application exactly as the mount has it. Returns where that
+/// state is kept, and its checksums.
 pub fn save(cluster: &Cluster<'_>, directory: &str) -> Result<(Before, SavedState), Error> {
     let began = Instant::now();
     loop {
@@ -214,7 +214,7 @@ impl BackedUpDirectory {
             let moments = Moment::near_entry(&source.target, &source.catalog, saved.entry)?;
             let moment = moments.iter().find(|moment| has_state(moment, directory, saved));
             contents =
-                moment.map(|it| Contents::of_moment(source, &workspace, root, it)).transpose()?;
+                moment.map(|it| Contents::for_moment(source, &workspace, root, it)).transpose()?;
             Ok(contents.is_some())
         })?;
         let Some((source, contents)) = source.zip(contents) else {

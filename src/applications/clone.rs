@@ -1,9 +1,9 @@
 //! Implements `app clone`, which runs an isolated copy of an application beside it, for example to test an upgrade.
 //!
-//! The clone is a separate application, with its own directory on the replicated mount and its own *definition*, the stored
-//! description from which the machines run it. [`ClonePlan::new`] derives that definition, [`ClonePlan::copy`] copies the data,
-//! and [`ClonePlan::launch`] adds the clone to the cluster. Two [`Cluster`] contexts are involved: `original` is about the
-//! original, and `cluster` is about the clone.
+//! The clone is a separate application, with its own directory on the replicated mount and its own *definition*, the
+//! stored description from which the machines run it. [`ClonePlan::new`] derives that definition, [`ClonePlan::copy`]
+//! copies the data, and [`ClonePlan::launch`] adds the clone to the cluster. Two [`Cluster`] contexts are involved:
+//! `original` is about the original, and `cluster` is about the clone.
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use crate::add::{check_command, check_ports, launch, settings_here};
 use crate::backup::BackedUpDirectory;
 use crate::cluster::{Cluster, block_on};
-use crate::definition::{CloneWishes, Cloning, Definition, ClonePair, copy_all};
+use crate::definition::{ClonePair, CloneWishes, Cloning, Definition, copy_all};
 use crate::error::Error;
 use crate::start::Placement;
 use crate::{neighbours, plan, settings};

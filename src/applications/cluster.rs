@@ -1,34 +1,37 @@
 //! The context of an `app` command: one application, the API of this machine's node, and a way to report progress.
 //!
-//! The command-line program implements [`Node`] and [`ProgressObserver`], and builds a [`Cluster`] from them. Its methods are
-//! the requests and the waits that all commands share. They use these terms:
+//! The command-line program implements [`Node`] and [`ProgressObserver`], and builds a [`Cluster`] from them. Its
+//! methods are the requests and the waits that all commands share. They use these terms:
 //!
 //! - A *definition* describes how to run the application, and is stored on the replicated mount.
 //! - The *approval* is the record in the Raft log of the one definition that root allows all machines to run.
-//! - On each machine, the systemd service [`SERVICE`] makes a local *installation* of the approved definition, and starts a
-//!   *guard*, which supervises the application's processes there, its *instance*.
+//! - On each machine, the systemd service [`SERVICE`] makes a local *installation* of the approved definition, and
+//!   starts a *guard*, which supervises the application's processes there, its *instance*.
 //! - An *operation* is an addition, update, rollback or restore that is under way. It makes a *release* in the history.
 
-use std::path::{Path};
-use std::sync::{Arc};
+use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use serde::de::{DeserializeOwned};
+use serde::de::DeserializeOwned;
 
 use crate::definition::{Definition, Installation, SERVICE, Store};
-use crate::dev_machine::{DevMachine};
-use crate::error::{Error};
+use crate::dev_machine::DevMachine;
+use crate::error::Error;
+use litefs_py_api::requests::{
+    Barrier, GetReleaseHistory, GetStatus, Json, ListApprovals, MoveApplication, MoveBody,
+    StopApplication, Timeout, WithdrawApproval,
+};
 use litefs_py_api::{Client, Request};
-use litefs_py_api::requests::{Barrier, GetReleaseHistory, GetStatus, Json, ListApprovals, MoveApplication, MoveBody, StopApplication, Timeout, WithdrawApproval};
-use litefs_py_backup::{Moment};
+use litefs_py_backup::Moment;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus, INSTALLATIONS_DIRECTORY};
 use litefs_py_base::approvals::{Approval, Approvals};
 use litefs_py_base::engine::{BackupRequest, SafetyLevel, Status};
 use litefs_py_base::releases::{ReleaseHistory, ReleaseKind, ReleaseOutcome};
-use litefs_py_base::root_ticket::{RootTicket};
-use litefs_py_config::{Config};
+use litefs_py_base::root_ticket::RootTicket;
+use litefs_py_config::Config;
+use litefs_py_guard::error::failed;
 use litefs_py_guard::{GuardError, Options, systemctl};
-use litefs_py_guard::error::{failed};
 use litefs_py_restore::{Mount, Source};
 
 /// The node on this machine, with its mount and its backup.
@@ -48,7 +51,8 @@ pub trait Node: Send + Sync {
     /// Opens the backup target from which a restore to this time reads.
     fn backup_at(&self, at_ms: i64) -> Result<Source, Error>;
 
-    /// Opens the first backup target for which `suits` holds. If there is none and one could not be read, that is the error.
+    /// Opens the first backup target for which `suits` holds. If there is none and one could not be read, that is the
+    /// error.
     fn backup_that(
         &self,
         suits: &mut dyn FnMut(&Source) -> Result<bool, Error>,
@@ -100,7 +104,8 @@ pub const INSTALL_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long an update waits for the other machines to fetch the new images, before it stops the application.
 const FETCH_TIMEOUT: Duration = Duration::from_mins(15);
 
-/// How long an application may take to stop. A service may take 5 minutes for its open requests, and as long for its stop.
+/// How long an application may take to stop. A service may take 5 minutes for its open requests, and as long for its
+/// stop.
 pub const STOP_TIMEOUT: Duration = Duration::from_mins(11);
 
 /// The cluster as a command about one application sees it, through the node on this machine.
@@ -212,8 +217,8 @@ impl Cluster<'_> {
         Err(Error::Missing(why))
     }
 
-    /// Writes a ticket to the node's data directory. The node changes an approval only for a caller that can do so, because
-    /// a definition runs as root on all machines.
+    /// Writes a ticket to the node's data directory. The node changes an approval only for a caller that can do so,
+    /// because a definition runs as root on all machines.
     pub fn issue_ticket(&self) -> Result<RootTicket, Error> {
         let data_dir = &self.config.data_dir;
         Ok(RootTicket::issue(data_dir, rand::random()).map_err(failed("write to", data_dir))?)
@@ -264,7 +269,8 @@ impl Cluster<'_> {
         Ok(())
     }
 
-    /// Waits until each other machine that runs an instance has the images of the definition that is about to be deployed.
+    /// Waits until each other machine that runs an instance has the images of the definition that is about to be
+    /// deployed.
     pub fn await_images(&self) -> Result<(), Error> {
         let lacks_images = |one: &ApplicationStatus| {
             let fetched = one.operation.as_ref().map(|operation| &operation.fetched);
@@ -343,8 +349,8 @@ impl Cluster<'_> {
         enabled.map_err(|error| Error::System(format!("cannot enable {SERVICE}: {error}")))
     }
 
-    /// Polls the status until `is_wanted` holds for the cluster and the application. A timeout is no error: it returns the
-    /// last status in both cases. `what` goes into the progress line.
+    /// Polls the status until `is_wanted` holds for the cluster and the application. A timeout is no error: it returns
+    /// the last status in both cases. `what` goes into the progress line.
     pub fn wait(
         &self,
         what: &str,
@@ -364,8 +370,8 @@ impl Cluster<'_> {
         }
     }
 
-    /// Whether this machine must not start a guard yet, because a new application has to work first on the machine where it
-    /// was added. A guard stops this machine's own copy of the application for good.
+    /// Whether this machine must not start a guard yet, because a new application has to work first on the machine
+    /// where it was added. A guard stops this machine's own copy of the application for good.
     pub fn is_left_to_origin(&self, definition: &Definition) -> Result<bool, Error> {
         let history = self.history()?;
         let Some(added) = history.releases.last().filter(|it| it.kind == ReleaseKind::Add) else {

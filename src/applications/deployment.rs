@@ -1,30 +1,31 @@
 //! Replaces the running release of an application. These are the steps that `app update` and `app rollback` share.
 //!
-//! A *release* runs one *definition*, the stored description of the application. A [`Deployment`] records each step in the Raft
-//! log through an [`Operation`], so that the cluster can finish or undo it if this process dies. It first *offers* the new
-//! definition, so that the machines fetch its images. All that can fail or take long comes before the stop. Then there are two
-//! [strategies](Strategy):
+//! A *release* runs one *definition*, the stored description of the application. A [`Deployment`] records each step in
+//! the Raft log through an [`Operation`], so that the cluster can finish or undo it if this process dies. It first
+//! *offers* the new definition, so that the machines fetch its images. All that can fail or take long comes before the
+//! stop. Then there are two [strategies](Strategy):
 //!
-//! - **Stop.** [`Deployment::save`] and [`Deployment::switch`] save the data, stop the application, and start the new release,
-//!   while clients wait for its first health check. If that fails, the release is *taken back*, and so are the data.
-//! - **Roll.** An application that runs on every machine keeps serving. [`Deployment::roll`] only names a restore point, and
-//!   tells the cluster to begin. The leader then replaces the *instance* on one machine after the other, and judges the release,
-//!   whatever becomes of this process. No data go back if it fails.
+//! - **Stop.** [`Deployment::save`] and [`Deployment::switch`] save the data, stop the application, and start the new
+//!   release, while clients wait for its first health check. If that fails, the release is *taken back*, and so are the
+//!   data.
+//! - **Roll.** An application that runs on every machine keeps serving. [`Deployment::roll`] only names a restore
+//!   point, and tells the cluster to begin. The leader then replaces the *instance* on one machine after the other, and
+//!   judges the release, whatever becomes of this process. No data go back if it fails.
 
-use crate::{backup, revert, settings};
-use crate::cluster::{Cluster};
-use crate::definition::{Definition};
-use crate::error::{Error};
+use crate::cluster::Cluster;
+use crate::definition::Definition;
+use crate::error::Error;
 use crate::local_copy::{LocalCopy, UndoCopy, has_room_to_undo};
 use crate::operation::{Operation, StartOutcome};
 use crate::start::{await_start, choices};
-use litefs_py_base::{ClusterVersion};
-use litefs_py_base::applications::{ApplicationState};
-use litefs_py_base::approvals::{Approval};
-use litefs_py_base::clock::{signed_unix_ms};
+use crate::{backup, revert, settings};
+use litefs_py_base::ClusterVersion;
+use litefs_py_base::applications::ApplicationState;
+use litefs_py_base::approvals::Approval;
+use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::releases::{OperationAction as Action, ReleaseKind};
 use litefs_py_guard::{Settings, one_line};
-use litefs_py_logic::cluster::applications::{oldest_kept};
+use litefs_py_logic::cluster::applications::oldest_kept;
 
 /// What an update or a rollback has done.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,8 +57,8 @@ pub struct Deployment<'a> {
     /// The settings of the present definition.
     settings: Settings,
     saving: Saving,
-    /// Whether the program of the present definition has been replaced on this machine, so that undoing the deployment would
-    /// not bring it back.
+    /// Whether the program of the present definition has been replaced on this machine, so that undoing the deployment
+    /// would not bring it back.
     is_code_replaced: bool,
 }
 
@@ -75,7 +76,8 @@ pub fn check_can_save(cluster: &Cluster<'_>, settings: &Settings) -> Result<(), 
 }
 
 impl<'a> Deployment<'a> {
-    /// Begins the operation. `approval` is the cluster's record of the definition that runs, and `present` is that definition.
+    /// Begins the operation. `approval` is the cluster's record of the definition that runs, and `present` is that
+    /// definition.
     pub fn begin(
         cluster: &'a Cluster<'a>,
         kind: ReleaseKind,
@@ -169,7 +171,8 @@ impl<'a> Deployment<'a> {
         cluster.observer.tell(&format!(
             "stopping {name}; if this is interrupted, the cluster finishes the {kind} or takes it back"
         ));
-        // Only a copy that this deployment has made is removed. A rollback may be about to use that of an earlier release.
+        // Only a copy that this deployment has made is removed. A rollback may be about to use that of an earlier
+        // release.
         let has_own_copy = matches!(self.saving, Saving::Copy(_));
         let remove_copies = || UndoCopy::remove(&cluster.installation().undo_directory());
         let switched = self.operation.pause().and_then(|()| self.save_rest()).and_then(|()| {
@@ -187,7 +190,9 @@ impl<'a> Deployment<'a> {
         let release = self.operation.release;
         let start = await_start(cluster, &self.operation, None)?;
         // The copy stays after a failure that is left to the operator, for a rollback.
-        if has_own_copy && matches!(start, StartOutcome::TakenBack { .. } | StartOutcome::Halted { .. }) {
+        if has_own_copy
+            && matches!(start, StartOutcome::TakenBack { .. } | StartOutcome::Halted { .. })
+        {
             remove_copies();
         }
         match start {
@@ -259,8 +264,8 @@ impl Strategy {
     }
 }
 
-/// Rolls out the release that the operation offers, and returns when all instances have it. `directory` is the application's,
-/// relative to the mount.
+/// Rolls out the release that the operation offers, and returns when all instances have it. `directory` is the
+/// application's, relative to the mount.
 fn roll_out(
     operation: &Operation<'_>,
     kind: ReleaseKind,
@@ -300,7 +305,9 @@ fn roll_out(
     })?;
     let why = match start {
         StartOutcome::Passed | StartOutcome::Untested => return Ok(()),
-        StartOutcome::Failed { why } | StartOutcome::TakenBack { why } | StartOutcome::Halted { why, .. } => why,
+        StartOutcome::Failed { why }
+        | StartOutcome::TakenBack { why }
+        | StartOutcome::Halted { why, .. } => why,
     };
     Err(if is_code_replaced {
         Error::ReleaseFailed(format!(

@@ -27,8 +27,8 @@ pub struct DevMachine {
 }
 
 impl DevMachine {
-    /// Fails unless the current user owns the cluster. Only the owner may approve a definition, so that nobody else runs code
-    /// as that user. Root is refused too, because the node could not read the approval that root has written.
+    /// Fails unless the current user owns the cluster. Only the owner may approve a definition, so that nobody else
+    /// runs code as that user. Root is refused too, because the node could not read the approval that root has written.
     pub fn check_user(&self) -> Result<(), Error> {
         let owner = self.data_dir.metadata().map_err(failed("open", &self.data_dir))?.uid();
         if owner == rustix::process::geteuid().as_raw() {
@@ -40,7 +40,8 @@ impl DevMachine {
         Err(Error::NoPermission(why))
     }
 
-    /// Replaces the path of any node's mount in `word` by this node's. Real machines all have their mounts at the same path.
+    /// Replaces the path of any node's mount in `word` by this node's. Real machines all have their mounts at the same
+    /// path.
     fn with_own_mount(&self, word: &str) -> String {
         let own = &self.mount;
         self.mounts.iter().fold(word.to_owned(), |word, mount| {
@@ -48,7 +49,8 @@ impl DevMachine {
         })
     }
 
-    /// Replaces 127.0.0.1 in `word` by a loopback address of this node's own. Real machines each have their own interface.
+    /// Replaces 127.0.0.1 in `word` by a loopback address of this node's own. Real machines each have their own
+    /// interface.
     fn with_own_loopback(&self, word: &str) -> String {
         let position = self.mounts.iter().position(|mount| *mount == self.mount).unwrap_or(0);
         word.replace(LOOPBACK, &format!("127.0.2.{}", position + 1))

@@ -1,10 +1,12 @@
 //! Saves an application's directory on this machine's disk before an update, if the cluster has no backup.
 //!
-//! If the update fails, [`restore`] brings the copy back, because the earlier software must not start on data that the newer
-//! one has changed. An [`UndoCopy`] copies the files from the replicated mount, mostly while the application still runs.
+//! If the update fails, [`restore`] brings the copy back, because the earlier software must not start on data that the
+//! newer one has changed. An [`UndoCopy`] copies the files from the replicated mount, mostly while the application
+//! still runs.
 //!
-//! A [`LocalCopy`] adds verification. It writes a *manifest* beside the copy, with a checksum of each database and each file,
-//! and returns checksums of the manifest, which go into the Raft log. A restore checks both the copy and its result against it.
+//! A [`LocalCopy`] adds verification. It writes a *manifest* beside the copy, with a checksum of each database and each
+//! file, and returns checksums of the manifest, which go into the Raft log. A restore checks both the copy and its
+//! result against it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File, Metadata};
@@ -16,11 +18,11 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::backup::{checksum_of, differs, positions_in};
-use crate::cluster::{Cluster};
+use crate::cluster::Cluster;
 use crate::definition::{Mirror, Progress, catch_up, copy_all};
-use crate::error::{Error};
-use litefs_py_base::{DatabaseName, durable, hex};
+use crate::error::Error;
 use litefs_py_base::releases::{Before, SavedState};
+use litefs_py_base::{DatabaseName, durable, hex};
 use litefs_py_guard::error::{GuardError, failed};
 use litefs_py_guard::tree::{Extent, join, remove_all, walk};
 use litefs_py_store::{SqliteFile, beside};
@@ -47,8 +49,8 @@ pub fn failed_name(data: &Path) -> PathBuf {
     names.find(|name| name.symlink_metadata().is_err()).unwrap_or_default()
 }
 
-/// Renames the directory of a release that has failed, and returns the new path. It is kept because clients may have written
-/// to it.
+/// Renames the directory of a release that has failed, and returns the new path. It is kept because clients may have
+/// written to it.
 pub(crate) fn keep_failed(data: &Path) -> Result<PathBuf, GuardError> {
     let kept = failed_name(data);
     fs::rename(data, &kept).map_err(failed("rename", data))?;
@@ -91,8 +93,8 @@ impl UndoCopy {
     }
 }
 
-/// How often the last pass is tried. It fails if the node checkpoints a database between the copying of its main file and of
-/// its WAL.
+/// How often the last pass is tried. It fails if the node checkpoints a database between the copying of its main file
+/// and of its WAL.
 const LAST_PASSES_MAX: usize = 4;
 
 /// The checksums of a directory's databases and other files, by their relative paths.
@@ -130,8 +132,8 @@ impl Hashes {
 }
 
 impl Manifest {
-    /// Reads the directory `top`. The `databases` get a checksum of their pages, which does not depend on how those are split
-    /// between the main file and the WAL.
+    /// Reads the directory `top`. The `databases` get a checksum of their pages, which does not depend on how those are
+    /// split between the main file and the WAL.
     fn read<'a>(
         top: &Path,
         databases: impl Iterator<Item = &'a String>,
@@ -171,8 +173,8 @@ impl Manifest {
     /// Fails unless a directory has exactly this content.
     fn compare(&self, top: &Path) -> Result<(), Error> {
         let metadata = Self::read(top, self.databases.keys(), &mut Hashes::default())?;
-        let [wanted, metadata] =
-            [self, &metadata].map(|it| it.databases.iter().chain(&it.files).collect::<BTreeSet<_>>());
+        let [wanted, metadata] = [self, &metadata]
+            .map(|it| it.databases.iter().chain(&it.files).collect::<BTreeSet<_>>());
         let paths: BTreeSet<_> =
             wanted.symmetric_difference(&metadata).map(|(path, _)| path).collect();
         if paths.is_empty() { Ok(()) } else { Err(differs(paths.into_iter())) }
@@ -203,8 +205,8 @@ impl LocalCopy {
         Ok(copy)
     }
 
-    /// Copies the rest of a stopped application's data, until its databases have the checksums of those on the mount. Writes
-    /// the manifest, and returns the description of the state for the Raft log.
+    /// Copies the rest of a stopped application's data, until its databases have the checksums of those on the mount.
+    /// Writes the manifest, and returns the description of the state for the Raft log.
     pub fn complete(
         &mut self,
         cluster: &Cluster<'_>,
@@ -242,8 +244,9 @@ impl LocalCopy {
     }
 }
 
-/// Replaces the application's directory `data` by a copy, and returns where the replaced data are kept. Fails unless the copy
-/// and the result have the `saved` state. A copy that version 0.5 has made has no such state, and is not verified.
+/// Replaces the application's directory `data` by a copy, and returns where the replaced data are kept. Fails unless
+/// the copy and the result have the `saved` state. A copy that version 0.5 has made has no such state, and is not
+/// verified.
 pub fn restore(
     copy: &Path,
     data: &Path,
@@ -273,7 +276,7 @@ fn read_manifest(copy: &Path, saved: &SavedState) -> Result<Manifest, Error> {
 
 #[cfg(test)]
 mod tests {
-    use super::{*};
+    use super::*;
 
     #[test]
     fn the_comparison_names_a_lacking_transaction_and_each_other_file() {

@@ -1,8 +1,9 @@
 //! Checks a new definition of an application against those of all other applications in the cluster.
 //!
-//! A *definition* is the stored description from which the machines run an application. Any two applications can end up on one
-//! machine, so they must not use the same port, path or Docker name. Two that depend on each other get a *tie*, which makes the
-//! cluster keep them on the same machine. A tie comes from `--with`, or from a shared Docker network unless one has `--apart`.
+//! A *definition* is the stored description from which the machines run an application. Any two applications can end up
+//! on one machine, so they must not use the same port, path or Docker name. Two that depend on each other get a *tie*,
+//! which makes the cluster keep them on the same machine. A tie comes from `--with`, or from a shared Docker network
+//! unless one has `--apart`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,8 +44,9 @@ fn starts_after(all: &BTreeMap<String, Definition>, name: &str, first: &str) -> 
     seen.contains(first)
 }
 
-/// Fails if the definition collides with another application, or has an impossible `--with`. Otherwise records in it the ties
-/// to the projects that share a network with it, and returns all ties. `last` is the definition that an update replaces.
+/// Fails if the definition collides with another application, or has an impossible `--with`. Otherwise records in it
+/// the ties to the projects that share a network with it, and returns all ties. `last` is the definition that an update
+/// replaces.
 pub fn check_and_tie(
     cluster: &Cluster<'_>,
     adoption: &Adoption,
@@ -114,8 +116,8 @@ pub fn check_collisions(cluster: &Cluster<'_>, definition: &Definition) -> Resul
     Ok(())
 }
 
-/// Moves the tied applications that run elsewhere to this machine. A new application starts where its data are, so they have
-/// to come here.
+/// Moves the tied applications that run elsewhere to this machine. A new application starts where its data are, so they
+/// have to come here.
 pub fn move_tied_here(cluster: &Cluster<'_>, ties: &Ties) -> Result<(), Error> {
     let here = &cluster.config.node.name;
     for name in ties.keys() {

@@ -1,26 +1,27 @@
 //! Drives an *operation*: an addition, update, rollback or restore of an application, which makes a new *release*.
 //!
 //! The operation is a state machine in the Raft log, and this process is its *worker*. The worker sends each step as an
-//! [`Action`], and renews a lease with the leader. Typically it *offers* a new definition of the application, pauses the
-//! application, changes its data, and starts a *trial*, in which clients wait for the first passed health check. A release that
-//! fails its trial is *taken back*, and the worker restores the data from before.
+//! [`Action`], and renews a lease with the leader. Typically it *offers* a new definition of the application, pauses
+//! the application, changes its data, and starts a *trial*, in which clients wait for the first passed health check. A
+//! release that fails its trial is *taken back*, and the worker restores the data from before.
 //!
 //! # Rules
 //!
-//! - **The cluster can end any operation.** Each step is in the log, and the leader ends an operation whose worker is silent.
-//!   Without this, an interrupted restore would leave the application stopped, and look like an operator's wish.
-//! - **A worker never writes without its lease.** Once the leader has proposed that a worker's lease has lapsed, it never renews
-//!   it, and a worker exits if its lease runs out while it changes data. Without this, a restore that was cut off would go on
-//!   writing under the application that the cluster has started again.
+//! - **The cluster can end any operation.** Each step is in the log, and the leader ends an operation whose worker is
+//!   silent. Without this, an interrupted restore would leave the application stopped, and look like an operator's
+//!   wish.
+//! - **A worker never writes without its lease.** Once the leader has proposed that a worker's lease has lapsed, it
+//!   never renews it, and a worker exits if its lease runs out while it changes data. Without this, a restore that was
+//!   cut off would go on writing under the application that the cluster has started again.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::cluster::{Cluster, STOP_TIMEOUT, Node, Observer};
+use crate::cluster::{Cluster, Node, Observer, STOP_TIMEOUT};
 use crate::definition::Definition;
-use crate::local_copy::UndoCopy;
 use crate::error::Error;
+use crate::local_copy::UndoCopy;
 use crate::revert;
 use crate::start::whereabouts;
 use litefs_py_api::requests::{Json, ListApplications, Operate, Timeout};
@@ -45,18 +46,11 @@ pub enum StartOutcome {
     /// It is in effect, and was not started.
     Untested,
     /// It has not passed, but stays in effect, because clients may have reached it.
-    Failed {
-        why: String,
-    },
+    Failed { why: String },
     /// It has not passed, and the state from before the operation is back.
-    TakenBack {
-        why: String,
-    },
+    TakenBack { why: String },
     /// It was taken back, but the application stays stopped until the operator acts, because the earlier code is gone.
-    Halted {
-        why: String,
-        advice: String,
-    },
+    Halted { why: String, advice: String },
 }
 
 /// A callback that examines a starting release in the given phase. It returns why the release has failed, or `None`.
@@ -107,8 +101,8 @@ struct Lease {
 }
 
 impl Lease {
-    /// Starts one thread that renews the lease, and one that ends the process if it runs out during a write. Both stop when
-    /// the result is dropped.
+    /// Starts one thread that renews the lease, and one that ends the process if it runs out during a write. Both stop
+    /// when the result is dropped.
     fn keep(worker: Worker, name: &str, observer: &'static dyn Observer) -> Arc<Self> {
         let lease = Arc::new(Self::default());
         let (renewed, watched) = (Arc::downgrade(&lease), Arc::downgrade(&lease));
@@ -158,8 +152,9 @@ pub struct Operation<'a> {
 }
 
 impl<'a> Operation<'a> {
-    /// Waits for any other operation, and begins one. `revision` is that of the approved definition on which the plan rests,
-    /// so that the cluster can refuse an outdated plan. `software` names what the application runs now, for the history.
+    /// Waits for any other operation, and begins one. `revision` is that of the approved definition on which the plan
+    /// rests, so that the cluster can refuse an outdated plan. `software` names what the application runs now, for the
+    /// history.
     pub(crate) fn begin(
         cluster: &'a Cluster<'a>,
         kind: ReleaseKind,
@@ -217,8 +212,8 @@ impl<'a> Operation<'a> {
         while began.elapsed() < STOP_TIMEOUT {
             self.act(Action::Pause)?;
             if self.application()?.is_none_or(|it| it.has_stopped()) {
-                // The last answer may have come just before the stop. It then has not closed the epoch, the period in which
-                // the application's machine may write, so the step is sent once more.
+                // The last answer may have come just before the stop. It then has not closed the epoch, the period in
+                // which the application's machine may write, so the step is sent once more.
                 self.act(Action::Pause)?;
                 return self.cluster.barrier().map(drop);
             }
@@ -275,13 +270,11 @@ impl<'a> Operation<'a> {
                 }
                 phase @ (OperationPhase::Trial
                 | OperationPhase::Verifying
-                | OperationPhase::Rolling) => {
-                    match examine(phase)? {
-                        Some(why) => Some(Action::Fail { why: one_line(&why) }),
-                        None if phase == OperationPhase::Verifying => Some(Action::Confirm),
-                        None => None,
-                    }
-                }
+                | OperationPhase::Rolling) => match examine(phase)? {
+                    Some(why) => Some(Action::Fail { why: one_line(&why) }),
+                    None if phase == OperationPhase::Verifying => Some(Action::Confirm),
+                    None => None,
+                },
                 _ => None,
             };
             // The action is refused if the cluster has decided meanwhile, which the next round sees.
@@ -315,8 +308,8 @@ impl<'a> Operation<'a> {
         })
     }
 
-    /// Waits until the application is running, stopped or failed, and returns its state. Gives up once it has been waiting
-    /// for a machine, or changing its instances, for six leases in a row.
+    /// Waits until the application is running, stopped or failed, and returns its state. Gives up once it has been
+    /// waiting for a machine, or changing its instances, for six leases in a row.
     pub fn await_settled(&self) -> Result<ApplicationState, Error> {
         use ApplicationState::{Failed, Running, Stopped, Waiting};
         let _progress =
@@ -351,8 +344,9 @@ impl<'a> Operation<'a> {
         self.pause()?;
         let Some(application) = self.application()? else { return Ok(()) };
         let saved = history.saved.get(&status.release);
-        let revert =
-            || revert::restore_saved_state(self.cluster, &application.options.directory, status, saved);
+        let revert = || {
+            revert::restore_saved_state(self.cluster, &application.options.directory, status, saved)
+        };
         match self.while_writing(revert)? {
             Ok(()) => self.act(Action::Reverted).map(drop),
             Err(failure) => {

@@ -6,7 +6,7 @@
 use crate::cluster::{Cluster, STOP_TIMEOUT};
 use crate::definition::{StoredWayBack, Successor};
 use crate::error::Error;
-use crate::remove::{await_removal};
+use crate::remove::await_removal;
 use litefs_py_base::releases::ReleaseOutcome;
 
 /// Settles the undo plan that an earlier addition has left on this machine, if there is one.
@@ -14,7 +14,8 @@ pub fn settle_earlier(cluster: &Cluster<'_>) -> Result<(), Error> {
     StoredWayBack::take(&cluster.installation())?.map_or(Ok(()), |stored| settle(cluster, stored))
 }
 
-/// Carries out the undo plan if the addition was taken back, and removes it. Does nothing while the addition is under way.
+/// Carries out the undo plan if the addition was taken back, and removes it. Does nothing while the addition is under
+/// way.
 pub fn settle(cluster: &Cluster<'_>, stored: StoredWayBack) -> Result<(), Error> {
     let name = cluster.name;
     let undo_plan = &stored.undo_plan;

@@ -1,12 +1,13 @@
 //! Formats the plan that `app add`, `app update` and related commands show before they ask the user to confirm.
 //!
-//! Most of it comes from an [`Adoption`], the result of inspecting the application on this machine: what runs, which *places*
-//! (its directories and files) are copied to the replicated mount, and what each machine needs in order to take over.
+//! Most of it comes from an [`Adoption`], the result of inspecting the application on this machine: what runs, which
+//! *places* (its directories and files) are copied to the replicated mount, and what each machine needs in order to
+//! take over.
 
 use std::path::Path;
 
 use crate::cluster::Cluster;
-use crate::definition::{Adoption, Capture, InitialContent, Definition, SERVICE};
+use crate::definition::{Adoption, Capture, Definition, InitialContent, SERVICE};
 use crate::neighbours::Ties;
 use litefs_py_base::report::size;
 use litefs_py_base::text::printable;
@@ -44,7 +45,8 @@ fn workload(adoption: &Adoption) -> Vec<String> {
     lines
 }
 
-/// The main part of the plan of an addition or an update. `ties` are the applications that have to run on the same machine.
+/// The main part of the plan of an addition or an update. `ties` are the applications that have to run on the same
+/// machine.
 pub fn describe_adoption(cluster: &Cluster<'_>, adoption: &Adoption, ties: &Ties) -> String {
     let data = adoption.settings().data();
     let places = adoption.places.iter().map(|(place, content)| match content {
@@ -97,7 +99,8 @@ pub fn describe_adoption(cluster: &Cluster<'_>, adoption: &Adoption, ties: &Ties
         "it can write only to the mount, to what is listed here, and to the directories for temporary files, logs, caches and outgoing mail".to_owned()
     }));
     notes.extend(
-        (!cluster.is_service_active()).then(|| format!("{SERVICE} will be enabled on this machine")),
+        (!cluster.is_service_active())
+            .then(|| format!("{SERVICE} will be enabled on this machine")),
     );
     [
         section("What runs", workload(adoption)),
@@ -156,7 +159,8 @@ fn write_behind(settings: &Settings) -> &'static str {
     }
 }
 
-/// Shows a stored definition for root to approve. Anybody who could change the mount may have made it, so all of it is shown.
+/// Shows a stored definition for root to approve. Anybody who could change the mount may have made it, so all of it is
+/// shown.
 pub fn describe_stored(id: &str, definition: &Definition) -> String {
     let model = definition.project.iter().map(|project| format!("{:#}", project.model()));
     [

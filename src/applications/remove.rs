@@ -1,18 +1,19 @@
 //! Implements `app remove`, which stops an application and removes it from all machines.
 //!
-//! The machines run an application while the cluster has an *approval* of its stored *definition*. A [`Removal`] withdraws the
-//! approval, and waits until each machine has stopped its *guard*, the application's supervisor. The data stay on the replicated
-//! mount. With `--copy-to`, a [`Handback`] first copies them out. An interrupted removal can be repeated.
+//! The machines run an application while the cluster has an *approval* of its stored *definition*. A [`Removal`]
+//! withdraws the approval, and waits until each machine has stopped its *guard*, the application's supervisor. The data
+//! stay on the replicated mount. With `--copy-to`, a [`Handback`] first copies them out. An interrupted removal can be
+//! repeated.
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration};
+use std::time::Duration;
 
 use crate::cluster::{Cluster, block_on};
 use crate::definition::{Definition, Handback, SERVICE};
-use crate::error::{Error};
-use crate::{settings};
+use crate::error::Error;
+use crate::settings;
 use litefs_py_api::requests::{ForgetApplication, Timeout};
-use litefs_py_base::approvals::{Approval};
+use litefs_py_base::approvals::Approval;
 use litefs_py_guard::{ASIDE_SUFFIX, normalize};
 
 /// The plan of a removal. Making it changes nothing.
@@ -26,8 +27,8 @@ pub struct Removal<'a> {
 }
 
 impl<'a> Removal<'a> {
-    /// Plans the removal. With `copy_to`, the application will first be copied there, so that it runs without the cluster.
-    /// `config_file` is the node's configuration file.
+    /// Plans the removal. With `copy_to`, the application will first be copied there, so that it runs without the
+    /// cluster. `config_file` is the node's configuration file.
     pub fn plan(
         cluster: &'a Cluster<'a>,
         copy_to: Option<&Path>,
@@ -117,11 +118,12 @@ impl<'a> Removal<'a> {
 /// How long the machines may take to stop their guards.
 const LEAVE_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// Waits until the machines have stopped their guards, and then removes the application's status and definitions. This ends a
-/// removal, and an addition that is taken back. Returns the application's directory, if the cluster knew one.
+/// Waits until the machines have stopped their guards, and then removes the application's status and definitions. This
+/// ends a removal, and an addition that is taken back. Returns the application's directory, if the cluster knew one.
 pub fn await_removal(cluster: &Cluster<'_>) -> Result<Option<PathBuf>, Error> {
     let name = cluster.name;
-    let is_gone_here = || cluster.installation().definition().is_err() || !cluster.is_service_active();
+    let is_gone_here =
+        || cluster.installation().definition().is_err() || !cluster.is_service_active();
     cluster.wait("the guards to stop", LEAVE_TIMEOUT, |_, one| {
         one.is_none_or(|it| it.guards.is_empty()) && is_gone_here()
     })?;

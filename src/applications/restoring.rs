@@ -1,8 +1,8 @@
 //! Coordinates a restore from the backup with the applications whose directories it changes.
 //!
-//! The restore becomes an [`Operation`] of each such application: a series of steps in the Raft log, which this process drives
-//! under a lease. The cluster then starts the applications again whatever becomes of the command, and never on a mixture of two
-//! states.
+//! The restore becomes an [`Operation`] of each such application: a series of steps in the Raft log, which this process
+//! drives under a lease. The cluster then starts the applications again whatever becomes of the command, and never on a
+//! mixture of two states.
 //!
 //! The command calls [`Affected::begin`], [`Affected::back_up`] and [`Affected::pause`], restores within
 //! [`Affected::while_writing`], and calls [`Affected::start_all`]. After a failure, it calls [`Affected::cancel`] or
@@ -108,8 +108,8 @@ impl<'a> Affected<'a> {
         Ok(())
     }
 
-    /// After the restore, fails if the applications' directories differ from the backup. `removes` says whether the restore
-    /// was to remove what the backup lacks.
+    /// After the restore, fails if the applications' directories differ from the backup. `removes` says whether the
+    /// restore was to remove what the backup lacks.
     pub fn compare(&self, restore: &mut InPlace<'_>, removes: bool) -> Result<(), Error> {
         let Some((first, _)) = self.operations.first() else { return Ok(()) };
         let mut differences = restore.differences(&first.cluster.node.mount()?, removes)?;

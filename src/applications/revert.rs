@@ -1,14 +1,15 @@
 //! Restores an application's data after an update, a rollback or a restore has failed.
 //!
-//! Such an *operation* stops the application, saves its data in the backup or in a local copy, and records that state in the
-//! Raft log as a [`SavedState`]. If the new *release* then fails, [`restore_saved_state`] brings those data back. What the failed
-//! release has written is kept first, as a named restore point in the backup or in a directory beside the application's.
+//! Such an *operation* stops the application, saves its data in the backup or in a local copy, and records that state
+//! in the Raft log as a [`SavedState`]. If the new *release* then fails, [`restore_saved_state`] brings those data
+//! back. What the failed release has written is kept first, as a named restore point in the backup or in a directory
+//! beside the application's.
 //!
 //! This module also names the restore points of releases, and removes them when their releases leave the history.
 
 use std::path::Path;
 
-use crate::backup::{REPLACING, BackedUpDirectory, checksum_of, excluded, has_point, list_paths};
+use crate::backup::{BackedUpDirectory, REPLACING, checksum_of, excluded, has_point, list_paths};
 use crate::cluster::Cluster;
 use crate::definition::copy_all;
 use crate::error::Error;

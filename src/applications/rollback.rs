@@ -1,13 +1,14 @@
-//! Implements `app rollback`, which returns an application to an earlier release, with the data of that time or the present ones.
+//! Implements `app rollback`, which returns an application to an earlier release, with the data of that time or the
+//! present ones.
 //!
-//! A *release* is an entry in the application's history, and names the stored *definition* (options, files and images) that it
-//! ran. When a release is replaced, its *successor* saves the data in the backup or in a local copy. [`Rollback::plan`] finds the
-//! definition and those data, and [`Rollback::run`] deploys them as a new release.
+//! A *release* is an entry in the application's history, and names the stored *definition* (options, files and images)
+//! that it ran. When a release is replaced, its *successor* saves the data in the backup or in a local copy.
+//! [`Rollback::plan`] finds the definition and those data, and [`Rollback::run`] deploys them as a new release.
 
 use std::fmt::Write;
 use std::path::PathBuf;
 
-use crate::backup::{Discarded, BackedUpDirectory, excluded};
+use crate::backup::{BackedUpDirectory, Discarded, excluded};
 use crate::cluster::Cluster;
 use crate::definition::Definition;
 use crate::deployment::{Deployed, Deployment, Strategy};
@@ -50,11 +51,7 @@ enum DataSource {
         is_by_time: bool,
     },
     /// An update without a backup has left a copy on this machine, because it has failed.
-    Copy {
-        path: PathBuf,
-        at_ms: i64,
-        saved: Option<SavedState>,
-    },
+    Copy { path: PathBuf, at_ms: i64, saved: Option<SavedState> },
 }
 
 /// Finds the data that the chosen release has left: in the backup, or else in a local copy on this machine.
@@ -92,9 +89,9 @@ fn find_data(
     )))
 }
 
-/// Whether the last update has failed, and has left the present release in effect. A script that rolls back after a failed
-/// update would then discard all that the working release has written. `has_failed_here` says whether an update from a release
-/// has failed on this machine, which the history may not show.
+/// Whether the last update has failed, and has left the present release in effect. A script that rolls back after a
+/// failed update would then discard all that the working release has written. `has_failed_here` says whether an update
+/// from a release has failed on this machine, which the history may not show.
 fn follows_failed_update(history: &ReleaseHistory, has_failed_here: impl Fn(u64) -> bool) -> bool {
     let is_taken_back =
         |it: &Release| it.kind == ReleaseKind::Update && it.outcome == ReleaseOutcome::TakenBack;
@@ -203,7 +200,11 @@ impl<'a> Rollback<'a> {
     }
 
     /// Lists what restoring the data from the backup discards.
-    fn describe_loss(&self, backed_up: &BackedUpDirectory, is_by_time: bool) -> Result<String, Error> {
+    fn describe_loss(
+        &self,
+        backed_up: &BackedUpDirectory,
+        is_by_time: bool,
+    ) -> Result<String, Error> {
         let mount = self.cluster.node.mount()?;
         let mut text = String::new();
         if is_by_time {

@@ -1,5 +1,5 @@
-//! Turns the stored definition of an application into the [`Settings`] of its guard, the process that supervises it on this
-//! machine.
+//! Turns the stored definition of an application into the [`Settings`] of its guard, the process that supervises it on
+//! this machine.
 
 use std::ffi::OsString;
 use std::path::Path;

@@ -1,19 +1,20 @@
 //! Watches a new release of an application start, and describes the application's state for the user.
 //!
-//! On each machine, a *guard* supervises the application, and reports its *findings* in the cluster's status. The commands that
-//! add, update or roll back an application poll that status in three stages:
+//! On each machine, a *guard* supervises the application, and reports its *findings* in the cluster's status. The
+//! commands that add, update or roll back an application poll that status in three stages:
 //!
 //! 1. [`await_start`] waits for the first passed health check. Until then, the cluster can still take the release back.
 //! 2. [`await_steadiness`] waits until the running *instance* is *steady*, which means fully working for [`STEADY_TIME`].
-//! 3. [`await_standbys`] waits until the other machines are *standbys*, ready to take over, and says what keeps them from it.
+//! 3. [`await_standbys`] waits until the other machines are *standbys*, ready to take over, and says what keeps them
+//!    from it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::cluster::{Cluster, warnings, block_on};
+use crate::cluster::{Cluster, block_on, warnings};
 use crate::definition::{Adoption, SERVICE};
-use crate::local_copy::UndoCopy;
 use crate::error::Error;
+use crate::local_copy::UndoCopy;
 use crate::operation::{Operation, StartOutcome};
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::engine::Status;
@@ -40,7 +41,8 @@ const PROBLEM_TIME: Duration = Duration::from_secs(30);
 #[derive(Default)]
 // RENAME Proof -> SteadinessCheck
 pub struct Proof {
-    /// The instance's epoch, which changes when the cluster starts the application anew, and the time when it was first ready.
+    /// The instance's epoch, which changes when the cluster starts the application anew, and the time when it was first
+    /// ready.
     ready: Option<(Option<u64>, Instant)>,
     /// When the guard first reported a problem.
     problem_since: Option<Instant>,
@@ -51,7 +53,8 @@ impl Proof {
         self.ready.is_some()
     }
 
-    /// Takes the next status. Returns `Ok` once the instance is steady, the reason once it has failed, and `None` until then.
+    /// Takes the next status. Returns `Ok` once the instance is steady, the reason once it has failed, and `None` until
+    /// then.
     pub fn judge(&mut self, application: &ApplicationStatus) -> Option<Result<(), String>> {
         let is_running = application.state == ApplicationState::Running;
         if self.ready.is_none() && is_running {
@@ -95,8 +98,8 @@ fn obstacle(status: &Status, name: &str) -> Option<String> {
     if status.applications.iter().any(may_start_soon) { None } else { Some(warning.clone()) }
 }
 
-/// Waits until the new release has passed its first check, or the operation has ended otherwise. A newly added application
-/// also has to match its `original`, which is how it ran before.
+/// Waits until the new release has passed its first check, or the operation has ended otherwise. A newly added
+/// application also has to match its `original`, which is how it ran before.
 pub fn await_start(
     cluster: &Cluster<'_>,
     operation: &Operation<'_>,
@@ -167,8 +170,9 @@ pub fn choices(cluster: &Cluster<'_>, release: u64) -> String {
     lines.into_iter().flatten().collect::<Vec<_>>().join("\n")
 }
 
-/// Watches a release that has passed its first check, and waits for its standbys. If it fails now, clients may have written
-/// to it, so nothing is taken back, and the operator chooses. Otherwise the local copy of the earlier data is removed.
+/// Watches a release that has passed its first check, and waits for its standbys. If it fails now, clients may have
+/// written to it, so nothing is taken back, and the operator chooses. Otherwise the local copy of the earlier data is
+/// removed.
 pub fn confirm_release(cluster: &Cluster<'_>, release: u64) -> Result<Placement, Error> {
     let name = cluster.name;
     if let Some(why) = await_steadiness(cluster)? {

@@ -3,10 +3,10 @@
 //!
 //! # Rules
 //!
-//! - **A floating address is taken only on request.** A stored definition may come from the backup of a cluster that still
-//!   runs, so it brings its address only if the user asks for that. Likewise, while an application has no active machine, a
-//!   guard that finds the address in use is no standby, and does not probe it again by itself. Without this, a copy for tests
-//!   could take the address while production moves to another machine, and get production's orders.
+//! - **A floating address is taken only on request.** A stored definition may come from the backup of a cluster that
+//!   still runs, so it brings its address only if the user asks for that. Likewise, while an application has no active
+//!   machine, a guard that finds the address in use is no standby, and does not probe it again by itself. Without this,
+//!   a copy for tests could take the address while production moves to another machine, and get production's orders.
 
 use crate::cluster::{Cluster, block_on};
 use crate::definition::Definition;
@@ -67,7 +67,8 @@ pub struct Stored {
 }
 
 impl Stored {
-    /// Reads the definition `id`, and gives it the requested address. Fails if that is new to the application, and in use.
+    /// Reads the definition `id`, and gives it the requested address. Fails if that is new to the application, and in
+    /// use.
     pub(crate) fn find(
         cluster: &Cluster<'_>,
         request: &Request,

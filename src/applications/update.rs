@@ -1,12 +1,12 @@
 //! Implements `app update`, which makes a new definition of an application and [deploys](crate::deployment) it.
 //!
-//! A *definition* is the stored description from which all machines run the application: its options, and for a Compose project
-//! its files and pinned images. Each deployed definition is a *release* in the history. A release that fails its first health
-//! check is *taken back* automatically.
+//! A *definition* is the stored description from which all machines run the application: its options, and for a Compose
+//! project its files and pinned images. Each deployed definition is a *release* in the history. A release that fails
+//! its first health check is *taken back* automatically.
 //!
-//! [`Update::plan`] applies the command line to the present definition, and inspects the application on this machine again,
-//! which gives an [`Adoption`]. With `--definition`, it takes a stored definition instead. [`Update::run`] deploys the result,
-//! unless nothing has changed, or `--pull` has only brought an image that was rejected before.
+//! [`Update::plan`] applies the command line to the present definition, and inspects the application on this machine
+//! again, which gives an [`Adoption`]. With `--definition`, it takes a stored definition instead. [`Update::run`]
+//! deploys the result, unless nothing has changed, or `--pull` has only brought an image that was rejected before.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -16,8 +16,8 @@ use std::path::PathBuf;
 
 use crate::add::{check_ports, settings_here};
 use crate::cluster::{Cluster, block_on};
-use crate::definition::{Adoption, Definition, ProjectCopy, Pull, AdoptionOptions, provide_images};
-use crate::deployment::{Deployed, Deployment, check_can_save, Strategy};
+use crate::definition::{Adoption, AdoptionOptions, Definition, ProjectCopy, Pull, provide_images};
+use crate::deployment::{Deployed, Deployment, Strategy, check_can_save};
 use crate::error::Error;
 use crate::neighbours::{self, Ties};
 use crate::request::Request;
@@ -68,8 +68,8 @@ fn changed(
     Ok(Definition::new(&cluster.config.node.name, kept.changed(&args.unset, &named)?, command))
 }
 
-/// Gives `invocation` the Compose options of the last definition, unless the command line has new ones. Fails if the user's
-/// files on this machine conflict with an earlier update.
+/// Gives `invocation` the Compose options of the last definition, unless the command line has new ones. Fails if the
+/// user's files on this machine conflict with an earlier update.
 fn inherit(
     cluster: &Cluster<'_>,
     args: &UpdateRequest,
@@ -109,7 +109,8 @@ fn inherit(
     Ok(())
 }
 
-/// Inspects the application on this machine for the new `definition`. For a Compose project, it first pulls and builds the images.
+/// Inspects the application on this machine for the new `definition`. For a Compose project, it first pulls and builds
+/// the images.
 fn observe(
     cluster: &Cluster<'_>,
     args: &UpdateRequest,
@@ -129,7 +130,8 @@ fn observe(
     }
     match (&mut settings.workload, &old.workload) {
         (Workload::Units { units, .. }, Workload::Units { units: earlier, .. }) => {
-            // On a machine where the service does not run, nothing shows its units and directories, so the known ones stay.
+            // On a machine where the service does not run, nothing shows its units and directories, so the known ones
+            // stay.
             if !args.common.has_workload() {
                 *units = earlier.clone();
             }
@@ -164,9 +166,9 @@ fn observe(
     })
 }
 
-/// Records in a new definition that the application's program may have been replaced, although no hash shows it. That is so if
-/// the user has given a new `--app-version`. It is also so if nothing at all has changed and `may_be_code` holds, because the user
-/// then must mean the code. `revision` serves as a unique mark.
+/// Records in a new definition that the application's program may have been replaced, although no hash shows it. That
+/// is so if the user has given a new `--app-version`. It is also so if nothing at all has changed and `may_be_code`
+/// holds, because the user then must mean the code. `revision` serves as a unique mark.
 fn note_unseen_code(
     definition: &mut Definition,
     present: &Definition,
@@ -194,7 +196,8 @@ fn rejected(history: &ReleaseHistory) -> impl DoubleEndedIterator<Item = &Releas
     })
 }
 
-/// Whether the `new` set of images has all that an `earlier` release added to the `present` set, and that was at least one.
+/// Whether the `new` set of images has all that an `earlier` release added to the `present` set, and that was at least
+/// one.
 fn repeats_images(
     new: &BTreeSet<&str>,
     earlier: &BTreeSet<&str>,
@@ -205,7 +208,8 @@ fn repeats_images(
 }
 
 /// A marker file on this machine which says that an update has begun, and from which release. It stays unless
-/// [`Self::succeed`] is called, so that `app rollback` after a failed update does not go back from the release that works.
+/// [`Self::succeed`] is called, so that `app rollback` after a failed update does not go back from the release that
+/// works.
 pub struct Attempt(PathBuf);
 
 impl Attempt {
@@ -239,7 +243,11 @@ impl Attempt {
 /// Where the new definition comes from.
 enum DefinitionSource {
     /// It was derived on this machine. `ties` are the applications that have to run on the same machine.
-    Observed { definition: Box<Definition>, adoption: Box<Adoption>, ties: Ties },
+    Observed {
+        definition: Box<Definition>,
+        adoption: Box<Adoption>,
+        ties: Ties,
+    },
     Stored(Box<Stored>),
 }
 
@@ -258,7 +266,12 @@ impl<'a> Update<'a> {
     pub fn plan(cluster: &'a Cluster<'a>, request: &'a UpdateRequest) -> Result<Self, Error> {
         let (approval, present) = cluster.current_definition()?;
         let source = if let Some(id) = &request.common.definition {
-            DefinitionSource::Stored(Box::new(Stored::find(cluster, &request.common, id, Some(&present))?))
+            DefinitionSource::Stored(Box::new(Stored::find(
+                cluster,
+                &request.common,
+                id,
+                Some(&present),
+            )?))
         } else {
             let mut definition = changed(cluster, request, &present)?;
             let adoption = observe(cluster, request, &present, &definition)?;
@@ -269,7 +282,8 @@ impl<'a> Update<'a> {
                 adoption.check_decided(active, &findings.left_behind)?;
             }
             adoption.fill_in(&mut definition);
-            let ties = neighbours::check_and_tie(cluster, &adoption, &mut definition, Some(&present))?;
+            let ties =
+                neighbours::check_and_tie(cluster, &adoption, &mut definition, Some(&present))?;
             DefinitionSource::Observed {
                 definition: Box::new(definition),
                 adoption: Box::new(adoption),
@@ -380,8 +394,8 @@ impl<'a> Update<'a> {
         Deployed::Nothing { why: format!("{} has this definition already", self.cluster.name) }
     }
 
-    /// For `--pull`: returns [`Deployed::Nothing`] if the definition has the images of a rejected release, and `None` if it
-    /// can be deployed. Fails if skipping it would also hold back other changes.
+    /// For `--pull`: returns [`Deployed::Nothing`] if the definition has the images of a rejected release, and `None`
+    /// if it can be deployed. Fails if skipping it would also hold back other changes.
     fn skip_rejected(&self, definition: &Definition) -> Result<Option<Deployed>, Error> {
         let name = self.cluster.name;
         let history = self.cluster.history()?;
@@ -421,8 +435,9 @@ impl<'a> Update<'a> {
         let mut deployment = self.begin()?;
         cluster.record_app_version(&request.common.given)?;
         let store = cluster.store();
-        cluster
-            .with_step("storing the definition", || adoption.store_project(&store, &mut definition))?;
+        cluster.with_step("storing the definition", || {
+            adoption.store_project(&store, &mut definition)
+        })?;
         note_unseen_code(
             &mut definition,
             present,
@@ -453,7 +468,8 @@ impl<'a> Update<'a> {
         if self.strategy == Strategy::Roll {
             return deployment.roll();
         }
-        // The containers that somebody has started have been working on the data already, so there is nothing to go back to.
+        // The containers that somebody has started have been working on the data already, so there is nothing to go
+        // back to.
         if !request.as_started {
             deployment.save()?;
         }

@@ -1,21 +1,34 @@
-//! What the backup needs of the cluster, as its leader sees it in one term. The node and the simulation each implement
-//! it.
+//! The interface through which the backup reads the cluster, as the Raft leader sees it in one term. The node
+//! implements it, and so does the simulation in the tests.
+//!
+//! The cluster stores its directories and ordinary files in one database, the *tree*. The content of large files is in
+//! separate *blocks*. A block is *published* when a file first uses it, and then gets a number that is higher than all
+//! earlier ones. A *claim* is the token by which one leader marks a backup as its own.
+//!
+//! # Rules
+//!
+//! - **Times come from a majority.** The times in a backup are those on which the clocks of a majority agree, and they
+//!   never go backwards. Without this, a leader whose clock is a month ahead would remove all history, and a restore by
+//!   time would find the wrong state.
 
-use std::collections::BTreeMap;
-use std::path::Path;
-use std::sync::Arc;
-use std::time::Duration;
+use std::collections::{BTreeMap};
+use std::path::{Path};
+use std::sync::{Arc};
+use std::time::{Duration};
 
-use super::error::BackupError;
-use litefs_py_base::{DatabaseName, Incarnation, Position};
+use litefs_py_base::{DatabaseName, Incarnation, Position, QuorumSet};
 use litefs_py_blocks::{Block, Content, Pin};
 use litefs_py_logic::cluster::{Claim, Claims};
-use litefs_py_store::PageSet;
+use litefs_py_store::{PageSet};
+use super::error::{BackupError};
 
 /// One state of a database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+// RENAME Version -> DatabaseVersion
 pub struct Version {
+    /// Distinguishes this database from earlier and later ones of the same name.
     pub incarnation: Incarnation,
+    /// The transaction id and the checksum.
     pub position: Position,
     pub page_size: u32,
     pub pages: u32,
@@ -28,29 +41,33 @@ impl Version {
     }
 }
 
-/// The databases that have pages, as of an entry of the log.
+/// The states of all databases that have pages, as of the Raft log entry `index`.
 #[derive(Debug, Clone, Default)]
 pub struct Committed {
     pub index: u64,
     pub databases: BTreeMap<DatabaseName, Version>,
-    /// The next entry has records of files that the tree lacks. The other databases may be further, so a restored row could
-    /// name a missing file (Rule 135).
+    /// Whether the log has changes of files that have not been written into the tree yet. The other databases may then be
+    /// ahead of the tree, so that a restored row could name a missing file.
     pub lacks_records: bool,
 }
 
-/// The leader puts no transaction into its log until all clones of this are dropped, or some milliseconds have passed.
+/// A guard that holds back new commits. The leader puts no transaction into its log until all clones of it are dropped,
+/// or some milliseconds have passed.
 pub type Pause = Arc<dyn Send + Sync>;
 
-/// Blocks of the tree. This node keeps them for as long as the list lives.
+/// A list of blocks of the tree.
 pub struct BlockList {
-    /// Each with the number of its publication. That is 0 if no file has used it yet.
+    /// Each block with the number of its publication, which is 0 if no file has used it yet.
     pub blocks: Vec<(i64, Block)>,
-    /// Later blocks have higher ids, and later publications have higher numbers.
+    /// A bound for later blocks: they have higher ids, and later publications have higher numbers.
     pub last_number: i64,
+    /// Keeps this node from deleting the blocks for as long as the list lives.
     pub pin: Pin,
 }
 
+/// What the backup needs of the cluster.
 pub trait Cluster: Send + Sync {
+    /// The cluster's name.
     fn name(&self) -> String;
 
     /// Where the members listen.
@@ -59,53 +76,57 @@ pub trait Cluster: Send + Sync {
     /// Whether somebody accepts connections at this address.
     fn is_listening(&self, address: &str) -> bool;
 
-    /// Begins a pause, and returns when the transactions that were under way can be read, and the tree has all records.
-    /// The pause may end early, so
-    /// the positions that are read say whether it has worked.
+    /// Begins a pause, and returns once the transactions that were under way can be read, and the tree has all changes of
+    /// files. The pause may end early, so only the positions that are read afterwards show whether it has worked.
     fn pause(&self) -> Pause;
 
-    /// The last entry that this node has applied.
+    /// The index of the last log entry that this node has applied.
     fn index(&self) -> u64;
 
-    /// What this node has applied.
+    /// The states of the databases as of that entry.
     fn committed(&self) -> Committed;
 
     /// Milliseconds since 1970, by the clocks of the quorum as [`Cluster::compare_clocks`] last found them.
     fn now_ms(&self) -> i64;
 
+    /// Compares this node's clock with those of the other voters. Fails unless a quorum agrees.
     fn compare_clocks(&self) -> Result<(), BackupError>;
 
     /// Asks a quorum whether this node still leads, and waits until it has applied all that is committed. Returns the
-    /// claims that they know.
+    /// claims of this cluster's leaders that the quorum knows.
     fn confirm(&self) -> Result<Claims, BackupError>;
 
     /// Generates a claim, and stores it on a quorum.
     fn new_claim(&self) -> Result<Claim, BackupError>;
 
-    /// Adds to the claims of a quorum.
+    /// Adds these claims to those that a quorum stores.
     fn store_claims(&self, claims: Claims) -> Result<(), BackupError>;
 
     /// Tracks from now on which pages of a database change.
     fn watch(&self, name: &DatabaseName) -> Result<Box<dyn Watch>, BackupError>;
 
-    /// All blocks, or those that were published after a number. They include those of each state of the tree since
-    /// `read_at`, which is a time since the machine's start. `None`: the tree has format 1.
+    /// Lists all blocks, or those that were published after a number. They include those of each state of the tree
+    /// since `read_at`, which is a time since the machine's start. Returns `None` if the tree has format 1, which has
+    /// no blocks.
     fn list_blocks(
         &self,
         published_after: Option<i64>,
         read_at: Duration,
     ) -> Result<Option<BlockList>, BackupError>;
 
-    /// `None`: nobody provides the block, although the tree still has it.
+    /// Reads a block. Returns `None` if it is lost: no node provides it, although the tree still has it.
     fn read_block(&self, block: &Block) -> Result<Option<Content>, BackupError>;
 
     /// The blocks that the files of a restored tree use, each with the number of its publication.
     fn blocks_of(&self, tree: &Path) -> std::io::Result<Vec<(i64, Block)>>;
 }
 
+/// Tracks which pages of one database change.
+// RENAME Watch -> ChangeTracker
 pub trait Watch: Send {
-    /// Begins a read transaction. Adds to `changed` the pages that have changed since the last call, also if it fails.
-    /// `sums` takes the checksum of every page. `None`: the files were replaced, and need a new watch.
+    /// Begins a read transaction. Adds to `changed` the pages that have changed since the last call, even if it fails.
+    /// `sums` gets the checksum of every page. Returns `None` if the database's files were replaced, so that it needs a
+    /// new tracker.
     fn read(
         &self,
         changed: &mut PageSet,
@@ -114,8 +135,20 @@ pub trait Watch: Send {
 }
 
 /// A read transaction. It ends when this is dropped.
+// RENAME Image -> ReadTransaction
 pub trait Image {
     fn version(&self) -> Version;
 
     fn page(&self, pgno: u32, page: &mut Vec<u8>) -> Result<(), BackupError>;
+}
+
+/// Clocks agree if they are at most this far apart.
+pub const SKEW_MAX_MS: i64 = 10_000;
+
+/// Returns what this node has to add to its clock to get a time on which a quorum agrees, or `None` if no quorum does.
+/// `others_ms` says how far the clock of each other voter that has answered is ahead of this one.
+pub fn agreed_offset_ms(others_ms: &[i64], voters: usize) -> Option<i64> {
+    let all = || std::iter::once(0).chain(others_ms.iter().copied());
+    let agreeing = |one: &i64| all().filter(|other| (other - one).abs() <= SKEW_MAX_MS).count();
+    all().find(|one| agreeing(one) >= QuorumSet::size(voters))
 }

@@ -1,8 +1,14 @@
-//! A drill restores databases from the target, and throws the result away.
+//! Tests the backup by a *drill*: it restores databases from the *target*, the bucket or directory, and discards the
+//! result.
 //!
-//! It reads what a restore would read: the newest moment, and each database as of that. The pages must have the checksum that the cluster had at that position, and SQLite must find the file sound. Of the
-//! blocks of the tree, a drill reads those that are new, and the drill of all databases also reads a sample of the
-//! others, and one kept copy of each database.
+//! A follower runs drills regularly, and sends the [`DrillFindings`] to the leader, which uploads damaged data again. A
+//! drill reads what a restore would read: the newest *moment* (restore point), and each database as of that. The pages
+//! must have the checksum that the cluster had, and SQLite must find no corruption.
+//!
+//! The *tree*, the database with the cluster's ordinary files, refers to *blocks*, the pieces of large files, which are
+//! numbered in the order in which files first used them. Each drill of the tree reads the new blocks. A drill of all
+//! databases also reads a rotating sample of the others, and one *kept copy* of each database, which belongs to a
+//! daily, weekly, monthly or named state.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -11,39 +17,44 @@ use serde::{Deserialize, Serialize};
 
 use super::error::{BackupError, Shortfall, io_at};
 use super::layout::{
-    Catalog, CopyContent, DrillCursor, FirstBlocks, HOUR_MS, Moment, Search, block_name,
+    Catalog, CopyContent, DrillCursor, BlockManifest, HOUR_MS, Moment, MomentSearch, block_name,
     check_stored_block, kept_directory, missing_block, position_after, read_block, stored_blocks,
 };
-use super::restore::{Offer, Pages, Plan, ScratchCopy, Verdict, Wanted};
+use super::restore::{Candidate, PageReader, Plan, ScratchCopy, Freshness, Wanted};
 use super::storage::Target;
 use litefs_py_base::{DatabaseName, Position};
 use litefs_py_blocks::{Block, BlockId};
 use litefs_py_store::find_corruption;
 
-/// A sample is a hundredth of the blocks, within these limits.
+/// The sample has a hundredth of the size of all blocks, within these limits.
 const SAMPLE_BYTES_MIN: u64 = 16 << 20;
 const SAMPLE_BYTES_MAX: u64 = 10_000_000_000;
 
-/// Lists the blocks that the files of a restored tree use, each with the number of its publication, in that order.
+/// Lists the blocks that the files of a restored tree use, each with its number, in the order of those numbers.
 pub type BlockLister<'a> = &'a dyn Fn(&Path) -> std::io::Result<Vec<(i64, Block)>>;
 
+/// How a drill checks the blocks.
 #[derive(Clone, Copy)]
 pub struct BlockCheck<'a> {
     pub list: BlockLister<'a>,
-    /// Every block and every kept copy is read, whatever earlier drills have read, and even if only earlier states use it.
+    /// Every block and every kept copy is read, whatever earlier drills have read, and even if only earlier states use
+    /// it.
     pub reads_all: bool,
 }
 
+/// The result of one drill.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
+// RENAME Findings -> DrillFindings
 pub struct Findings {
+    /// Whether the drill was of all databases, and not of a selection.
     pub is_of_all: bool,
-    /// How many databases were restored.
+    /// How many databases were restored and found intact.
     pub proven: usize,
     /// What went wrong first.
     pub failure: Option<String>,
-    /// The databases that need a new whole copy.
+    /// The databases that cannot be restored, and so need a new full copy.
     pub damaged: Vec<DatabaseName>,
-    /// The blocks that are in the target, and have to be sent again.
+    /// The blocks that could not be read from the target, and have to be sent again.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub damaged_blocks: Vec<BlockId>,
     /// The kept copies that cannot be restored, each with the name of its file.
@@ -52,12 +63,13 @@ pub struct Findings {
     /// The files of the kept copies of the tree that lack blocks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub incomplete_copies: Vec<String>,
-    /// Where the next drill continues, if this one has read blocks and has found them sound.
+    /// Where the next drill continues, if this one has read blocks and has found them intact.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cursor: Option<DrillCursor>,
 }
 
-/// The blocks that a drill reads, and where that leaves the cursor.
+/// Chooses the blocks to read: all that are newer than the cursor, and with `samples` also the next of the older ones,
+/// wrapping around at the end. Returns them with the cursor for the next drill.
 fn choose(
     blocks: &[(i64, Block)],
     cursor: DrillCursor,
@@ -70,12 +82,12 @@ fn choose(
         if samples { (all_bytes / 100).clamp(SAMPLE_BYTES_MIN, SAMPLE_BYTES_MAX) } else { 0 };
     let (sampled, unsampled) =
         old.split_at(old.partition_point(|(number, _)| *number <= cursor.sampled));
-    let fits = |(_, block): &&(i64, Block)| {
+    let has_room_for = |(_, block): &&(i64, Block)| {
         let has_room = left_bytes > 0;
         left_bytes = left_bytes.saturating_sub(block.bytes);
         has_room
     };
-    let sample: Vec<_> = unsampled.iter().chain(sampled).take_while(fits).collect();
+    let sample: Vec<_> = unsampled.iter().chain(sampled).take_while(has_room_for).collect();
     let cursor = DrillCursor {
         newest: new.last().map_or(cursor.newest, |(number, _)| *number),
         sampled: sample.last().map_or(cursor.sampled, |(number, _)| *number),
@@ -113,8 +125,8 @@ fn check_blocks(
     damage.map_or(Ok(()), Err)
 }
 
-/// Restores all databases, or `only` these, into the directory `scratch`. `position_of`: where this node has a database
-/// now, if it is a node.
+/// Restores all databases, or `only` these, one at a time into the directory `scratch`. On a node, `position_of`
+/// returns its present position of a database, which has to agree with the backup's for the same transaction.
 pub fn drill(
     target: &Target,
     catalog: &Catalog,
@@ -127,6 +139,7 @@ pub fn drill(
         if blocks.reads_all { DrillCursor::default() } else { catalog.summary.drill_cursor };
     let mut findings = Findings { is_of_all: only.is_none(), ..Findings::default() };
     let moment = newest_moment(target, catalog, &mut findings);
+    // The blocks that the restored tree uses.
     let mut used = Vec::new();
     for (name, line) in
         catalog.live().filter(|(name, _)| only.is_none_or(|only| only.contains(*name)))
@@ -173,33 +186,34 @@ pub fn drill(
     findings
 }
 
-/// The moment that a restore of everything would take. It is a finding if damage makes that an older one.
+/// The moment that a restore of everything would take. It records a failure if damage makes that an older one, or if
+/// the moment names a database that is gone from the backup.
 fn newest_moment(target: &Target, catalog: &Catalog, findings: &mut Findings) -> Option<Moment> {
     let is_needed = &|_: &_| true;
-    let judged = Search::new(target, catalog, None, is_needed).and_then(|search| {
+    let judged = MomentSearch::new(target, catalog, None, is_needed).and_then(|search| {
         let (time_ms, positions) = search
             .moment
             .as_ref()
             .map_or_default(|moment| (moment.time_ms, moment.positions.clone()));
-        let verdict = Offer { target, catalog, search: &search, is_needed, positions, time_ms }
-            .judge(None)?;
-        Ok((search.moment, verdict))
+        let freshness = Candidate { target, catalog, search: &search, is_needed, positions, time_ms }
+            .check_freshness(None)?;
+        Ok((search.moment, freshness))
     });
     let (moment, failure) = match judged {
-        Ok((moment, Verdict::Older(Shortfall::Damaged(why)))) => (moment, Some(why)),
-        // The state of the backup reports uploads that lag.
+        Ok((moment, Freshness::Older(Shortfall::Damaged(why)))) => (moment, Some(why)),
+        // Uploads that merely lag are no damage. The status of the backup reports them.
         Ok((moment, _)) => (moment, None),
         Err(error) => (None, Some(error.to_string())),
     };
     let unknown = moment.iter().flat_map(|moment| &moment.positions);
     let mut unknown = unknown.filter(|(name, _)| !catalog.databases().contains_key(*name));
-    let lost = unknown.find_map(|(name, at)| Plan::of_moment(target, catalog, name, *at).err());
+    let lost = unknown.find_map(|(name, at)| Plan::for_moment(target, catalog, name, *at).err());
     findings.failure = failure.or(lost.map(|error| error.to_string()));
     moment
 }
 
-/// The database as a restore of its directory takes it. A restore of the database alone may need later files, which are
-/// checked here.
+/// Plans a database as a restore of its directory would, which is as of the moment. A restore of the database alone may
+/// need later files, so those are read and checked here.
 fn plan_of(
     target: &Target,
     catalog: &Catalog,
@@ -211,19 +225,19 @@ fn plan_of(
     let Some(position) = named.filter(|position| **position != newest.position) else {
         return Ok(newest);
     };
-    let plan = Plan::of_moment(target, catalog, name, *position)?;
-    // The moment may be of a damaged line, which a new one has replaced.
+    let plan = Plan::for_moment(target, catalog, name, *position)?;
+    // The moment may refer to a damaged series of files, which a new full copy has replaced since.
     if plan.files.first() != newest.files.first() && plan.time_ms < newest.time_ms {
         return Ok(newest);
     }
     for file in newest.files.iter().filter(|file| !plan.files.contains(file)) {
-        Pages::open(target, file)?.finish()?;
+        PageReader::open(target, file)?.finish()?;
     }
     Ok(plan)
 }
 
-/// Checks that all kept copies and their blocks are there, and reads one copy of each database, another one each day.
-/// Returns the first damage after it has looked for all.
+/// Checks that all kept copies and their blocks exist, and reads one copy of each database, another one each day.
+/// Returns the first damage after it has looked at all.
 fn check_copies(
     target: &Target,
     catalog: &Catalog,
@@ -245,7 +259,7 @@ fn check_copies(
             let is_read = check.reads_all
                 || at == day % history.copies.len()
                 || !stored.contains(&format!("{}.ltx", content.file));
-            // Nothing brings a kept state back, so the scheduled drills report its damage once.
+            // A damaged copy cannot be uploaded again, so the scheduled drills report it only once.
             if is_read && (check.reads_all || !content.is_damaged) {
                 match read_copy(target, content, copy.position) {
                     Err(error) if error.is_damage() => {
@@ -269,12 +283,13 @@ fn check_copies(
     damage.map_or(Ok(()), Err)
 }
 
+/// Reads a kept copy to its end, and fails unless it has this position and the right checksum.
 fn read_copy(
     target: &Target,
     content: &CopyContent,
     position: Position,
 ) -> Result<(), BackupError> {
-    let mut pages = Pages::open(target, &content.pages_path())?;
+    let mut pages = PageReader::open(target, &content.pages_path())?;
     if position_after(&pages.header) != position {
         return Err(
             target.damaged(&content.pages_path(), "it has another state than the catalog says")
@@ -283,14 +298,14 @@ fn read_copy(
     pages.finish()
 }
 
-/// Fails unless the blocks that a copy needs are among the stored ones.
+/// Fails unless the blocks that a kept copy of the tree needs are among the stored ones.
 fn check_list(
     target: &Target,
     content: &CopyContent,
     stored: &BTreeSet<BlockId>,
 ) -> Result<(), BackupError> {
     let Some(path) = content.blocks_path() else { return Ok(()) };
-    let missing = FirstBlocks::read(target, &path)?.ids.into_iter().find(|id| !stored.contains(id));
+    let missing = BlockManifest::read(target, &path)?.ids.into_iter().find(|id| !stored.contains(id));
     missing.map_or(Ok(()), |id| Err(target.damaged(&path, format!("its block {id:016x} is gone"))))
 }
 

@@ -1,4 +1,7 @@
-//! What can go wrong with a backup.
+//! The errors of the backup, with their messages for the user.
+//!
+//! A *target* is the bucket or directory that has a backup, and its *catalog* is the index of what can be restored. A
+//! `place` is the URL of a target, or of an object in it. A *moment* is a restore point.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,6 +15,7 @@ use litefs_py_store::StoreError;
 const TAKE_OVER: &str =
     "give this cluster a target of its own, or run litefs-py backup now --take-over";
 
+/// Why a backup, a restore or a test restore has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     #[error("{what} {} failed: {source}", path.display())]
@@ -44,10 +48,12 @@ pub enum BackupError {
     Key { place: String, why: &'static str },
     #[error("{} is not there; is its disk mounted?", path.display())]
     NoDirectory { path: PathBuf },
+    /// The catalog was last written by a leader that this cluster does not know.
     #[error(
         "{place} has the backup of another cluster, named {name:?}, or this cluster was rolled back; {TAKE_OVER}"
     )]
     OtherCluster { place: String, name: String },
+    /// The catalog was written by this cluster, but the two histories have diverged.
     #[error(
         "{place} has transactions that this cluster lacks, so it is a clone or was rolled back; {TAKE_OVER}"
     )]
@@ -62,6 +68,7 @@ pub enum BackupError {
     NoCatalog { place: String },
     #[error("{place} was written by a later version of litefs-py; upgrade this one")]
     Newer { place: String },
+    /// This leader is no longer the catalog's writer.
     #[error("another node has claimed {place}, or its catalog is gone")]
     Displaced { place: String },
     #[error("the backup waits for a quorum: {0}")]
@@ -75,6 +82,7 @@ pub enum BackupError {
     ClockBehind { place: String, written: String, now: String },
     #[error("{} has {free} bytes free, and {needed} are needed; make room there", path.display())]
     NoRoom { path: PathBuf, needed: u64, free: u64 },
+    /// The database cannot be read at the moment, and a later attempt may work.
     #[error("{0} cannot be read yet: a program locks it, or this node does not have all of it")]
     Busy(DatabaseName),
     #[error(
@@ -97,6 +105,7 @@ pub enum BackupError {
     Expired { horizon: String },
     #[error("the backup has no state of {name} at this position; the nearest one is {nearest}")]
     NoPosition { name: DatabaseName, nearest: String },
+    /// The series of a database's change files has a hole.
     #[error(
         "{place} is missing files after transaction {after:016x}; was something removed by hand, or by a \
          lifecycle rule of the storage?"
@@ -106,6 +115,7 @@ pub enum BackupError {
     Damaged { place: String, why: String },
     #[error("no restore point up to that time can be read: {0}")]
     NoMoment(String),
+    /// A restore by time would give the state of `time_ms`, which is older than the one that the cluster had then.
     #[error(
         "the backup has only an older state than was asked for: {why}; to take that state, name its time, {}",
         rfc3339(*time_ms)
@@ -128,7 +138,7 @@ pub enum BackupError {
 /// Why the state that the backup has for a time is not the one that the cluster had then.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Shortfall {
-    /// A later moment, or what says whether there is one, cannot be read.
+    /// A later moment, or an object that says whether there is one, cannot be read.
     #[error("{0}")]
     Damaged(String),
     #[error("the changes from {} on had not all been uploaded", utc(*since_ms))]
@@ -142,17 +152,17 @@ pub enum Shortfall {
 }
 
 impl BackupError {
-    /// The target holds something wrong, so a retry would fail in the same way.
+    /// Whether the target holds something wrong, so that a retry would fail in the same way.
     pub fn is_damage(&self) -> bool {
         matches!(self, Self::Gap { .. } | Self::Damaged { .. } | Self::NoMoment(_))
     }
 
-    /// The database was not in the backup at that time.
+    /// Whether the database was not in the backup at that time.
     pub fn is_absence(&self) -> bool {
         matches!(self, Self::NoBackup(_) | Self::Deleted { .. } | Self::TooEarly { .. })
     }
 
-    /// A file could not be read to its end.
+    /// The error for a file that could not be read to its end. Invalid data count as damage.
     pub(super) fn reading(place: String, error: &io::Error) -> Self {
         let why = error.to_string();
         match error.kind() {
@@ -161,6 +171,7 @@ impl BackupError {
         }
     }
 
+    /// The error for an LTX file that could not be decoded.
     pub(super) fn decoding(place: String, error: &LtxError) -> Self {
         match error {
             LtxError::Read { source, .. } => Self::reading(place, source),
@@ -169,6 +180,7 @@ impl BackupError {
     }
 }
 
+/// Returns a function that adds the action and the path to an I/O error.
 pub fn io_at<'a>(what: &'static str, path: &'a Path) -> impl Fn(io::Error) -> BackupError + 'a {
     move |source| BackupError::Io { what, path: path.to_owned(), source }
 }

@@ -1,16 +1,22 @@
-//! Continuous backup of all databases to a directory or to S3, in Litestream's layout, and restores from it.
+//! Backs up all databases continuously to a directory or to S3, in Litestream's layout, and reads them back.
 //!
-//! The leader reads the pages of a database that have changed, and writes them to the [`Target`] as an LTX file
-//! ([`upload`]). The files of a database form *lines*. A line is a directory with one whole copy and what followed it,
-//! and one process writes it. The *catalog* in the target says which lines count ([`layout`]). A leader *claims* the
-//! catalog before it writes, and from then on no earlier leader can change it. [`restore`] reads a line, and so does
-//! Litestream. Daily, weekly, monthly and named states are copied out of the lines before those expire. A [`drill`]
-//! restores everything, to prove that it can be done.
+//! A [`Target`] is one such directory or bucket. The Raft leader runs an [`Uploader`] for each, which writes the
+//! changed pages of each database as LTX files ([`upload`]). The cluster's ordinary files are in one more database, the
+//! *tree*, except for the content of large files, which is in separate *blocks*. The target has these parts
+//! ([`layout`]):
 //!
-//! Everything here blocks. The node gives it threads, and a [`Cluster`].
+//! - A *line* is a directory with one full copy of a database, and the changes that followed it. Litestream can restore
+//!   it too.
+//! - The [`Catalog`] lists the valid lines. A leader *claims* it before it writes, and then no earlier leader can
+//!   change it.
+//! - A [`Moment`] is a restore point: the positions of all databases at one entry of the Raft log.
+//! - A [`KeptState`] is a daily, weekly, monthly or named moment, which is copied out of the lines before those expire.
+//!
+//! A [`Plan`] lists the files that give one state of a database, a [`JointPlan`] does so for several, and [`download`]
+//! applies them. A [`drill()`] is a test restore. Everything here blocks. The node provides threads, and implements
+//! [`Cluster`].
 #![forbid(unsafe_code)]
 
-mod clock;
 mod cluster;
 mod drill;
 mod error;
@@ -22,8 +28,7 @@ mod storage;
 mod tests;
 mod upload;
 
-pub use clock::agreed_offset_ms;
-pub use cluster::{BlockList, Cluster, Committed, Image, Pause, Version, Watch};
+pub use cluster::{agreed_offset_ms, BlockList, Cluster, Committed, Image, Pause, Version, Watch};
 pub use drill::{BlockCheck, Findings, drill};
 pub use error::{BackupError, Shortfall};
 pub use layout::{Catalog, KeptState, Moment, read_block};

@@ -1,28 +1,36 @@
-//! What a path of the mount held at some time: its databases from the backup, and the rest from the backup of the tree.
+//! Looks up in the backup what a path of the replicated mount held at some time. Every restore begins here.
+//!
+//! The backup stores each SQLite database by itself, and a [`Plan`] lists the backup files that give one state of it.
+//! All directories and ordinary files are in one more database, the *tree*, in which each has an [`Entry`]. A *moment*
+//! is a restore point that has the positions of all databases at one entry of the Raft log, and a [`JointPlan`] has the
+//! plans for one.
+//!
+//! [`find`] downloads the tree, and merges its entries with the databases into [`Contents`]. It downloads no other data.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap};
 use std::path::{Path, PathBuf};
 
+use litefs_py_backup::{BackupError, JointPlan, Moment, Plan, Wanted};
+use litefs_py_base::{DatabaseName, SQLITE_MAGIC};
+use litefs_py_base::date::{utc};
+use litefs_py_base::patterns::{fits};
+use litefs_py_files::{Entry, FileError, Permissions, TreeCopy};
+use litefs_py_store::{beside};
 use super::error::{Damage, RestoreError, Result};
 use super::source::{Source, block_from};
 use super::workspace::{Workspace, is_staging_name};
-use litefs_py_backup::{BackupError, JointPlan, Moment, Plan};
-use litefs_py_base::DatabaseName;
-use litefs_py_base::SQLITE_MAGIC;
-use litefs_py_base::date::utc;
-use litefs_py_base::patterns::fits;
-use litefs_py_files::{Entry, FileError, TreeCopy};
-use litefs_py_store::beside;
 
 /// The files that SQLite keeps beside a database, and that have a part of its content.
 pub const JOURNALS: [&str; 2] = ["-wal", "-journal"];
 
-/// The restore of one database reads its owner and mode from the tree, unless the tree is larger than both this limit
-/// and the database.
+/// The restore of one database downloads the tree for the owner and the mode, unless the tree is larger than both this
+/// limit and the database.
 const SMALL_TREE_BYTES: u64 = 256 << 20;
 
+/// What the backup has at one path.
 pub enum Item {
-    /// The tree has no entry for a database that was imported, or is on a flat mount.
+    /// A replicated database, with its entry in the tree. It has none if it was imported, or if the mount has only
+    /// databases.
     Database(DatabaseName, Plan, Option<Entry>),
     /// A file, a symbolic link, or a directory.
     Entry(Entry),
@@ -38,6 +46,7 @@ impl Item {
             || matches!(self, Self::Entry(entry) if entry.is_directory())
     }
 
+    /// The entry in the tree, which has the owner, the mode and the times.
     pub fn entry(&self) -> Option<&Entry> {
         match self {
             Self::Database(_, _, entry) => entry.as_ref(),
@@ -46,6 +55,7 @@ impl Item {
         }
     }
 
+    /// The size of a database or a regular file, and 0 for anything else.
     pub fn bytes(&self) -> u64 {
         match self {
             Self::Database(_, plan, _) => plan.bytes(),
@@ -55,6 +65,8 @@ impl Item {
     }
 }
 
+/// Downloads and opens the tree, or returns `None` if the plan has none. The content of large files is not in it, and
+/// is read from the backup on demand.
 fn download_tree(
     source: &Source,
     workspace: &Workspace,
@@ -67,21 +79,24 @@ fn download_tree(
     Ok(Some(TreeCopy::open(&file, Box::new(move |block| block_from(&target, block)))?))
 }
 
+/// All that one path of the mount held at one time.
 pub struct Contents {
-    /// The path relative to the mount. It is empty for the top directory.
+    /// The path that is restored, relative to the mount. It is empty for the top directory.
     pub root: PathBuf,
     /// The items by their paths on the mount, each directory before its content. The root is included, unless it is the
     /// top directory.
     pub items: BTreeMap<PathBuf, Item>,
     /// The tree's entries for the directories above the root.
     pub parents: BTreeMap<PathBuf, Entry>,
-    /// `None`: the backup has no ordinary files.
+    /// The downloaded tree. It is `None` if the backup has no ordinary files, or if one database is restored without it.
     pub tree: Option<TreeCopy>,
+    /// The states of the databases.
     pub joint: JointPlan,
 }
 
 impl Contents {
-    /// Reads everything as of one moment. There are no items if the path did not exist.
+    /// Reads everything as of the last moment up to `at_ms`, or the newest one. There are no items if the path did not
+    /// exist.
     pub fn read(
         source: &Source,
         workspace: &Workspace,
@@ -93,22 +108,22 @@ impl Contents {
         if joint.index.is_none() {
             joint.exclude.clone_from(&source.exclude);
         }
-        Self::of_plan(source, workspace, root, joint, damage)
+        Self::from_plan(source, workspace, root, joint, damage)
     }
 
     /// Reads everything exactly as this moment has it.
-    pub fn of_moment(
+    pub fn for_moment(
         source: &Source,
         workspace: &Workspace,
         root: &Path,
         moment: &Moment,
     ) -> Result<Self> {
         let is_needed = |name: &DatabaseName| is_needed_for(root, name);
-        let joint = JointPlan::of_moment(&source.target, &source.catalog, moment, &is_needed)?;
-        Self::of_plan(source, workspace, root, joint, Damage::new())
+        let joint = JointPlan::for_moment(&source.target, &source.catalog, moment, &is_needed)?;
+        Self::from_plan(source, workspace, root, joint, Damage::new())
     }
 
-    fn of_plan(
+    fn from_plan(
         source: &Source,
         workspace: &Workspace,
         root: &Path,
@@ -132,7 +147,7 @@ impl Contents {
 
     /// One state of one database, with its owner and mode as of `at_ms`. With `needs_owner`, even a large tree is
     /// downloaded for them.
-    pub fn of_database(
+    pub fn for_database(
         source: &Source,
         workspace: &Workspace,
         name: &DatabaseName,
@@ -184,11 +199,13 @@ impl Contents {
         Ok(Self { root: root.to_owned(), items: BTreeMap::new(), parents, tree, joint })
     }
 
+    /// Adds the tree's entries at and below the root.
     fn add_entries(&mut self) -> Result<(), FileError> {
         let Some(copy) = &self.tree else { return Ok(()) };
         let mut entries = copy.below(&self.root)?;
         if let Some(entry) = copy.entry(&self.root)? {
-            // A database that was copied onto the mount is an ordinary file until SQLite uses it.
+            // A database that was copied onto the mount is an ordinary file until SQLite uses it, so its journals come
+            // too.
             for path in JOURNALS.map(|suffix| beside(&self.root, suffix)) {
                 if let Some(journal) = copy.entry(&path)?.filter(Entry::is_file)
                     && is_sqlite_file(copy, &entry)?
@@ -198,12 +215,13 @@ impl Contents {
             }
             entries.push((self.root.clone(), entry));
         }
-        // The backup may have caught another restore at work.
+        // The backup may contain the temporary directory of another restore that was under way.
         entries.retain(|(path, _)| !path.iter().any(is_staging_name));
         for (path, entry) in entries {
             let is_database =
                 database_name(&path).is_some_and(|name| self.joint.plans.contains_key(&name));
-            // The entry of a database is an empty file, which must not take the place of one that has no backup.
+            // The tree has an empty placeholder file for each database. It must not be restored in place of a database
+            // that was deleted, or that has no backup.
             let stands_for_database = entry.is_tombstone()
                 || (entry.is_file() && entry.size == 0 && self.was_excluded(&path));
             if is_database || !stands_for_database {
@@ -213,7 +231,8 @@ impl Contents {
         Ok(())
     }
 
-    /// A database hides the file of its name, and those beside it (database-is-a-file).
+    /// Adds a database, and the directories above it. As on the mount, it hides the tree's file of its name, and SQLite's
+    /// files beside that.
     fn add_database(&mut self, name: DatabaseName, plan: Plan) {
         let path = PathBuf::from(name.as_str());
         for suffix in DatabaseName::SUFFIXES.into_iter().filter(|suffix| *suffix != "-lock") {
@@ -245,7 +264,7 @@ impl Contents {
         self.root = root;
     }
 
-    /// The ordinary files and symbolic links, each with all of its names.
+    /// The ordinary files and symbolic links, each with the paths of all its hard links.
     pub(super) fn files(&self) -> Vec<(&Entry, Vec<&Path>)> {
         let mut files = BTreeMap::new();
         for (path, item) in self.items.iter().filter(|(_, item)| !item.is_directory()) {
@@ -270,6 +289,7 @@ impl Contents {
         self.joint.exclude.iter().any(|pattern| fits(pattern, &path))
     }
 
+    /// Whether the root is a directory.
     pub fn is_directory(&self) -> bool {
         self.items.get(&self.root).is_none_or(Item::is_directory)
     }
@@ -279,12 +299,13 @@ impl Contents {
         self.tree.as_ref().ok_or(RestoreError::NoTree)
     }
 
-    /// `as of 2026-11-29 12:00:00.000Z (entry 4711 of the log)`.
+    /// Names the state for the user, as in `as of 2026-11-29 12:00:00.000Z (entry 4711 of the log)`.
     pub fn as_of(&self) -> String {
         as_of(&self.joint)
     }
 }
 
+/// Names the state of a plan for the user, like [`Contents::as_of`].
 pub fn as_of(joint: &JointPlan) -> String {
     let index = joint.index.map(|index| format!(" (entry {index} of the log)"));
     format!("as of {}{}", utc(joint.time_ms), index.unwrap_or_default())
@@ -305,6 +326,7 @@ pub fn is_needed_for(root: &Path, name: &DatabaseName) -> bool {
     name.is_tree() || Path::new(name.as_str()).starts_with(root)
 }
 
+/// The name that a database at this path would have, or `None` if no database can have that path.
 pub fn database_name(path: &Path) -> Option<DatabaseName> {
     DatabaseName::of_path(path.to_str()?).ok()
 }
@@ -313,7 +335,134 @@ pub fn is_sqlite_file(tree: &TreeCopy, entry: &Entry) -> Result<bool, FileError>
     Ok(entry.is_file() && tree.begins_with(entry, SQLITE_MAGIC)?)
 }
 
-/// What follows the name of the database in the path of its journal.
+/// The suffix from [`JOURNALS`] with which the path ends, or an empty string.
 pub fn journal_suffix(path: &Path) -> &'static str {
     JOURNALS.into_iter().find(|suffix| path.to_string_lossy().ends_with(suffix)).unwrap_or_default()
+}
+
+/// Whether a single database's owner and mode have to be looked up even if that means downloading a large tree.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Owner {
+    Needed,
+    NotNeeded,
+}
+
+/// Finds what the path `root` held at the time `at_ms`, or in the newest state. A database can also be chosen by
+/// `position`.
+///
+/// The path is first tried as a database, which needs no recorded moment, so that more of its states can be restored.
+/// Then it is tried as a file or a directory. Without a time, a deleted database is found in its last state.
+pub fn find(
+    source: &Source,
+    workspace: &Workspace,
+    root: &Path,
+    at_ms: Option<i64>,
+    position: Option<Wanted>,
+    owner: Owner,
+) -> Result<Contents> {
+    let needs_owner = owner == Owner::Needed;
+    let wanted = at_ms.map(Wanted::At).or(position).unwrap_or(Wanted::Newest);
+    let name = database_name(root);
+    let mut absence = None;
+    if let Some(name) = &name {
+        match source.plan(name, wanted) {
+            Err(error) if error.is_absence() && position.is_none() => absence = Some(error),
+            plan => {
+                let plan = plan?;
+                let at_ms = position.map(|_| plan.time_ms).or(at_ms);
+                return Contents::for_database(source, workspace, name, plan, at_ms, needs_owner);
+            }
+        }
+    } else if position.is_some() {
+        return Err(RestoreError::PositionOfFiles);
+    }
+    let contents = Contents::read(source, workspace, root, at_ms)?;
+    if !contents.items.is_empty() {
+        return Ok(contents);
+    }
+    let deleted_ms =
+        name.as_ref().and_then(|name| source.catalog.databases().get(name)?.lines.last()?.ended_ms);
+    match (name, deleted_ms, absence) {
+        (Some(name), Some(deleted_ms), _) if at_ms.is_none() => {
+            let plan = source.plan(&name, Wanted::At(deleted_ms - 1))?;
+            Contents::for_database(source, workspace, &name, plan, Some(deleted_ms - 1), needs_owner)
+        }
+        (_, _, Some(error @ (BackupError::Deleted { .. } | BackupError::TooEarly { .. }))) => {
+            Err(error.into())
+        }
+        _ => Err(source.lacks(root, at_ms)),
+    }
+}
+
+/// The search permission of a directory for its group, and for both its group and others.
+const GROUP_ENTERS: u32 = 0o010;
+const ALL_ENTER: u32 = 0o011;
+
+/// Returns the mode of `own` without the rights of those whom the directory above it has kept out. For an unknown
+/// directory, only the owner's rights stay.
+fn mode_behind(directory: Option<Permissions>, own: Permissions) -> u32 {
+    match directory {
+        Some(it) if it.mode & ALL_ENTER == ALL_ENTER => own.mode,
+        Some(it) if it.mode & GROUP_ENTERS != 0 && it.gid == own.gid => own.mode & !0o007,
+        _ => own.mode & !0o077,
+    }
+}
+
+impl Contents {
+    /// Restricts the root's mode for a copy outside the mount, so that the copy is as private as the directories above
+    /// the original have kept that. `way` has the permissions of the mount's top directory and those above it, if they
+    /// are known.
+    pub fn keep_private_outside(&mut self, way: Option<Vec<Permissions>>) {
+        match way {
+            // Only root can give a copy the original's group.
+            Some(way) if rustix::process::geteuid().is_root() => {
+                for directory in way {
+                    self.restrict_root(Some(directory));
+                }
+            }
+            _ => self.restrict_root(None),
+        }
+        self.keep_private_at(Path::new(""));
+    }
+
+    /// The same for a copy at another path of the mount. The directories that are above both protect the copy too.
+    pub fn keep_private_at(&mut self, new_root: &Path) {
+        let root = self.root.clone();
+        for directory in root.ancestors().skip(1).filter(|it| !new_root.starts_with(it)) {
+            self.restrict_root(self.parents.get(directory).map(|entry| entry.permissions));
+        }
+    }
+
+    /// Removes from the root, and from the journals beside it, the rights that this directory has withheld.
+    fn restrict_root(&mut self, directory: Option<Permissions>) {
+        for (path, item) in &mut self.items {
+            if let Item::Entry(entry) | Item::Database(_, _, Some(entry)) = item
+                && path.parent() == self.root.parent()
+            {
+                entry.permissions.mode = mode_behind(directory, entry.permissions);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{*};
+
+    #[test]
+    fn a_copy_loses_the_rights_of_those_whom_a_directory_has_kept_out() {
+        let own = Permissions { mode: 0o100_664, uid: 1, gid: 2 };
+        for (mode, gid, left) in [
+            (0o755, 0, 0o664),
+            (0o711, 0, 0o664),
+            (0o750, 2, 0o660),
+            (0o750, 3, 0o600),
+            (0o705, 2, 0o600),
+            (0o744, 2, 0o600),
+        ] {
+            let directory = Permissions { mode, uid: 0, gid };
+            assert_eq!(mode_behind(Some(directory), own), 0o100_000 | left, "{mode:o}");
+        }
+        assert_eq!(mode_behind(None, own), 0o100_600);
+    }
 }

@@ -1,7 +1,11 @@
-//! Downloads databases and large files into a workspace, in parallel, and checks them.
+//! Downloads the databases and the large files of a restore into a local workspace, in parallel, and checks them.
 //!
-//! Each block is written straight to its places in the copies of the files. What an earlier attempt has left counts only
-//! if it has the right checksum, so nothing has to be synced or recorded for a restore to resume.
+//! The cluster keeps its directories and ordinary files in one database, the *tree*, which [`Contents`] has downloaded
+//! already. A file's content is a list of *extents*. Each lies either in the tree, or in a *block*, a separate object
+//! of up to 4 MiB in the backup. Only databases and files with blocks get a local *copy* here.
+//!
+//! Each block is written straight to its offsets in the copies. What an earlier attempt has left counts only if it has
+//! the right checksum, so nothing has to be synced or recorded for a restore to resume.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -22,30 +26,36 @@ use litefs_py_blocks::{Block, BlockId};
 use litefs_py_files::{Entry, Extent};
 use litefs_py_store::{beside, read_or_zeros};
 
-/// The moment at which the backup has what a restore has replaced.
+/// The restore point at which the backup has the data that a restore has replaced.
 #[derive(Debug, Clone, Copy)]
 pub struct UndoPoint {
-    /// The entry of the log, which names the state in any target.
+    /// The index in the Raft log, which identifies the state in any target of the backup.
     pub entry: u64,
     pub time_ms: i64,
 }
 
+/// What a restore has done.
 #[derive(Default)]
 pub struct Outcome {
     /// A restore to this point undoes this one.
     pub undo: Option<UndoPoint>,
-    /// The positions that databases had, if the backup has them.
+    /// The positions that the replaced databases had, for those whose state the backup has.
     pub undo_positions: BTreeMap<PathBuf, String>,
+    /// How many bytes an earlier attempt had downloaded already.
     pub resumed_bytes: u64,
     /// How many files and databases were written.
     pub written: usize,
     /// How many files and databases were created after the restored state. They are removed if the options say so.
     pub later: usize,
+    /// The paths that were left out because their backup is damaged.
     pub skipped: Damage,
 }
 
+/// One download, for one thread.
 enum Job<'a> {
+    /// A database, with the path of its copy.
     Database(&'a Plan, PathBuf),
+    /// A block, with each copy and extent that needs it.
     Block(Block, Vec<(PathBuf, Extent)>),
 }
 
@@ -60,19 +70,20 @@ impl Job<'_> {
     fn copies(&self) -> Vec<&PathBuf> {
         match self {
             Self::Database(_, copy) => vec![copy],
-            Self::Block(_, places) => places.iter().map(|(copy, _)| copy).collect(),
+            Self::Block(_, uses) => uses.iter().map(|(copy, _)| copy).collect(),
         }
     }
 
-    /// Returns how many bytes an earlier attempt had restored, or the damage.
+    /// Downloads into the copies. The inner result is the number of bytes that an earlier attempt had left, or a
+    /// description of damage in the backup. The outer error ends the restore.
     fn run(&self, source: &Source, progress: &Progress) -> Result<Result<u64, String>> {
-        let (block, places) = match self {
+        let (block, uses) = match self {
             Self::Database(plan, copy) => {
                 return unless_damaged(source.download(plan, copy, progress));
             }
-            Self::Block(block, places) => (block, places),
+            Self::Block(block, uses) => (block, uses),
         };
-        let is_there = places.iter().all(|(copy, extent)| {
+        let is_there = uses.iter().all(|(copy, extent)| {
             File::open(copy).is_ok_and(|file| {
                 has_data(&file, extent.offset..extent.end())
                     && extent
@@ -85,7 +96,7 @@ impl Job<'_> {
                 Ok(content) => content,
                 Err(why) => return Ok(Err(why)),
             };
-            for (copy, extent) in places {
+            for (copy, extent) in uses {
                 let file = File::options().write(true).open(copy);
                 file.and_then(|file| file.write_all_at(&extent.cut_from(&content), extent.offset))
                     .map_err(cannot("write", copy))?;
@@ -105,13 +116,16 @@ pub fn has_data(file: &File, range: std::ops::Range<u64>) -> bool {
         }
 }
 
+/// The local copies that one restore has downloaded.
 pub struct Downloads<'a> {
     source: &'a Source,
     contents: &'a Contents,
     directory: PathBuf,
-    /// The copy of each database, and of each file that has blocks. Hard links share one. Other files are in the tree.
+    /// The copy of each database and of each file that has blocks, by its path on the mount. Hard links share one.
     copies: BTreeMap<&'a Path, PathBuf>,
+    /// The paths that cannot be restored.
     pub damage: Damage,
+    /// How many bytes an earlier attempt had downloaded already.
     pub resumed_bytes: u64,
 }
 
@@ -128,12 +142,13 @@ impl<'a> Downloads<'a> {
         }
     }
 
+    /// The local copy of a path, or `None` if it has not been fetched or needs none.
     pub fn copy(&self, path: &Path) -> Option<&Path> {
         self.copies.get(path).map(PathBuf::as_path)
     }
 
-    /// Downloads the wanted items, except those of an earlier call. Afterwards they need the target no more. The disk
-    /// must have room for `more_bytes` too.
+    /// Downloads the wanted items, except those of an earlier call, so that writing them needs no further request.
+    /// Fails if the disk lacks room for them and `more_bytes`, and on damage unless the user has chosen to skip that.
     pub fn fetch(&mut self, is_wanted: impl Fn(&Path) -> bool, more_bytes: u64) -> Result<()> {
         let mut jobs = Vec::new();
         let mut files = BTreeMap::new();
@@ -151,7 +166,8 @@ impl<'a> Downloads<'a> {
                 Item::Entry(entry) => {
                     let extents = self.contents.tree_copy()?.extents(entry)?;
                     if extents.iter().any(|extent| extent.block.is_some()) {
-                        // Nothing checks the holes of a copy, so they are part of its name.
+                        // No checksum covers the holes of a copy. So its name depends on them, and a copy with other
+                        // holes is not reused.
                         let ranges: Vec<_> =
                             extents.iter().map(|extent| (extent.offset, extent.len)).collect();
                         let copy = self.directory.join(name_for(&(entry.id, ranges)));
@@ -169,10 +185,11 @@ impl<'a> Downloads<'a> {
         check_room(&self.directory, needed + more_bytes)?;
         jobs.extend(self.begin_files(files)?);
         self.run(&jobs)?;
-        self.source.accept(&self.damage)
+        self.source.check_damage(&self.damage)
     }
 
-    /// An earlier attempt may have been for another time. A database's bookmark has its name and an extension.
+    /// Removes the copies that an earlier attempt for another time has left. The bookmark from which a database's
+    /// download resumes has the name of the copy with an extension, and stays.
     fn remove_unused(&self) -> io::Result<()> {
         fs::create_dir_all(&self.directory)?;
         let used: BTreeSet<_> = self.copies.values().collect();
@@ -185,7 +202,8 @@ impl<'a> Downloads<'a> {
         Ok(())
     }
 
-    /// Writes the parts of these copies that are in the tree, and returns the jobs for the rest.
+    /// Creates these copies, each given with its size and extents, and writes the extents that are in the tree. Returns
+    /// the jobs for the blocks.
     fn begin_files(&self, files: BTreeMap<PathBuf, (u64, Vec<Extent>)>) -> Result<Vec<Job<'a>>> {
         let mut blocks = BTreeMap::<BlockId, _>::new();
         for (copy, (size, extents)) in files {
@@ -210,9 +228,10 @@ impl<'a> Downloads<'a> {
                 }
             }
         }
-        Ok(blocks.into_values().map(|(block, places)| Job::Block(block, places)).collect())
+        Ok(blocks.into_values().map(|(block, uses)| Job::Block(block, uses)).collect())
     }
 
+    /// Runs the jobs in parallel, and records the paths that damage affects.
     fn run(&mut self, jobs: &[Job<'_>]) -> Result<()> {
         let source = self.source;
         let mut damaged = BTreeMap::new();
@@ -246,6 +265,7 @@ impl<'a> Downloads<'a> {
         in_parallel(THREADS, &copies, |copy| sync(copy)).map(drop)
     }
 
+    /// Whether an ordinary file begins with SQLite's magic string.
     pub fn is_sqlite_file(&self, path: &Path, entry: &Entry) -> Result<bool> {
         let Some(copy) = self.copy(path) else {
             return Ok(is_sqlite_file(self.contents.tree_copy()?, entry)?);
@@ -256,7 +276,8 @@ impl<'a> Downloads<'a> {
         Ok(begin == *SQLITE_MAGIC)
     }
 
-    /// Writes the content of a downloaded file or symbolic link under a free name, in a private directory.
+    /// Creates the file or symbolic link `to` with the content of `path`, from its copy or from the tree. `to` has to
+    /// be a free name in a private directory.
     pub fn write(&self, path: &Path, entry: &Entry, to: &Path, progress: &Progress) -> Result<()> {
         let tree = self.contents.tree_copy()?;
         let failed = cannot("write", path);
@@ -273,7 +294,7 @@ impl<'a> Downloads<'a> {
             file.write_all_at(&bytes, extent.offset).map_err(&failed)?;
             progress.add(extent.len);
         }
-        // Dropping the file would hide an error of its close, and on the mount that is what publishes it.
+        // On the mount, closing a file replicates it, and dropping the `File` would hide an error of that.
         file.set_len(entry.size).and_then(|()| file.sync_all()).map_err(failed)
     }
 }

@@ -1,4 +1,4 @@
-//! Why a restore fails.
+//! The error types of a restore.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -16,6 +16,7 @@ pub type NodeError = Box<dyn std::error::Error + Send + Sync>;
 /// The paths whose backup is damaged, each with what is wrong.
 pub type Damage = BTreeMap<PathBuf, String>;
 
+/// Why a restore has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     #[error(transparent)]
@@ -59,7 +60,7 @@ pub enum RestoreError {
 }
 
 impl RestoreError {
-    /// Whether another attempt is likely, and could use what this one has downloaded.
+    /// Whether the user is likely to repeat the restore, and that could use what this one has downloaded.
     pub fn can_resume(&self) -> bool {
         use BackupError::{Io, NoDirectory, Storage};
         matches!(
@@ -77,6 +78,7 @@ fn or_undo(at: Option<&str>) -> String {
     at.map_or_default(|at| format!(", or take it back with --at {at}"))
 }
 
+/// Returns a function that turns an error into "cannot `what` `path`".
 pub fn cannot<'a, E: Display>(
     what: &'static str,
     path: &'a Path,

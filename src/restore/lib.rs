@@ -1,34 +1,34 @@
-//! Brings a path of the mount back from the backup: to a new place ([`copy_out()`]), into the cluster ([`in_place`]), or
-//! as the first state of a [`new_cluster`].
+//! Restores a path of the replicated mount from the backup: to a new location ([`copy_out()`]), onto the mount
+//! ([`InPlace`]), or as the first state of a [`NewCluster`].
 //!
-//! A restore first finds the [`Contents`] that the path had. It then [`downloads`] all that it needs into a
-//! [`Workspace`] and checks it, and only then changes the destination. The workspace outlasts an interruption, so the
-//! same command resumes. Everything here blocks, and runs in the command's process, not in a node.
+//! A [`Source`] is the backup that is read. [`find()`] looks up the [`Contents`] that the path had at some time. The
+//! restore then downloads what it needs into a [`Workspace`], which outlasts an interruption, so that the same command
+//! resumes. Everything here blocks, and runs in the command's process, not in a node.
+//!
+//! # Rules
+//!
+//! - **Download and check first.** A restore downloads and checks all that it needs before it changes its destination.
+//!   Without this, one damaged block would leave a directory with some old and some new files.
 #![forbid(unsafe_code)]
 
 mod contents;
 mod copy_out;
 mod downloads;
 mod error;
-mod find;
 mod in_place;
 mod new_cluster;
-mod privacy;
-mod progress;
 mod source;
 #[cfg(test)]
 mod tests;
 mod workspace;
 
-pub use contents::{Contents, Item, as_of, database_name, is_needed_for, warn_of_time};
+pub use contents::{Contents, Item, as_of, database_name, is_needed_for, warn_of_time, Owner, find};
 pub use copy_out::copy_out;
 pub use downloads::{Outcome, UndoPoint};
 pub use error::{Damage, NodeError, RestoreError};
-pub use find::{Owner, find};
 pub use in_place::{InPlace, Mount, Options, Undo};
 pub use new_cluster::NewCluster;
-pub use progress::Observer;
-pub use source::{Source, block_from};
+pub use source::{Observer, Source, block_from};
 pub use workspace::{Workspace, name_for, private_directory};
 
 /// How many files are restored at a time. Each thread holds a block of up to 4 MiB in memory, and a copy of it.

@@ -1,4 +1,7 @@
-//! Downloads all databases and blocks of a backup, for the first node of a new cluster.
+//! Downloads a whole backup, from which the first node of a new cluster begins.
+//!
+//! That is all databases, including the *tree*, in which the cluster stores its directories and ordinary files, and all
+//! *blocks*, the separate pieces of large files.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,12 +18,18 @@ use litefs_py_base::parallel::in_parallel;
 use litefs_py_blocks::{BlockError, BlockStore};
 use litefs_py_files::TreeCopy;
 
+/// The state with which a new cluster begins, and the progress of its download.
 pub struct NewCluster {
+    /// The directory that gets the databases.
     pub directory: PathBuf,
+    /// The states of the databases.
     pub joint: JointPlan,
+    /// Identifies the original cluster as the backup's writer, so that the new one may continue the backup once that is
+    /// gone.
     pub claims: Claims,
-    /// These databases are left out, and these files lack a block.
+    /// The databases that are left out, and the files that lack a block.
     pub damage: Damage,
+    /// The total size of the blocks.
     pub block_bytes: u64,
 }
 
@@ -45,6 +54,7 @@ impl NewCluster {
         Ok(new)
     }
 
+    /// The local file into which a database is downloaded.
     pub fn file(&self, database: &DatabaseName) -> PathBuf {
         self.directory.join(name_for(&database.as_str()))
     }
@@ -56,7 +66,7 @@ impl NewCluster {
         if self.joint.plans.contains_key(&DatabaseName::of_tree()) {
             self.download_blocks(source, blocks)?;
         }
-        source.accept(&self.damage)
+        source.check_damage(&self.damage)
     }
 
     fn download_databases(&mut self, source: &Source) -> Result<()> {
@@ -77,6 +87,7 @@ impl NewCluster {
         Ok(())
     }
 
+    /// Downloads the blocks that the tree uses, and records the files that have a damaged one.
     fn download_blocks(&mut self, source: &Source, store: &BlockStore) -> Result<()> {
         let tree = self.file(&DatabaseName::of_tree());
         let blocks = TreeCopy::used_blocks(&tree).map_err(cannot("read", &tree))?;

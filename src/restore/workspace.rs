@@ -1,4 +1,5 @@
-//! The directories in which a restore keeps its downloads. Their names are fixed, so the next attempt finds them.
+//! The directories in which a restore keeps its downloads. Their names follow from what is restored, so that a repeated
+//! command finds them, and resumes.
 
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File, TryLockError};
@@ -23,6 +24,7 @@ pub fn staging_name(key: &impl Hash) -> String {
     format!("{STAGING_PREFIX}{}", name_for(key))
 }
 
+/// Whether [`staging_name`] can have made this name.
 pub fn is_staging_name(name: &OsStr) -> bool {
     let key = name.to_str().and_then(|name| name.strip_prefix(STAGING_PREFIX));
     key.is_some_and(|key| key.len() == 16 && key.bytes().all(|byte| byte.is_ascii_hexdigit()))

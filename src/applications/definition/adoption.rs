@@ -1,12 +1,13 @@
-//! Plans how the cluster takes over an application that runs on this machine (`app add`), or how it replaces the definition
-//! of one that it runs already (`app update`), and then copies the data for that.
+//! Plans how the cluster takes over an application that runs on this machine (`app add`), or how it replaces the
+//! definition of one that it runs already (`app update`), and then copies the data for that.
 //!
-//! A *definition* is the stored description from which the *guard*, the supervisor on each machine, runs the application.
-//! A *place* is a directory or file of the application that is kept on the replicated mount, and its *original* is what this
-//! machine has at the usual path. A *need* is something that each machine must have, such as a user or a free port.
+//! A *definition* is the stored description from which the *guard*, the supervisor on each machine, runs the
+//! application. A *place* is a directory or file of the application that is kept on the replicated mount, and its
+//! *original* is what this machine has at the usual path. A *need* is something that each machine must have, such as a
+//! user or a free port.
 //!
-//! [`Adoption::plan`] [observes](super::observation) the application, checks all that can be checked, and changes nothing.
-//! The caller then uses [`Adoption::begin_transfer`] while the application still runs, stops it, and uses
+//! [`Adoption::plan`] [observes](super::observation) the application, checks all that can be checked, and changes
+//! nothing. The caller then uses [`Adoption::begin_transfer`] while the application still runs, stops it, and uses
 //! [`Adoption::complete_transfer`]. The original files are only read.
 
 use std::collections::{BTreeSet, HashSet};
@@ -15,8 +16,8 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::host_resources::Claims;
 use super::database_copy::is_large_database;
+use super::host_resources::Claims;
 use super::kept_container::{KeptContainer, with_scratch};
 use super::mirror::{Progress, copy_all};
 use super::observation::Observation;
@@ -45,13 +46,13 @@ use litefs_py_guard::usual_paths::UsualPaths;
 /// From this size on, a directory may be a media library that the user would rather keep on a network share.
 const LIBRARY_BYTES: u64 = 10 << 30;
 
-/// Upper limits for the start and stop timeouts that are taken from a systemd unit. A unit may allow any time, but a machine
-/// on which it hangs has to give up, and systemd ends the guard after 10 minutes.
+/// Upper limits for the start and stop timeouts that are taken from a systemd unit. A unit may allow any time, but a
+/// machine on which it hangs has to give up, and systemd ends the guard after 10 minutes.
 const ACTIVATION_TIME_MAX: Duration = Duration::from_mins(15);
 const DEACTIVATION_TIME_MAX: Duration = Duration::from_mins(5);
 
-/// Figures of a small machine, for estimating the downtime: the time to install a definition, and the rates of the work that
-/// is done while the application is stopped.
+/// Figures of a small machine, for estimating the downtime: the time to install a definition, and the rates of the work
+/// that is done while the application is stopped.
 const INSTALLATION_TIME: Duration = Duration::from_secs(5);
 const CHECKED_FILES_PER_SECOND: u64 = 20_000;
 const COMPARED_BYTES_PER_SECOND: u64 = 500 << 20;
@@ -126,8 +127,8 @@ fn notes_on(place: &Place, entries: &[(PathBuf, Metadata)]) -> Vec<String> {
 impl Adoption {
     /// Observes the application, and checks that the cluster can run it with these settings.
     ///
-    /// `last` is the current definition for an update, and `None` for an addition. Its places are on the mount already, and
-    /// any other place must not exist there yet.
+    /// `last` is the current definition for an update, and `None` for an addition. Its places are on the mount already,
+    /// and any other place must not exist there yet.
     pub async fn plan(
         mut settings: Settings,
         last: Option<&Definition>,
@@ -152,8 +153,11 @@ impl Adoption {
         settings.mode = Mode::Adopted(Box::new(observation.observed.clone()));
         let payload = Payload::resolve(&settings).await?;
         observation.complete(&settings, &payload).await?;
-        let original =
-            if is_new { Original::record(&payload, &observation.started).await? } else { Original::Command };
+        let original = if is_new {
+            Original::record(&payload, &observation.started).await?
+        } else {
+            Original::Command
+        };
         let mut adoption = Self {
             settings,
             payload,
@@ -192,8 +196,8 @@ impl Adoption {
         }
     }
 
-    /// Determines the initial content of each place, and fails if one cannot be copied safely. `known` are the places of the
-    /// previous definition.
+    /// Determines the initial content of each place, and fails if one cannot be copied safely. `known` are the places
+    /// of the previous definition.
     async fn survey(&mut self, known: &[PathBuf]) -> Result<(), GuardError> {
         let data = self.settings.data();
         // An interrupted addition leaves a marker with its node's name. Only that node may overwrite the partial copy.
@@ -221,7 +225,8 @@ impl Adoption {
                         unjournaled_databases(&self.observation.pids, |file| own.contains(&file));
                     for (relative, metadata) in &entries {
                         let path = join(original, relative);
-                        if metadata.file_type().is_char_device() || metadata.file_type().is_block_device()
+                        if metadata.file_type().is_char_device()
+                            || metadata.file_type().is_block_device()
                         {
                             return Err(GuardError::Input(format!(
                                 "the mount cannot store the device {}; remove it",
@@ -316,7 +321,8 @@ impl Adoption {
         }
     }
 
-    /// Makes the checks that depend on the kind of application. For a Compose project, it also chooses the files and images.
+    /// Makes the checks that depend on the kind of application. For a Compose project, it also chooses the files and
+    /// images.
     async fn plan_workload(
         &mut self,
         last: Option<&Definition>,
@@ -395,8 +401,9 @@ impl Adoption {
         all
     }
 
-    /// Estimates how long the application will be down, apart from its own stop and start. An addition converts the databases
-    /// to replicated ones beforehand, and only has to compare them. An update converts them during the downtime.
+    /// Estimates how long the application will be down, apart from its own stop and start. An addition converts the
+    /// databases to replicated ones beforehand, and only has to compare them. An update converts them during the
+    /// downtime.
     pub fn expected_downtime(&self) -> Duration {
         let speed =
             if self.is_new { COMPARED_BYTES_PER_SECOND } else { CONVERTED_BYTES_PER_SECOND };
@@ -426,7 +433,14 @@ impl Adoption {
     fn local(&self) -> BTreeSet<PathBuf> {
         let Some(((_, layout), capture)) = self.payload.plan.as_deref().zip(self.capture.as_ref())
         else {
-            return self.settings.choices.local.iter().chain(&self.observation.local).cloned().collect();
+            return self
+                .settings
+                .choices
+                .local
+                .iter()
+                .chain(&self.observation.local)
+                .cloned()
+                .collect();
         };
         layout.local.iter().filter(|path| !capture.includes(path)).cloned().collect()
     }
@@ -458,7 +472,8 @@ impl Adoption {
                 None
             }
         };
-        let listening = self.observation.observed.ports.iter().filter(|(_, ports)| !ports.is_empty());
+        let listening =
+            self.observation.observed.ports.iter().filter(|(_, ports)| !ports.is_empty());
         listening.map(move |(service, ports)| {
             (name(service).unwrap_or(service), litefs_py_guard::observation::list(ports))
         })
@@ -488,7 +503,9 @@ impl Adoption {
     /// The remarks for the user that planning has collected.
     pub fn notes(&self) -> impl Iterator<Item = &String> {
         let of_project = self.payload.plan.iter().flat_map(|plan| &plan.1.notes);
-        of_project.chain(self.capture.iter().flat_map(Capture::notes)).chain(&self.observation.notes)
+        of_project
+            .chain(self.capture.iter().flat_map(Capture::notes))
+            .chain(&self.observation.notes)
     }
 
     /// Writes all that was derived on this machine into `definition`. [`Self::store_project`] adds a project's archives.
@@ -521,13 +538,14 @@ impl Adoption {
         definition.code = Some(self.code());
     }
 
-    /// Hashes the programs and checkouts that the application runs on this machine, and that the definition does not contain.
+    /// Hashes the programs and checkouts that the application runs on this machine, and that the definition does not
+    /// contain.
     pub fn code(&self) -> Code {
         Code::read(&self.settings, &self.payload)
     }
 
-    /// Whether the application can run other code although its definition stays the same. A command or a service always can.
-    /// A project can if it binds a directory whose files are not *frozen*, that is, stored in the definition.
+    /// Whether the application can run other code although its definition stays the same. A command or a service always
+    /// can. A project can if it binds a directory whose files are not *frozen*, that is, stored in the definition.
     pub fn has_outside_code(&self) -> bool {
         let Some((_, layout)) = self.payload.plan.as_deref() else { return true };
         layout.moved.iter().any(|it| it.entry.bind_source().is_some())
@@ -563,8 +581,8 @@ impl Adoption {
         let marker =
             (self.is_new && !self.places.is_empty()).then_some(self.settings.node.as_str());
         let transfer = Transfer::begin(&data, &self.copies(), marker, progress)?;
-        // The names of the files' owners are recorded, so that other machines can map them to their own uids and gids. That
-        // is not done for a project, because the ids in a container's files are the container's own.
+        // The names of the files' owners are recorded, so that other machines can map them to their own uids and gids.
+        // That is not done for a project, because the ids in a container's files are the container's own.
         if let Some(observed) = definition.observed.as_mut()
             && self.capture.is_none()
         {
@@ -587,14 +605,17 @@ impl Adoption {
             .observed
             .as_ref()
             .filter(|it| !it.users.is_empty() && !self.places.is_empty());
-        // The directory records which uid and gid stand for each name. That has to be right for the newly copied files too.
+        // The directory records which uid and gid stand for each name. That has to be right for the newly copied files
+        // too.
         if let Some(observed) = observed
             && (!self.copies().is_empty() || self.is_new || !self.observation.pids.is_empty())
         {
             owners::adopt(&data, observed, &transfer.copies())
                 .map_err(failed("change the owners in", &data))?;
         }
-        for (place, _) in self.places.iter().filter(|(_, content)| *content == InitialContent::Empty) {
+        for (place, _) in
+            self.places.iter().filter(|(_, content)| *content == InitialContent::Empty)
+        {
             // The application may have made it only as it stopped.
             if let Some(original) = place.original.as_ref().filter(|path| path.exists()) {
                 copy_all(&place.label, original, &data.join(&place.directory), progress)?;
@@ -615,8 +636,8 @@ impl Adoption {
         let target = self.settings.data().join(&place.directory);
         let scratch = Installation::new(&self.settings.name).scratch_directory();
         let copy = || {
-            // An update has kept no container yet, and keeps one here. A guarded container cannot be read directly without
-            // its permit, a file that exists only while this machine may run the application.
+            // An update has kept no container yet, and keeps one here. A guarded container cannot be read directly
+            // without its permit, a file that exists only while this machine may run the application.
             let kept =
                 self.original.kept().iter().find(|it| it.original == container.name()).cloned();
             let kept = kept.map_or_else(|| KeptContainer::keep(container, Vec::new()), Ok)?;
@@ -658,7 +679,8 @@ impl Adoption {
         !self.copies().is_empty()
     }
 
-    /// Why this machine could not make all clients wait until a new release has passed its first check, or `None` if it can.
+    /// Why this machine could not make all clients wait until a new release has passed its first check, or `None` if it
+    /// can.
     pub fn obstacle_to_holding_clients(&self) -> Option<&'static str> {
         let of_socket = |_| "other users can reach its Unix socket";
         let of_connection = |_| "it is connected to the Unix socket of another program";
@@ -669,7 +691,9 @@ impl Adoption {
 
     /// Describes the first difference between the guarded application that runs here and the original, if there is one.
     pub async fn first_change(&self) -> Result<Option<String>, GuardError> {
-        self.original.first_change(&self.observation.observed.hostnames, &self.observation.decided).await
+        self.original
+            .first_change(&self.observation.observed.hostnames, &self.observation.decided)
+            .await
     }
 
     pub fn settings(&self) -> &Settings {

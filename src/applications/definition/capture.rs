@@ -1,11 +1,12 @@
-//! Packs the user's Compose project into a *definition*, the stored description from which every machine runs the application.
+//! Packs the user's Compose project into a *definition*, the stored description from which every machine runs the
+//! application.
 //!
 //! `app add` and `app update` call [`Capture::plan`] to choose what is taken, and [`Capture::store`] to write it to the
 //! [`Store`] on the replicated mount. There are three parts:
 //!
 //! - The *model* is the resolved Compose configuration, with its paths changed to each machine's copy of the project.
-//! - The project's files go into a tar archive. Those that the containers only read are *frozen*: a change of them arrives
-//!   only with an update. Directories with data are replicated instead, and are left out.
+//! - The project's files go into a tar archive. Those that the containers only read are *frozen*: a change of them
+//!   arrives only with an update. Directories with data are replicated instead, and are left out.
 //! - Each image is *pinned* to one exact version: by its digest if a public registry has it, and otherwise as an archive.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,8 +17,8 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-use super::installation::Installation;
 use super::content::{ImageArchive, PinnedImage, ProjectCopy};
+use super::installation::Installation;
 use super::{Definition, Store};
 use litefs_py_base::durable;
 use litefs_py_base::report::size;
@@ -120,8 +121,8 @@ pub async fn provide_images(given: &Invocation, which: Pull) -> Result<(), Guard
     Ok(())
 }
 
-/// Adds the files of a build context to `found`, and subtracts their sizes from `room_bytes`. Returns false as soon as they
-/// do not fit.
+/// Adds the files of a build context to `found`, and subtracts their sizes from `room_bytes`. Returns false as soon as
+/// they do not fit.
 fn list_sources(
     directory: &Path,
     is_skipped: &dyn Fn(&Path) -> bool,
@@ -172,9 +173,9 @@ fn store_output(store: &Store, mut command: Command) -> Result<String, GuardErro
 }
 
 impl Capture {
-    /// Chooses the files and the images of a project. It takes the images of the `started` containers, and otherwise those
-    /// that the names stand for on this machine. `last` is the project of the previous definition, whose pinned images are
-    /// reused. With `copies_images`, all images are exported, so that no machine needs a registry.
+    /// Chooses the files and the images of a project. It takes the images of the `started` containers, and otherwise
+    /// those that the names stand for on this machine. `last` is the project of the previous definition, whose pinned
+    /// images are reused. With `copies_images`, all images are exported, so that no machine needs a registry.
     pub(super) async fn plan(
         docker: &Docker,
         (model, layout): &(Model, Layout),
@@ -344,9 +345,9 @@ impl Capture {
 
     /// Each image, with its size if it has to be copied through the mount.
     pub fn images(&self) -> impl Iterator<Item = (&String, Option<u64>)> {
-        self.images
-            .iter()
-            .map(|(name, ChosenImage { image, pinned })| (name, pinned.is_none().then_some(image.size)))
+        self.images.iter().map(|(name, ChosenImage { image, pinned })| {
+            (name, pinned.is_none().then_some(image.size))
+        })
     }
 
     /// The paths that the containers only read, relative to the project's directory.
@@ -416,7 +417,8 @@ impl Capture {
         })
     }
 
-    /// Maps a path of the user's project to a copy of the project in `directory`. A path that is not stored stays the same.
+    /// Maps a path of the user's project to a copy of the project in `directory`. A path that is not stored stays the
+    /// same.
     fn relocate(&self, path: &Path, directory: &Path) -> PathBuf {
         match path.strip_prefix(self.model.directory()) {
             Ok(relative) if self.includes(path) => directory.join(relative),

@@ -1,8 +1,8 @@
 //! Rewrites the Compose configuration of an application for `app clone`, which runs a copy beside the original.
 //!
-//! The clone must not be able to affect the original or its clients. So it gets names and networks of its own, publishes no
-//! port, and can only read the paths that it shares. By default it cannot connect outwards either, not even through a Unix
-//! socket. A service that could escape these limits is refused.
+//! The clone must not be able to affect the original or its clients. So it gets names and networks of its own,
+//! publishes no port, and can only read the paths that it shares. By default it cannot connect outwards either, not
+//! even through a Unix socket. A service that could escape these limits is refused.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -140,8 +140,8 @@ impl ProjectCloner<'_> {
         self.places.contains(&Path::new("volumes").join(volume))
     }
 
-    /// Gives the volumes names of the clone's own. Returns the keys of those whose files the original still has too, such as
-    /// external volumes and network shares.
+    /// Gives the volumes names of the clone's own. Returns the keys of those whose files the original still has too,
+    /// such as external volumes and network shares.
     fn change_volumes(&self, config: &mut Config) -> BTreeSet<String> {
         let mut shared = BTreeSet::new();
         for (key, volume) in &mut config.volumes {

@@ -1,18 +1,19 @@
 //! Derives the definition of a clone from that of its original, for `app clone`.
 //!
-//! A *definition* is the stored description from which each machine's *guard* (its supervisor) runs an application. A clone is
-//! a second application with a copy of the data, for tests. It must not affect the original, so it loses the floating address,
-//! the health checks and the ties to other applications, and by default runs in a network of its own.
+//! A *definition* is the stored description from which each machine's *guard* (its supervisor) runs an application. A
+//! clone is a second application with a copy of the data, for tests. It must not affect the original, so it loses the
+//! floating address, the health checks and the ties to other applications, and by default runs in a network of its own.
 //!
-//! Clients reach the clone through a bridge: `--listen` forwards to a free port of the machine (the definition's `to`), and the
-//! guard connects that to an [`InnerPort`] in the clone's network. [`ProjectCloner`] rewrites a Compose project.
+//! Clients reach the clone through a bridge: `--listen` forwards to a free port of the machine (the definition's `to`),
+//! and the guard connects that to an [`InnerPort`] in the clone's network. [`ProjectCloner`] rewrites a Compose
+//! project.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use super::capture::pack_image;
 use super::cloned_project::ProjectCloner;
-use super::content::{PinnedImage};
+use super::content::PinnedImage;
 use super::{Definition, Installation, Store};
 use litefs_py_guard::compose::Docker;
 use litefs_py_guard::compose::config::Config;
@@ -80,8 +81,8 @@ fn usage<T>(why: String) -> Result<T, GuardError> {
     Err(GuardError::Usage(why))
 }
 
-/// The TCP ports on which the original accepts clients, numbered as inside its containers. They are those behind its `--to`,
-/// in that order, or else the published ones, or else those on which it was seen listening.
+/// The TCP ports on which the original accepts clients, numbered as inside its containers. They are those behind its
+/// `--to`, in that order, or else the published ones, or else those on which it was seen listening.
 fn served_ports(original: &Definition, config: Option<&Config>) -> Vec<InnerPort> {
     let services = config.iter().flat_map(|config| &config.services);
     let published = services.flat_map(|(name, one)| one.ports.iter().map(move |port| (name, port)));
@@ -182,7 +183,10 @@ impl Cloning {
         let mut config = config
             .map_err(|error| GuardError::Input(format!("cannot read the project: {error}")))?;
         let served = served_ports(original, config.as_ref());
-        for service in clone_options.without.iter().chain(clone_options.image.iter().map(|(service, _)| service))
+        for service in clone_options
+            .without
+            .iter()
+            .chain(clone_options.image.iter().map(|(service, _)| service))
         {
             if !config.as_ref().is_some_and(|config| config.services.contains_key(service)) {
                 return usage(format!("the project has no service {service:?}"));

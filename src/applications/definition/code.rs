@@ -1,8 +1,8 @@
 //! Detects that an application's code has been replaced outside of the cluster's control.
 //!
-//! The stored *definition* of an application pins its container images. It does not contain a program on the machine, a Git
-//! checkout, or a folder that is bound into a container. The user can replace those at the same path, and a rollback does not
-//! bring them back, so it would run the new code on the old data.
+//! The stored *definition* of an application pins its container images. It does not contain a program on the machine, a
+//! Git checkout, or a folder that is bound into a container. The user can replace those at the same path, and a
+//! rollback does not bring them back, so it would run the new code on the old data.
 //!
 //! Each definition therefore records hashes of that code in a [`Code`]. A rollback or a failed update starts an earlier
 //! definition on its earlier data only while [`Code::why_replaced`] finds no change.
@@ -28,11 +28,11 @@ use litefs_py_guard::tree::{join, walk};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Code {
-    /// The hash of each path when the definition was made. A relative path is a folder in the application's directory on the
-    /// replicated mount.
+    /// The hash of each path when the definition was made. A relative path is a folder in the application's directory
+    /// on the replicated mount.
     pub paths: BTreeMap<PathBuf, String>,
-    /// Marks the last update that was meant to deploy new code although no hash changed. It is the revision of the approved
-    /// definition that this update replaced, or 0 if there was no such update.
+    /// Marks the last update that was meant to deploy new code although no hash changed. It is the revision of the
+    /// approved definition that this update replaced, or 0 if there was no such update.
     pub unseen_revision: u64,
 }
 
@@ -50,8 +50,9 @@ fn commit_of(path: &Path) -> Option<String> {
     packed.lines().find_map(|line| Some(line.strip_suffix(branch)?.strip_suffix(' ')?.to_owned()))
 }
 
-/// Hashes the code at a path. For an absolute path, the hash covers where its links lead, its Git commit, and the content if
-/// it is a file. For a folder in the application's directory `data`, it covers the names and contents of all files.
+/// Hashes the code at a path. For an absolute path, the hash covers where its links lead, its Git commit, and the
+/// content if it is a file. For a folder in the application's directory `data`, it covers the names and contents of all
+/// files.
 fn hash_of(path: &Path, data: &Path) -> String {
     let mut hash = Sha256::new();
     let mut add = |part: &[u8]| hash.update(Sha256::digest(part));
@@ -87,8 +88,8 @@ fn may_have_code(directory: &Path) -> bool {
     directory.is_dir() && !belongs_to_the_machine(directory) && !directory.starts_with("/etc")
 }
 
-/// The replicated folders of a Compose project that are mounted only by one-shot services on whose completion others depend.
-/// Such a folder typically holds migration scripts, which are code.
+/// The replicated folders of a Compose project that are mounted only by one-shot services on whose completion others
+/// depend. Such a folder typically holds migration scripts, which are code.
 fn folders_of_jobs(model: &Model, layout: &Layout) -> BTreeSet<PathBuf> {
     let conditions = model.config.services.values().flat_map(|service| &service.depends_on);
     let awaited =
@@ -109,7 +110,8 @@ impl Code {
     /// Finds and hashes the code of an application on this machine. `payload` is its command, units or Compose project.
     pub(super) fn read(settings: &Settings, payload: &Payload) -> Self {
         let choices = &settings.choices;
-        // A directory given to `--local` may have the program beside its data, so not all that is below it counts as data.
+        // A directory given to `--local` may have the program beside its data, so not all that is below it counts as
+        // data.
         let is_data = |path: &Path| {
             path.starts_with(&settings.mount)
                 || payload
@@ -155,8 +157,8 @@ impl Code {
         Self { paths: paths.into_iter().map(hashed).collect(), unseen_revision: 0 }
     }
 
-    /// Says why going back from the `later` code would not bring this code back, or returns `None` if it would. `data` is the
-    /// application's directory.
+    /// Says why going back from the `later` code would not bring this code back, or returns `None` if it would. `data`
+    /// is the application's directory.
     pub fn why_replaced(&self, later: &Self, data: &Path) -> Option<String> {
         let has_changed = |(path, hash): &(&PathBuf, &String)| {
             // A folder that differs in the later definition was changed before the data were saved for that update, so

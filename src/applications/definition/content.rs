@@ -1,26 +1,26 @@
 //! The [`Definition`] of an application: all that a machine needs to know in order to run it.
 //!
-//! `app add` and `app update` make a definition on one machine, and store it on the replicated mount. Once root has approved
-//! it, the *guard* on each machine, the process that supervises the application, runs it. A definition never changes, so each
-//! *release* of an application has its own. For a Compose project, it includes a [`ProjectCopy`].
+//! `app add` and `app update` make a definition on one machine, and store it on the replicated mount. Once root has
+//! approved it, the *guard* on each machine, the process that supervises the application, runs it. A definition never
+//! changes, so each *release* of an application has its own. For a Compose project, it includes a [`ProjectCopy`].
 
-use std::collections::{BTreeSet};
-use std::net::{IpAddr};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use serde_json::{Value};
+use serde_json::Value;
 
-use litefs_py_guard::address::{AddressSpec};
-use litefs_py_guard::compose::{Invocation};
-use litefs_py_guard::compose::config::{Config};
-use litefs_py_guard::isolation::{Origin};
-use litefs_py_guard::mode::{Mode};
-use litefs_py_guard::needs::{Need};
+use super::code::Code;
+use super::host_resources::Claims;
+use litefs_py_guard::address::AddressSpec;
+use litefs_py_guard::compose::Invocation;
+use litefs_py_guard::compose::config::Config;
+use litefs_py_guard::isolation::Origin;
+use litefs_py_guard::mode::Mode;
+use litefs_py_guard::needs::Need;
 use litefs_py_guard::observation::{Observed, list};
-use litefs_py_guard::options::{Options};
-use super::host_resources::{Claims};
-use super::code::{Code};
+use litefs_py_guard::options::Options;
 
 /// The number of digits of an image's hash that are shown, which is as many as Docker shows.
 const SHORT_HASH_DIGITS: usize = 12;
@@ -45,7 +45,8 @@ pub struct Definition {
     /// For a clone, this names the application that it was copied from, and says how it is isolated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<Origin>,
-    /// Hashes of the programs that each machine provides itself. No guard reads them, and a definition of version 0.5 has none.
+    /// Hashes of the programs that each machine provides itself. No guard reads them, and a definition of version 0.5
+    /// has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<Code>,
 }
@@ -107,8 +108,8 @@ impl Definition {
         own.why_replaced(&later, data)
     }
 
-    /// Why an application that runs on every machine cannot get the `next` definition in a rolling update, one machine after
-    /// the other. Returns `None` if it can.
+    /// Why an application that runs on every machine cannot get the `next` definition in a rolling update, one machine
+    /// after the other. Returns `None` if it can.
     pub fn obstacle_to_rolling(&self, next: &Self) -> Option<&'static str> {
         let (own, its) = (&self.options, &next.options);
         let obstacles = [
@@ -166,8 +167,8 @@ impl Definition {
 }
 
 impl Definition {
-    /// Returns this definition with another floating address, or with none. The ports that were bound to the earlier address
-    /// move to the new one, or to all addresses of the machine.
+    /// Returns this definition with another floating address, or with none. The ports that were bound to the earlier
+    /// address move to the new one, or to all addresses of the machine.
     #[must_use]
     pub fn with_address(&self, address: Option<AddressSpec>, interface: Option<&str>) -> Self {
         let mut changed = self.clone();
@@ -203,7 +204,8 @@ impl Definition {
     }
 }
 
-/// The part of a definition that describes a Compose project. Its archives are separate files in the store of definitions.
+/// The part of a definition that describes a Compose project. Its archives are separate files in the store of
+/// definitions.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ProjectCopy {
     /// The user's Compose files, on the machine where the definition was made.
@@ -274,9 +276,9 @@ impl ProjectCopy {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{json};
+    use serde_json::json;
 
-    use super::{*};
+    use super::*;
 
     #[test]
     fn nothing_stays_bound_to_the_earlier_address() {

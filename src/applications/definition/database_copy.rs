@@ -1,12 +1,13 @@
 //! Keeps a replicated copy of a large SQLite database up to date while `app add` has not yet stopped the application.
 //!
-//! The replicated mount stores a copied database as an ordinary file, and *converts* it to a replicated database when SQLite
-//! first opens it. That takes about as long as the copy did, and would add to the downtime. So the [`Mirror`](super::mirror)
-//! that copies the directory converts it in advance, and each further *pass* writes the changed pages in one transaction.
+//! The replicated mount stores a copied database as an ordinary file, and *converts* it to a replicated database when
+//! SQLite first opens it. That takes about as long as the copy did, and would add to the downtime. So the
+//! [`Mirror`](super::mirror) that copies the directory converts it in advance, and each further *pass* writes the
+//! changed pages in one transaction.
 //!
-//! The original is read without SQLite and without a lock, so its application notices nothing, but a pass may mix several
-//! states. A copy therefore counts as *exact* only if the original did not change during the pass, and the mount's checksum
-//! of the copy equals that of the original.
+//! The original is read without SQLite and without a lock, so its application notices nothing, but a pass may mix
+//! several states. A copy therefore counts as *exact* only if the original did not change during the pass, and the
+//! mount's checksum of the copy equals that of the original.
 
 use std::fs::Metadata;
 use std::hash::{BuildHasher, RandomState};
@@ -62,8 +63,8 @@ fn read(file: &SqliteFile, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {
 }
 
 impl Scan {
-    /// Reads the original in parallel, and tells `advance` the bytes read. Returns `None` if it cannot be read, as happens in
-    /// the middle of a change.
+    /// Reads the original in parallel, and tells `advance` the bytes read. Returns `None` if it cannot be read, as
+    /// happens in the middle of a change.
     fn read(path: &Path, hasher: &RandomState, advance: &(dyn Fn(u64) + Sync)) -> Option<Self> {
         let file = SqliteFile::open(path).ok()?;
         let first_page = file.page(1).ok()?;
@@ -83,8 +84,8 @@ impl Scan {
         Some(Self { file, first_page, header, block_hashes, checksum })
     }
 
-    /// Whether the scan has seen one complete state: the original has not changed since it was opened, and ends with its last
-    /// page.
+    /// Whether the scan has seen one complete state: the original has not changed since it was opened, and ends with
+    /// its last page.
     fn is_complete(&self) -> bool {
         self.file.is_unchanged().unwrap_or(false)
             && self.file.ends_with_last_page().unwrap_or(false)
@@ -92,8 +93,8 @@ impl Scan {
 }
 
 impl DatabaseCopy {
-    /// Whether this original can be copied page by page. One with reserved bytes in its pages cannot. One with a hot journal
-    /// is taken to be in the middle of a transaction, and is tried.
+    /// Whether this original can be copied page by page. One with reserved bytes in its pages cannot. One with a hot
+    /// journal is taken to be in the middle of a transaction, and is tried.
     pub fn is_possible(from: &Path) -> bool {
         match SqliteFile::open(from) {
             Ok(file) => {
@@ -119,8 +120,8 @@ impl DatabaseCopy {
         self.exact.is_some()
     }
 
-    /// Writes the blocks that have changed since the last pass. If the original cannot be read, the copy stays inexact. After
-    /// an error, the copy is of no use.
+    /// Writes the blocks that have changed since the last pass. If the original cannot be read, the copy stays inexact.
+    /// After an error, the copy is of no use.
     pub fn pass(
         &mut self,
         hasher: &RandomState,

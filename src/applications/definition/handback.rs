@@ -1,8 +1,9 @@
 //! Implements `app remove --copy-to DIR`, which hands an application back to this machine, to run without the cluster.
 //!
-//! The application's *places*, the directories and files that the cluster has kept on the replicated mount, are copied into
-//! `DIR`. A service or a command also gets them at their *usual paths*, such as `/var/lib/gitea`, and the machine's old files
-//! there are renamed. A Compose project gets its stored files, and an override file that mounts the copied data.
+//! The application's *places*, the directories and files that the cluster has kept on the replicated mount, are copied
+//! into `DIR`. A service or a command also gets them at their *usual paths*, such as `/var/lib/gitea`, and the
+//! machine's old files there are renamed. A Compose project gets its stored files, and an override file that mounts the
+//! copied data.
 //!
 //! The application has to be stopped during the copy.
 
@@ -88,7 +89,8 @@ impl Handback {
         places.iter().filter_map(|place| Some((place, place.original.as_ref()?)))
     }
 
-    /// Makes the copy. Returns the shell command that starts the plain installation, or `None` if the application is a command.
+    /// Makes the copy. Returns the shell command that starts the plain installation, or `None` if the application is a
+    /// command.
     pub fn copy(
         &self,
         definition: &Definition,
@@ -181,7 +183,8 @@ impl Handback {
             }
         }
         for image in &project.images {
-            // The data belong to these versions of the images. Tagging fails for a name with a digest, which needs no tag.
+            // The data belong to these versions of the images. Tagging fails for a name with a digest, which needs no
+            // tag.
             let _ = tool::docker(&["tag", &image.reference, &image.name]);
         }
         // The user's file may name any path absolutely, or relative to the directory where it was.

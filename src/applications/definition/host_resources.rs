@@ -1,7 +1,7 @@
 //! Lists the resources that an application occupies on each machine that runs it: ports, paths and Docker names.
 //!
-//! After a failover, any two applications can end up on one machine, so no two may use the same resource. Adding, updating
-//! and cloning an application compare its [`HostResources`] with those of all others.
+//! After a failover, any two applications can end up on one machine, so no two may use the same resource. Adding,
+//! updating and cloning an application compare its [`HostResources`] with those of all others.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -75,10 +75,12 @@ impl Claims {
 
     /// Adds the names, the published ports and the networks of a Compose project.
     pub fn add_project(&mut self, config: &Config) {
-        self.all.extend((!config.name.is_empty()).then(|| HostResource::Project(config.name.clone())));
+        self.all
+            .extend((!config.name.is_empty()).then(|| HostResource::Project(config.name.clone())));
         for service in config.services.values() {
             self.all.extend(service.container_name.clone().map(HostResource::Container));
-            self.all.extend(service.ports.iter().filter_map(Published::port).map(HostResource::Port));
+            self.all
+                .extend(service.ports.iter().filter_map(Published::port).map(HostResource::Port));
         }
         for (name, network) in config
             .named_networks()
@@ -89,8 +91,8 @@ impl Claims {
         }
     }
 
-    /// The resources of an application with these options, observed ports and replicated paths. `places` are relative to its
-    /// directory on the mount. `project` is its Compose configuration, with the directory of the user's files.
+    /// The resources of an application with these options, observed ports and replicated paths. `places` are relative
+    /// to its directory on the mount. `project` is its Compose configuration, with the directory of the user's files.
     pub(super) fn from_parts(
         options: &Options,
         observed: Option<&Observed>,

@@ -1,8 +1,8 @@
 //! Exports a container image to the [`Store`] on the replicated mount, for machines that cannot pull it from a registry.
 //!
-//! The output of `docker save` is a tar file. It is cut into pieces so that each layer is a file of its own, and the store
-//! names each file after its hash. Two versions of an image then share most files, and neither the other machines nor the
-//! backup get those again. Concatenating the pieces gives the input for `docker load`.
+//! The output of `docker save` is a tar file. It is cut into pieces so that each layer is a file of its own, and the
+//! store names each file after its hash. Two versions of an image then share most files, and neither the other machines
+//! nor the backup get those again. Concatenating the pieces gives the input for `docker load`.
 
 use std::fs::File;
 use std::io;
@@ -13,7 +13,7 @@ use std::path::Path;
 use serde_json::Value;
 
 use super::Store;
-use super::content::{ImageArchive};
+use super::content::ImageArchive;
 use super::store::nameless_file;
 use litefs_py_guard::error::{GuardError, failed};
 use litefs_py_guard::tool;
@@ -54,8 +54,8 @@ fn pieces_of(archive: &File) -> io::Result<Vec<Range<u64>>> {
     Ok(cuts.windows(2).map(|pair| pair[0]..pair[1]).collect())
 }
 
-/// Fails if the export lacks a layer or its configuration. With containerd's image store, `docker save` leaves out the layers
-/// that it has only in unpacked form (moby, issue 49473).
+/// Fails if the export lacks a layer or its configuration. With containerd's image store, `docker save` leaves out the
+/// layers that it has only in unpacked form (moby, issue 49473).
 fn check_layers(archive: &File, name: &str) -> Result<(), GuardError> {
     let tar = |words: &[&str]| {
         let mut input = archive.try_clone()?;
@@ -78,7 +78,8 @@ fn check_layers(archive: &File, name: &str) -> Result<(), GuardError> {
 }
 
 impl ImageArchive {
-    /// Stores an image of this machine, which the user calls `name`. The export needs room in the local directory `beside`.
+    /// Stores an image of this machine, which the user calls `name`. The export needs room in the local directory
+    /// `beside`.
     pub fn save(
         reference: &str,
         name: &str,

@@ -1,30 +1,30 @@
 //! Installs an application on this machine, updates it, and removes it again.
 //!
-//! A *definition* describes how to run an application, and is kept in the [`Store`] on the replicated mount. An *approval* is
-//! the cluster's record of the one definition that root allows all machines to run. Each machine follows the approval with an
-//! [`Installation`]: a local directory with a verified copy of the definition and of its Compose project, the container images,
-//! and a systemd service for the *guard*, the process that supervises the application.
+//! A *definition* describes how to run an application, and is kept in the [`Store`] on the replicated mount. An
+//! *approval* is the cluster's record of the one definition that root allows all machines to run. Each machine follows
+//! the approval with an [`Installation`]: a local directory with a verified copy of the definition and of its Compose
+//! project, the container images, and a systemd service for the *guard*, the process that supervises the application.
 
-use std::collections::{BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder};
-use std::{io};
-use std::os::unix::fs::{DirBuilderExt};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use litefs_py_base::applications::{INSTALLATIONS_DIRECTORY};
-use litefs_py_base::approvals::{Approval};
-use litefs_py_base::{durable};
-use litefs_py_guard::{app_version, isolation};
+use super::mirror::copy_attributes;
+use super::{Definition, Store, format, local_images};
+use litefs_py_base::applications::INSTALLATIONS_DIRECTORY;
+use litefs_py_base::approvals::Approval;
+use litefs_py_base::durable;
+use litefs_py_guard::compose::frozen::is_same;
 use litefs_py_guard::compose::{PROJECT_DIRECTORY, Project};
-use litefs_py_guard::compose::frozen::{is_same};
 use litefs_py_guard::error::{GuardError, failed};
-use litefs_py_guard::observation::{Observed};
+use litefs_py_guard::observation::Observed;
 use litefs_py_guard::paths::{guard_directory, resolve};
 use litefs_py_guard::systemd::{Unit, Units, quoted, systemctl, word, write_unit_file};
 use litefs_py_guard::tree::{remove_tree, unless_removed, walk};
 use litefs_py_guard::usual_paths::{self, OwnFiles, UsualPaths};
-use super::{Definition, Store, format, local_images};
-use super::mirror::{copy_attributes};
+use litefs_py_guard::{app_version, isolation};
 
 /// A machine runs the defined applications while this service does.
 pub const SERVICE: &str = "litefs-py-apps.service";
@@ -82,8 +82,8 @@ impl Installation {
         self.directory.parent().unwrap_or(&self.directory)
     }
 
-    /// The path for a local copy of the data from before this release. The copy exists if the release was made here without a
-    /// backup, and has not proven to work.
+    /// The path for a local copy of the data from before this release. The copy exists if the release was made here
+    /// without a backup, and has not proven to work.
     pub fn undo_copy(&self, release: u64) -> PathBuf {
         self.undo_directory().join(release.to_string())
     }
@@ -108,8 +108,8 @@ impl Installation {
         self.directory.join("update-attempt")
     }
 
-    /// The file with this machine's `--app-version`. It is outside the installation, because `app add` writes it before there
-    /// is one.
+    /// The file with this machine's `--app-version`. It is outside the installation, because `app add` writes it before
+    /// there is one.
     pub fn version_file(&self) -> PathBuf {
         self.directory.with_file_name(".versions").join(&self.name)
     }
@@ -141,8 +141,8 @@ impl Installation {
         fs::write(self.directory.join(CONFLICTS_FILE), serde_json::to_vec(conflicts)?)
     }
 
-    /// Mounts covers over the paths at which the application expects its data, so that any access fails, unless it is running
-    /// here. Otherwise a backup tool on this machine would save outdated files.
+    /// Mounts covers over the paths at which the application expects its data, so that any access fails, unless it is
+    /// running here. Otherwise a backup tool on this machine would save outdated files.
     pub fn cover(&self) -> Result<(), GuardError> {
         let cannot_cover = failed("cover the paths of", self.name.as_ref());
         let paths = UsualPaths::of(&self.directory).map_err(&cannot_cover)?;
@@ -230,8 +230,8 @@ impl Installation {
         fs::read(&path).and_then(|bytes| format::decode(&bytes)).map_err(failed("read", &path))
     }
 
-    /// Installs the approved definition, or removes the installation if the approval names none. Only the guard itself may
-    /// replace a definition, between two runs of the application. A removal stops the guard.
+    /// Installs the approved definition, or removes the installation if the approval names none. Only the guard itself
+    /// may replace a definition, between two runs of the application. A removal stops the guard.
     pub fn update(&self, approval: &Approval, store: &Store) -> Result<(), GuardError> {
         let is_absent = approval.definition.is_none() && !self.directory.exists();
         if is_absent || self.approval().as_ref() == Some(approval) {
@@ -353,7 +353,8 @@ impl Installation {
         self.remove_images_except(kept)
     }
 
-    /// Removes this installation's images, except those in `kept` and those that another installation uses, as a clone does.
+    /// Removes this installation's images, except those in `kept` and those that another installation uses, as a clone
+    /// does.
     fn remove_images_except(&self, mut kept: BTreeSet<String>) -> Result<(), GuardError> {
         let others = Self::all().into_iter().filter(|other| other.name != self.name);
         for other in others.filter_map(|other| other.definition().ok()) {
@@ -370,11 +371,12 @@ fn files_in(directory: &Path) -> io::Result<Vec<(PathBuf, fs::Metadata)>> {
     Ok(entries)
 }
 
-/// Merges a new version of a Compose project into the user's `editable` directory. Each machine has that at the same path, so
-/// that Compose's commands and `app update` work everywhere, and the project outlives its first machine.
+/// Merges a new version of a Compose project into the user's `editable` directory. Each machine has that at the same
+/// path, so that Compose's commands and `app update` work everywhere, and the project outlives its first machine.
 ///
 /// Missing files are created, and files that are as in the `last` version get the content of the `new` one. Returns the
-/// conflicts, which are the files that the user has changed too, and leaves those alone. `known` has the earlier conflicts.
+/// conflicts, which are the files that the user has changed too, and leaves those alone. `known` has the earlier
+/// conflicts.
 fn merge_project(
     editable: &Path,
     last: &Path,
@@ -391,7 +393,8 @@ fn merge_project(
             && !is_same(&own, &last)
             && (known.contains(relative) || !is_same(&last, &new))
     };
-    let files = entries.iter().filter(|(_, metadata)| metadata.is_file()).map(|(relative, _)| relative);
+    let files =
+        entries.iter().filter(|(_, metadata)| metadata.is_file()).map(|(relative, _)| relative);
     let conflicts: BTreeSet<_> = files.filter(|relative| is_conflict(relative)).cloned().collect();
     // Without a last version, the directory may belong to another project.
     if !conflicts.is_empty() && !last.exists() {
@@ -427,7 +430,7 @@ fn merge_project(
 
 #[cfg(test)]
 mod tests {
-    use super::{*};
+    use super::*;
 
     #[test]
     fn a_new_version_arrives_except_where_the_user_has_edited() {

@@ -1,10 +1,10 @@
-//! Manages an application's container images on one machine: fetches those that it needs, and removes those of releases that
-//! have expired.
+//! Manages an application's container images on one machine: fetches those that it needs, and removes those of releases
+//! that have expired.
 //!
-//! The stored *definition* of a release has two identifiers for each image. Its *reference* is a digest or a generated tag that
-//! always means the same image. Its *name* is what the user's Compose file says, such as `shop:latest`, and is kept pointing to
-//! the current image for the user's own commands. Two files in the directory of the application's local *installation* record
-//! both, so that only the application's own images are ever removed.
+//! The stored *definition* of a release has two identifiers for each image. Its *reference* is a digest or a generated
+//! tag that always means the same image. Its *name* is what the user's Compose file says, such as `shop:latest`, and is
+//! kept pointing to the current image for the user's own commands. Two files in the directory of the application's
+//! local *installation* record both, so that only the application's own images are ever removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -13,7 +13,7 @@ use std::path::Path;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::content::{PinnedImage};
+use super::content::PinnedImage;
 use super::{Definition, Store};
 use litefs_py_base::durable;
 use litefs_py_guard::error::{GuardError, failed};
@@ -33,7 +33,8 @@ fn id_of(name: &str) -> Option<String> {
     docker(&["image", "inspect", "--format={{.Id}}", name]).ok()
 }
 
-/// Applies `change` to the value in a JSON file, and writes it only if it has changed. An unreadable file counts as empty.
+/// Applies `change` to the value in a JSON file, and writes it only if it has changed. An unreadable file counts as
+/// empty.
 fn change_file<T: Clone + Default + PartialEq + Serialize + DeserializeOwned>(
     path: &Path,
     change: impl FnOnce(&mut T),
@@ -98,8 +99,8 @@ pub(super) fn fetch(
     Ok(())
 }
 
-/// Moves the user's names from the images of `old` to those of `new`. If a new image has not been fetched yet, the name is
-/// removed, and [`fetch`] sets it later.
+/// Moves the user's names from the images of `old` to those of `new`. If a new image has not been fetched yet, the name
+/// is removed, and [`fetch`] sets it later.
 pub(super) fn pass_on_names(old: &Definition, new: &Definition) {
     for image in old.images().filter(|it| !it.name.contains('@') && it.name != it.reference) {
         let successor = new.images().find(|it| it.name == image.name && *it != image);
@@ -113,8 +114,8 @@ pub(super) fn pass_on_names(old: &Definition, new: &Definition) {
     }
 }
 
-/// Removes an image with those of its `names` that still stand for it. Docker deletes it only with its last name, and takes
-/// the others away even while a container has it (`ImageDelete` in moby). Returns whether the reference is gone.
+/// Removes an image with those of its `names` that still stand for it. Docker deletes it only with its last name, and
+/// takes the others away even while a container has it (`ImageDelete` in moby). Returns whether the reference is gone.
 fn remove(reference: &str, names: Option<&BTreeSet<String>>, kept: &BTreeSet<String>) -> bool {
     // An image is missing only if Docker answers at all.
     let Some(id) = id_of(reference) else { return docker(&["version"]).is_ok() };
@@ -131,8 +132,8 @@ fn remove(reference: &str, names: Option<&BTreeSet<String>>, kept: &BTreeSet<Str
     docker(&["image", "rm", reference]).is_ok()
 }
 
-/// Removes the images of an installation, except those with the references in `kept`. An image that a container still uses is
-/// tried again at the next call.
+/// Removes the images of an installation, except those with the references in `kept`. An image that a container still
+/// uses is tried again at the next call.
 pub(super) fn remove_except(
     kept: &BTreeSet<String>,
     installation: &Path,

@@ -1,19 +1,20 @@
 //! Copies a directory or a file while it is in use, like repeated runs of `rsync`, without missing a write.
 //!
-//! This keeps an application's downtime short when its data move to or from the replicated FUSE mount. A [`Mirror`] makes
-//! *passes* while the application runs, each of which copies what has changed, and a last pass once it has stopped. A large
-//! SQLite database can be *converted* between passes: it then is a replicated database of the mount instead of an ordinary file,
-//! and a [`DatabaseCopy`] updates it page by page.
+//! This keeps an application's downtime short when its data move to or from the replicated FUSE mount. A [`Mirror`]
+//! makes *passes* while the application runs, each of which copies what has changed, and a last pass once it has
+//! stopped. A large SQLite database can be *converted* between passes: it then is a replicated database of the mount
+//! instead of an ordinary file, and a [`DatabaseCopy`] updates it page by page.
 //!
 //! # Rules
 //!
-//! - **Only settled files are skipped.** A pass skips a file with unchanged times only if it was *settled* at the pass before:
-//!   no process had it open for writing, and its last change was some time before that pass. All other files are read again, and
-//!   compared by the hashes of their blocks. Without this, the copy would lack writes that change no time: two writes can fall
-//!   into one tick of the clock, and a write through a mapping changes no time once its page is dirty.
-//! - **A converted database has to match.** It is kept only if, after the last pass, the mount's checksum of its pages is that
-//!   of the stopped original. Otherwise the original's files are copied again. Without this, the application could start on a
-//!   mix of several states, or without its last commits.
+//! - **Only settled files are skipped.** A pass skips a file with unchanged times only if it was *settled* at the pass
+//!   before: no process had it open for writing, and its last change was some time before that pass. All other files
+//!   are read again, and compared by the hashes of their blocks. Without this, the copy would lack writes that change
+//!   no time: two writes can fall into one tick of the clock, and a write through a mapping changes no time once its
+//!   page is dirty.
+//! - **A converted database has to match.** It is kept only if, after the last pass, the mount's checksum of its pages
+//!   is that of the stopped original. Otherwise the original's files are copied again. Without this, the application
+//!   could start on a mix of several states, or without its last commits.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::{self, DirBuilder, File, Metadata};
@@ -96,7 +97,8 @@ fn files_of(database: &Path) -> impl Iterator<Item = PathBuf> {
 /// Whether the database exists, and all its files are regular files without further hard links.
 fn has_regular_files(entries: &BTreeMap<PathBuf, Entry>, database: &Path) -> bool {
     let mut files = files_of(database).filter_map(|relative| entries.get(&relative));
-    entries.contains_key(database) && files.all(|entry| entry.metadata.is_file() && entry.metadata.nlink() == 1)
+    entries.contains_key(database)
+        && files.all(|entry| entry.metadata.is_file() && entry.metadata.nlink() == 1)
 }
 
 fn is_unchanged(now: &Metadata, before: &Metadata) -> bool {
@@ -179,8 +181,8 @@ impl Mirror {
         self.copied.values().chain(converted).map(|entry| &entry.metadata)
     }
 
-    /// Moves the copy to `target`, unless it is there. Do this before converting a database, because a rename on the mount
-    /// turns the databases back into ordinary files.
+    /// Moves the copy to `target`, unless it is there. Do this before converting a database, because a rename on the
+    /// mount turns the databases back into ordinary files.
     pub fn move_to(&mut self, target: &Path) -> io::Result<()> {
         if self.to != target {
             target.parent().iter().try_for_each(fs::create_dir_all)?;
@@ -190,7 +192,8 @@ impl Mirror {
         Ok(())
     }
 
-    /// The relative paths of the databases that are worth converting in advance, because the mount would take long for them.
+    /// The relative paths of the databases that are worth converting in advance, because the mount would take long for
+    /// them.
     pub fn large_databases(&self) -> Vec<PathBuf> {
         let is_large = |(relative, entry): &(&PathBuf, &Entry)| {
             let from = join(&self.from, relative);
@@ -202,10 +205,11 @@ impl Mirror {
         self.copied.iter().filter(is_large).map(|(relative, _)| relative.clone()).collect()
     }
 
-    /// Converts the copy of one of the [`Self::large_databases`]. If the mount refuses, the copy stays an ordinary file. In
-    /// both cases, it needs another pass.
+    /// Converts the copy of one of the [`Self::large_databases`]. If the mount refuses, the copy stays an ordinary
+    /// file. In both cases, it needs another pass.
     pub fn convert(&mut self, relative: &Path, progress: Progress<'_>) -> Result<(), GuardError> {
-        for other in files_of(relative).skip(1).filter(|other| self.copied.remove(other).is_some()) {
+        for other in files_of(relative).skip(1).filter(|other| self.copied.remove(other).is_some())
+        {
             let path = join(&self.to, &other);
             remove_all(&path).map_err(failed("remove", &path))?;
         }
@@ -222,7 +226,8 @@ impl Mirror {
             Err(error) => {
                 tracing::warn!(%error, "a database is converted only when it is first opened");
                 file.is_settled = false;
-                // The attempt may have changed the header, so the hash of the first block is spoilt to have it copied again.
+                // The attempt may have changed the header, so the hash of the first block is spoilt to have it copied
+                // again.
                 file.block_hashes.iter_mut().take(1).for_each(|hash| *hash = !*hash);
                 self.copied.insert(relative.to_owned(), file);
             }
@@ -242,14 +247,15 @@ impl Mirror {
         if inexact.is_empty() { Ok(()) } else { self.pass(progress).map(drop) }
     }
 
-    /// Brings the copy up to date. The result is exact only if nothing writes meanwhile. Returns the number and the size of
-    /// the files that had to be read.
+    /// Brings the copy up to date. The result is exact only if nothing writes meanwhile. Returns the number and the
+    /// size of the files that had to be read.
     pub fn pass(&mut self, progress: Progress<'_>) -> Result<Extent, GuardError> {
         self.try_pass(progress).map_err(failed("copy", &self.from))
     }
 
     fn try_pass(&mut self, progress: Progress<'_>) -> io::Result<Extent> {
-        // List the original, and decide which entries are settled. Of several hard links, the first name gets the content.
+        // List the original, and decide which entries are settled. Of several hard links, the first name gets the
+        // content.
         let began = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let written: HashSet<_> =
             pids().flat_map(written_files).filter_map(|(link, _)| FileId::at(&link)).collect();
@@ -267,13 +273,17 @@ impl Mirror {
                 && !written.contains(&id)
                 && !(is_on_mount && is_of_database(&join(&self.from, &relative)));
             let link_to = first.filter(|first| *first != relative);
-            present.insert(relative, Entry { metadata, is_settled, link_to, block_hashes: Vec::new() });
+            present.insert(
+                relative,
+                Entry { metadata, is_settled, link_to, block_hashes: Vec::new() },
+            );
         }
         // Remove from the copy what is gone, and keep in `present` only what may have changed.
         self.update_converted(&mut present, progress)?;
         self.remove_outdated(&present)?;
-        present
-            .retain(|relative, now| !self.copied.get(relative).is_some_and(|last| last.shows_no_change(now)));
+        present.retain(|relative, now| {
+            !self.copied.get(relative).is_some_and(|last| last.shows_no_change(now))
+        });
         let changed: Vec<_> = present.into_iter().collect();
         let (directories, others): (Vec<_>, Vec<_>) =
             changed.into_iter().partition(|(_, entry)| entry.metadata.is_dir());
@@ -301,8 +311,9 @@ impl Mirror {
         };
         let hashes = in_parallel(MOUNT_THREADS, &files, copy_one)?;
         for ((relative, entry), block_hashes) in files.into_iter().zip(hashes) {
-            self.copied
-                .extend(block_hashes.map(|block_hashes| (relative, Entry { block_hashes, ..entry })));
+            self.copied.extend(
+                block_hashes.map(|block_hashes| (relative, Entry { block_hashes, ..entry })),
+            );
         }
         for (relative, entry) in links {
             let first = entry.link_to.as_ref().filter(|first| self.copied.contains_key(*first));
@@ -312,13 +323,15 @@ impl Mirror {
             }
             self.copied.insert(relative, entry);
         }
-        in_parallel(MOUNT_THREADS, &directories, |(relative, entry)| self.copy_metadata(relative, &entry.metadata))?;
+        in_parallel(MOUNT_THREADS, &directories, |(relative, entry)| {
+            self.copy_metadata(relative, &entry.metadata)
+        })?;
         self.copied.extend(directories);
         Ok(read)
     }
 
-    /// Updates the converted databases, and takes their files out of `present`. A database that cannot be updated is removed
-    /// from the copy. Its files stay in `present`, so that they are copied as ordinary ones.
+    /// Updates the converted databases, and takes their files out of `present`. A database that cannot be updated is
+    /// removed from the copy. Its files stay in `present`, so that they are copied as ordinary ones.
     fn update_converted(
         &mut self,
         present: &mut BTreeMap<PathBuf, Entry>,
@@ -379,8 +392,10 @@ impl Mirror {
 
     /// Creates the new directories, one depth at a time, and those of one depth in parallel.
     fn create_directories(&self, directories: &[(PathBuf, Entry)]) -> io::Result<()> {
-        let mut new: Vec<_> =
-            directories.iter().filter(|(relative, _)| !self.copied.contains_key(relative)).collect();
+        let mut new: Vec<_> = directories
+            .iter()
+            .filter(|(relative, _)| !self.copied.contains_key(relative))
+            .collect();
         let depth = |(relative, _): &&(PathBuf, Entry)| relative.iter().count();
         new.sort_by_key(depth);
         for level in new.chunk_by(|a, b| depth(a) == depth(b)) {
@@ -394,8 +409,8 @@ impl Mirror {
         Ok(())
     }
 
-    /// Copies a file, a symbolic link or a special file. Returns the hashes of its blocks, or `None` if the original has been
-    /// removed meanwhile.
+    /// Copies a file, a symbolic link or a special file. Returns the hashes of its blocks, or `None` if the original
+    /// has been removed meanwhile.
     fn copy_entry(
         &self,
         relative: &Path,
@@ -427,8 +442,9 @@ impl Mirror {
         self.copy_metadata(relative, metadata).map(|()| Some(hashes))
     }
 
-    /// Writes only the blocks that differ from the last pass. If the original has holes, new blocks of zeros become holes.
-    /// Other files get none, because a program may take a file with holes for unfinished (`monitor.c` of `minidlna`).
+    /// Writes only the blocks that differ from the last pass. If the original has holes, new blocks of zeros become
+    /// holes. Other files get none, because a program may take a file with holes for unfinished (`monitor.c` of
+    /// `minidlna`).
     fn copy_blocks(
         &self,
         source: &File,

@@ -1,16 +1,16 @@
 //! Describes an application once, so that every machine of the cluster can run it, and moves its data onto the replicated
 //! mount and off it again ([decision](../../../docs/internals/decisions/definitions-and-approvals.md)).
 //!
-//! An application is a command, some systemd units or a Compose project. On each machine, a *guard* process supervises it.
-//! Its *places* are the directories and files that it expects at their usual paths, and that are kept on the mount.
+//! An application is a command, some systemd units or a Compose project. On each machine, a *guard* process supervises
+//! it. Its *places* are the directories and files that it expects at their usual paths, and that are kept on the mount.
 //!
 //! - A [`Definition`] holds the options of the guards, and what was observed of the running application. For a Compose
 //!   project it also holds a [`ProjectCopy`], which a [`Capture`] makes. [`Code`] has hashes of the programs that each
 //!   machine provides itself, and [`HostResources`] lists what two applications must not share.
-//! - The [`Store`] keeps the definitions on the mount. Root *approves* one of them by its hash, and each machine then makes
-//!   a local [`Installation`] of that one.
-//! - An [`Adoption`] plans a new definition from what runs on this machine. Its [`Transfer`] copies the places to the mount,
-//!   and an [`UndoPlan`] says how to start the original again if the addition fails.
+//! - The [`Store`] keeps the definitions on the mount. Root *approves* one of them by its hash, and each machine then
+//!   makes a local [`Installation`] of that one.
+//! - An [`Adoption`] plans a new definition from what runs on this machine. Its [`Transfer`] copies the places to the
+//!   mount, and an [`UndoPlan`] says how to start the original again if the addition fails.
 //! - [`Cloning`] derives the definition of an isolated copy, and a [`Handback`] turns an application back into a plain
 //!   installation that needs no cluster.
 //!
@@ -18,7 +18,6 @@
 
 mod adoption;
 mod capture;
-mod host_resources;
 mod cloned_project;
 mod cloning;
 mod code;
@@ -26,6 +25,7 @@ mod content;
 mod database_copy;
 mod format;
 mod handback;
+mod host_resources;
 mod image_archive;
 mod installation;
 mod kept_container;
@@ -36,17 +36,17 @@ mod original;
 mod store;
 mod transfer;
 
-pub use adoption::{Adoption, InitialContent, AdoptionOptions};
+pub use adoption::{Adoption, AdoptionOptions, InitialContent};
 pub use capture::{Capture, Pull, provide_images};
-pub use host_resources::Claims;
-pub use cloning::{CloneWishes, Cloning, ClonePair};
+pub use cloning::{ClonePair, CloneWishes, Cloning};
 pub use code::Code;
 pub use content::{Definition, ProjectCopy};
 pub use handback::Handback;
+pub use host_resources::Claims;
 pub use installation::{Installation, SERVICE};
+pub(crate) use mirror::Mirror;
 pub use mirror::{Progress, copy_all};
-pub use original::{Successor, StoredWayBack, UndoPlan};
+pub use original::{StoredWayBack, Successor, UndoPlan};
 pub use store::Store;
 pub use transfer::Transfer;
-pub(crate) use mirror::Mirror;
 pub(crate) use transfer::catch_up;

@@ -1,44 +1,49 @@
-//! Inspects an application on this machine through `/proc`, systemd and Docker, to learn what other machines need to run it.
+//! Inspects an application on this machine through `/proc`, systemd and Docker, to learn what other machines need to
+//! run it.
 //!
-//! `app add` and `app update` use it while they plan, and it changes nothing on the machine. [`Observation::begin`] finds the
-//! processes and proposes the *places*, the directories and files that will be kept on the replicated mount. Once the caller
-//! has resolved the settings to a [`Payload`] (the command, units or Compose project with its places),
-//! [`Observation::complete`] records the users, ports, packages and programs. The resulting [`Observed`] goes into the stored
-//! *definition*, and the *guard* that supervises the application on each machine checks that machine against it.
+//! `app add` and `app update` use it while they plan, and it changes nothing on the machine. [`Observation::begin`]
+//! finds the processes and proposes the *places*, the directories and files that will be kept on the replicated mount.
+//! Once the caller has resolved the settings to a [`Payload`] (the command, units or Compose project with its places),
+//! [`Observation::complete`] records the users, ports, packages and programs. The resulting [`Observed`] goes into the
+//! stored *definition*, and the *guard* that supervises the application on each machine checks that machine against it.
 //!
 //! # Rules
 //!
-//! - **All data are accounted for.** The plan covers each path at which the application has files: it is replicated, or it is
-//!   *local*, which means that each machine has its own. Otherwise the plan is refused, and no planned move leaves known data
-//!   behind. Afterwards the guard lets a service or a command write only to the mount, to those paths, and to the directories
-//!   for temporary files, logs, caches and outgoing mail. Without this, the uploads could be in `/srv`, the cluster would
-//!   report `safe`, and a failover would leave all of them behind.
+//! - **All data are accounted for.** The plan covers each path at which the application has files: it is replicated, or
+//!   it is *local*, which means that each machine has its own. Otherwise the plan is refused, and no planned move
+//!   leaves known data behind. Afterwards the guard lets a service or a command write only to the mount, to those
+//!   paths, and to the directories for temporary files, logs, caches and outgoing mail. Without this, the uploads could
+//!   be in `/srv`, the cluster would report `safe`, and a failover would leave all of them behind.
 
-use std::collections::{BTreeSet};
-use std::os::unix::fs::{MetadataExt};
+use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use litefs_py_base::accounts::{Accounts};
-use litefs_py_base::{hex};
-use litefs_py_base::procfs::{Stat};
-use litefs_py_guard::accounts::{User};
-use litefs_py_guard::compose::{Container, Docker, Layout, Model, Project, Started, choose_written_files, observe_needs, shows};
+use super::Code;
+use litefs_py_base::accounts::Accounts;
+use litefs_py_base::hex;
+use litefs_py_base::procfs::Stat;
+use litefs_py_guard::accounts::User;
 use litefs_py_guard::compose::layer::{ChangedFile, Layer, directories_of};
+use litefs_py_guard::compose::{
+    Container, Docker, Layout, Model, Project, Started, choose_written_files, observe_needs, shows,
+};
 use litefs_py_guard::confinement::{Writable, directory_to_choose, mailboxes_of};
-use litefs_py_guard::error::{GuardError};
-use litefs_py_guard::gaps::{is_database};
-use litefs_py_guard::needs::{Need};
-use litefs_py_guard::observation::{Observed, Process, is_interpreter, list, listening_ports, mapped_code, numbers_in, path_in};
-use litefs_py_guard::parents::{Parents};
-use litefs_py_guard::payload::{Payload};
+use litefs_py_guard::error::GuardError;
+use litefs_py_guard::gaps::is_database;
+use litefs_py_guard::needs::Need;
+use litefs_py_guard::observation::{
+    Observed, Process, is_interpreter, list, listening_ports, mapped_code, numbers_in, path_in,
+};
+use litefs_py_guard::parents::Parents;
+use litefs_py_guard::payload::Payload;
 use litefs_py_guard::places::{Choices, ContainerPath, Place, belongs_to_the_machine, undecided};
-use litefs_py_guard::{programs};
+use litefs_py_guard::programs;
 use litefs_py_guard::settings::{Settings, Workload};
 use litefs_py_guard::survey::{Survey, outermost};
-use litefs_py_guard::systemd::{DropIn, Evidence, Units};
 use litefs_py_guard::systemd::software::{packages_of, settings_files};
-use litefs_py_guard::tree::{Extent};
-use super::{Code};
+use litefs_py_guard::systemd::{DropIn, Evidence, Units};
+use litefs_py_guard::tree::Extent;
 
 /// All that has been learnt about an application on this machine.
 #[derive(Default)]
@@ -65,8 +70,8 @@ pub(super) struct Observation {
     processes: Vec<Process>,
 }
 
-/// Collects the clues from which a service's directories are derived: its processes, its units' names, and its users other
-/// than root.
+/// Collects the clues from which a service's directories are derived: its processes, its units' names, and its users
+/// other than root.
 fn evidence<'a>(units: &Units, processes: &'a [Process]) -> Evidence<'a> {
     let users = Accounts::users();
     let named = units
@@ -77,8 +82,8 @@ fn evidence<'a>(units: &Units, processes: &'a [Process]) -> Evidence<'a> {
     Evidence { processes, names: units.all().map(|unit| unit.stem().to_owned()).collect(), uids }
 }
 
-/// The numbers that may be fixed ports of a service: its known ports, and all numbers in its command lines, environment and
-/// settings files. This blocks.
+/// The numbers that may be fixed ports of a service: its known ports, and all numbers in its command lines, environment
+/// and settings files. This blocks.
 fn named_numbers(pids: &[u32], settings: &Settings, observed: &Observed) -> BTreeSet<u16> {
     let of_process = |pid| ["cmdline", "environ"].map(|name| format!("/proc/{pid}/{name}").into());
     // Only top-level processes count. One may choose a random port for its child and pass it on, as `JupyterHub` does.
@@ -96,8 +101,8 @@ fn named_numbers(pids: &[u32], settings: &Settings, observed: &Observed) -> BTre
     numbers
 }
 
-/// The owner of a new command's data, as whom the command runs by default. Returns `None` if that is the current user, or if
-/// there is no data yet.
+/// The owner of a new command's data, as whom the command runs by default. Returns `None` if that is the current user,
+/// or if there is no data yet.
 fn owner_of_data(settings: &Settings) -> Result<Option<String>, GuardError> {
     let own = [settings.data()];
     let tops =
@@ -121,8 +126,8 @@ fn owner_of_data(settings: &Settings) -> Result<Option<String>, GuardError> {
 }
 
 impl Observation {
-    /// Fails if a service or a command has data at a path that is neither replicated nor local. Also records the caches, and
-    /// the directories that the guard is to watch because they are still empty.
+    /// Fails if a service or a command has data at a path that is neither replicated nor local. Also records the
+    /// caches, and the directories that the guard is to watch because they are still empty.
     fn account_for_machine(
         &mut self,
         settings: &Settings,
@@ -133,7 +138,7 @@ impl Observation {
             let written = self.processes.iter().flat_map(|process| &process.written);
             let refused = written.filter(|path| path.is_file() && !writable.includes(path));
             open.extend(refused.map(|path| directory_to_choose(path).to_owned()));
-            let units = payload.units().filter(|_| self.is_new);
+            let units = if self.is_new { payload.units() } else { None };
             let mailboxes = units.map_or_default(|units| mailboxes_of(units.main.stem()));
             open.extend(mailboxes.into_iter().filter(|path| !writable.includes(path)));
             self.note_arguments(settings, writable);
@@ -156,7 +161,8 @@ impl Observation {
                 |it: &PathBuf| !it.exists() || it.is_symlink() || choices.is_replicated(it);
             self.local
                 .extend(caches.into_iter().filter(|it| !is_unused_cache(it)).chain(found.unneeded));
-            // Anybody may have created such a directory, and a line break in its name would add a setting to a systemd drop-in.
+            // Anybody may have created such a directory, and a line break in its name would add a setting to a systemd
+            // drop-in.
             let is_plain =
                 |path: &PathBuf| path.to_str().is_some_and(|it| !it.contains(char::is_control));
             self.observed.watched =
@@ -191,8 +197,8 @@ impl Observation {
         undecided("outside its volumes, the project", outermost(report.undecided))
     }
 
-    /// Hashes the programs that no package owns, so that only machines with the same files take over. They are those on the
-    /// command line, the main process's script, and the code that it has mapped from its program's directory.
+    /// Hashes the programs that no package owns, so that only machines with the same files take over. They are those on
+    /// the command line, the main process's script, and the code that it has mapped from its program's directory.
     fn observe_programs(&mut self, settings: &Settings, payload: &Payload) {
         if payload.project().is_some() || settings.shares_machine {
             return;
@@ -207,7 +213,8 @@ impl Observation {
         };
         let named = Code::read(settings, payload).paths.into_keys();
         let mut paths: BTreeSet<_> = named.filter(|it| it.is_file() && is_unowned(it)).collect();
-        // Behind a symbolic link, each release has paths of its own, so the paths of the running process are not recorded.
+        // Behind a symbolic link, each release has paths of its own, so the paths of the running process are not
+        // recorded.
         let has_links = paths.iter().any(|path| path.canonicalize().is_ok_and(|it| it != *path));
         match payload.units().map(|units| Process::of(units.main_state().ok()?.pid)) {
             Some(Some(main)) if !has_links => {
@@ -252,8 +259,8 @@ impl Observation {
         }
     }
 
-    /// Finds the application's processes and containers, and completes `settings` with its user, its units and the paths to
-    /// replicate. For an update, `last` is the observation in the current definition, if that has one.
+    /// Finds the application's processes and containers, and completes `settings` with its user, its units and the
+    /// paths to replicate. For an update, `last` is the observation in the current definition, if that has one.
     pub async fn begin(
         settings: &mut Settings,
         last: Option<&Observed>,
@@ -275,8 +282,10 @@ impl Observation {
                 *units =
                     units.with_members().map_err(|error| units.main.failure(error.to_string()))?;
                 observation.pids = units.processes();
-                observation.processes = observation.pids.iter().filter_map(|pid| Process::of(*pid)).collect();
-                // On a machine where the service does not run, the files that its packages have made would look like data.
+                observation.processes =
+                    observation.pids.iter().filter_map(|pid| Process::of(*pid)).collect();
+                // On a machine where the service does not run, the files that its packages have made would look like
+                // data.
                 if *is_derived && (is_new || !observation.pids.is_empty()) {
                     let proposed = evidence(units, &observation.processes)
                         .propose(&settings.choices, &settings.mount);
@@ -295,10 +304,15 @@ impl Observation {
                 observation.started = Started::find(&docker, &model.config.name).await?;
                 observation.pids = observation.started.processes().concat();
                 // An update skips stopped containers, which only have what an earlier run on this machine has left.
-                if is_new || !(observation.pids.is_empty() || settings.choices.replicate.is_empty()) {
+                if is_new || !(observation.pids.is_empty() || settings.choices.replicate.is_empty())
+                {
                     observation.containers = ContainerLayers::read(&observation.started)?;
                 }
-                observation.containers.choose(&model, &mut settings.choices, &observation.observed.in_containers);
+                observation.containers.choose(
+                    &model,
+                    &mut settings.choices,
+                    &observation.observed.in_containers,
+                );
             }
         }
         Ok(observation)
@@ -338,7 +352,8 @@ impl Observation {
         Ok(())
     }
 
-    /// Records the users, settings files, ports and packages of systemd units, and the files that they write outside the places.
+    /// Records the users, settings files, ports and packages of systemd units, and the files that they write outside
+    /// the places.
     fn observe_units(&mut self, units: &Units, settings: &Settings, places: &[Place]) {
         let evidence = evidence(units, &self.processes);
         let data: Vec<_> = places.iter().filter_map(|place| place.original.clone()).collect();
@@ -509,8 +524,8 @@ impl Observation {
     }
 }
 
-/// The containers of a Compose project, with the files that they have written outside their volumes. A failover would lose
-/// those files. All methods block.
+/// The containers of a Compose project, with the files that they have written outside their volumes. A failover would
+/// lose those files. All methods block.
 #[derive(Default)]
 pub(super) struct ContainerLayers(Vec<ContainerFiles>);
 
@@ -532,8 +547,8 @@ pub(super) struct LayerReport {
 }
 
 impl ContainerLayers {
-    /// Reads the writable layers. While the project runs, it skips one-shot containers that have succeeded, because no other
-    /// container could read their files.
+    /// Reads the writable layers. While the project runs, it skips one-shot containers that have succeeded, because no
+    /// other container could read their files.
     pub fn read(started: &Started) -> Result<Self, GuardError> {
         let is_running = started.running().next().is_some();
         let read = |container: &Container| {
@@ -546,8 +561,8 @@ impl ContainerLayers {
         holders.map(read).collect::<Result<_, _>>().map(Self)
     }
 
-    /// Moves the paths of `--replicate` that mean directories inside containers to `choices.in_containers`. `known` are those
-    /// of the previous definition.
+    /// Moves the paths of `--replicate` that mean directories inside containers to `choices.in_containers`. `known` are
+    /// those of the previous definition.
     pub fn choose(&self, model: &Model, choices: &mut Choices, known: &BTreeSet<ContainerPath>) {
         let is_bound = |path: &Path| {
             model
@@ -586,13 +601,14 @@ impl ContainerLayers {
         ))
     }
 
-    /// Sorts the files. `decided` are the paths in the containers that are replicated or local, and `local` are the latter.
+    /// Sorts the files. `decided` are the paths in the containers that are replicated or local, and `local` are the
+    /// latter.
     pub fn classify(&self, decided: &[PathBuf], local: &[PathBuf]) -> LayerReport {
         let mut report = LayerReport::default();
         for ContainerFiles { container, layer, files } in &self.0 {
             let service = container.service();
-            // A new container recreates the files that the last start has written, and the settings that the first start has
-            // made. Any other file may be data.
+            // A new container recreates the files that the last start has written, and the settings that the first
+            // start has made. Any other file may be data.
             let is_of_start = |file: &&ChangedFile| {
                 layer.is_of_last_start(file, None)
                     || (file.path.starts_with("/etc") && layer.is_of_first_start(file))

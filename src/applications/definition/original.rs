@@ -1,40 +1,40 @@
-//! Handles the *original* of an application, which is how it ran on this machine before `app add` put it under the cluster's
-//! control.
+//! Handles the *original* of an application, which is how it ran on this machine before `app add` put it under the
+//! cluster's control.
 //!
-//! An [`Original`] is recorded while the addition is planned. It stops the systemd units or the Compose project, and later
-//! compares their supervised *successor* with them. If the addition fails, an [`UndoPlan`] starts the original again, and takes
-//! the copied data off the replicated mount. That plan is written to the local disk before the stop, so that the machine's
-//! `app serve` service can carry it out if the command has died.
+//! An [`Original`] is recorded while the addition is planned. It stops the systemd units or the Compose project, and
+//! later compares their supervised *successor* with them. If the addition fails, an [`UndoPlan`] starts the original
+//! again, and takes the copied data off the replicated mount. That plan is written to the local disk before the stop,
+//! so that the machine's `app serve` service can carry it out if the command has died.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File};
-use std::{io};
-use std::os::unix::fs::{DirBuilderExt};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::{OnceLock};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use crate::local_copy::{keep_failed};
-use litefs_py_base::accounts::{Accounts};
-use litefs_py_base::{durable};
-use litefs_py_guard::compose::{Docker, Invocation, Started};
-use litefs_py_guard::compose::images::{Image};
+use super::Installation;
+use super::installation::KEPT_CONTAINERS_EXTENSION;
+use super::kept_container::KeptContainer;
+use super::transfer::discard;
+use crate::local_copy::keep_failed;
+use litefs_py_base::accounts::Accounts;
+use litefs_py_base::durable;
+use litefs_py_guard::compose::images::Image;
 use litefs_py_guard::compose::layer::{Layer, START_TIME};
-use litefs_py_guard::confinement::{directory_to_choose};
+use litefs_py_guard::compose::{Docker, Invocation, Started};
+use litefs_py_guard::confinement::directory_to_choose;
 use litefs_py_guard::error::{GuardError, failed};
-use litefs_py_guard::incomplete_copy::{begun_on};
-use litefs_py_guard::observation::{Process};
-use litefs_py_guard::paths::{guard_directory};
-use litefs_py_guard::payload::{Payload};
+use litefs_py_guard::incomplete_copy::begun_on;
+use litefs_py_guard::observation::Process;
+use litefs_py_guard::paths::guard_directory;
+use litefs_py_guard::payload::Payload;
 use litefs_py_guard::systemd::{Units, systemctl};
-use litefs_py_guard::{tool};
+use litefs_py_guard::tool;
 use litefs_py_guard::tree::{remove_all, unless_removed};
-use super::{Installation};
-use super::installation::{KEPT_CONTAINERS_EXTENSION};
-use super::kept_container::{KeptContainer};
-use super::transfer::{discard};
 
 /// How often a new container is checked for a file that it has to write as it starts.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -82,7 +82,8 @@ pub enum Successor {
 }
 
 impl RestartPlan {
-    /// Starts the original again. Returns whether the application itself was running before, and not only a socket or the like.
+    /// Starts the original again. Returns whether the application itself was running before, and not only a socket or
+    /// the like.
     pub fn run(&self, application: &str, successor: Successor) -> io::Result<bool> {
         match self {
             Self::Nothing => Ok(false),
@@ -156,8 +157,8 @@ fn stop_and_keep(invocation: &Invocation, started: &Started) -> io::Result<Vec<K
     Ok(kept)
 }
 
-/// Describes the first file of an original container that its successor among `now` has not recreated within [`START_TIME`].
-/// Files below the `decided` paths are ignored. This blocks.
+/// Describes the first file of an original container that its successor among `now` has not recreated within
+/// [`START_TIME`]. Files below the `decided` paths are ignored. This blocks.
 fn first_lost_file(kept: &KeptContainer, now: &Started, decided: &[PathBuf]) -> Option<String> {
     let successor = now.running().find(|it| it.name() == kept.original)?;
     let root = PathBuf::from(format!("/proc/{}/root", successor.state.pid));
@@ -282,8 +283,9 @@ impl Original {
         }
     }
 
-    /// Describes the first way in which the successor differs from the original, such as its user, a container's settings or
-    /// a missing file. `decided` are the paths in the containers that the user has chosen to replicate or to give up.
+    /// Describes the first way in which the successor differs from the original, such as its user, a container's
+    /// settings or a missing file. `decided` are the paths in the containers that the user has chosen to replicate or
+    /// to give up.
     pub async fn first_change(
         &self,
         hostnames: &BTreeMap<String, String>,
@@ -318,7 +320,8 @@ impl Original {
 pub struct UndoPlan {
     /// The release that the addition makes.
     pub release: u64,
-    /// The revision of the application's approval (root's choice of a definition) before the addition, or 0 if it had none.
+    /// The revision of the application's approval (root's choice of a definition) before the addition, or 0 if it had
+    /// none.
     pub revision: u64,
     pub(super) revival: RestartPlan,
     /// The application's directory on the mount.
@@ -358,14 +361,18 @@ impl UndoPlan {
     }
 
     /// Starts the application as it ran before. Returns whether it did run.
-    pub fn restart_original(&self, application: &str, successor: Successor) -> Result<bool, GuardError> {
+    pub fn restart_original(
+        &self,
+        application: &str,
+        successor: Successor,
+    ) -> Result<bool, GuardError> {
         self.revival
             .run(application, successor)
             .map_err(GuardError::system("start the application again"))
     }
 
-    /// Takes the copied data off the mount. If the addition created the directory and completed the copy, the application may
-    /// have run on it. The directory is then renamed instead, and this returns its new path.
+    /// Takes the copied data off the mount. If the addition created the directory and completed the copy, the
+    /// application may have run on it. The directory is then renamed instead, and this returns its new path.
     pub fn clear_mount(&self) -> Result<Option<PathBuf>, GuardError> {
         if !self.is_new_directory {
             return discard(&self.data, &self.copies).map(|()| None);

@@ -1,15 +1,15 @@
 //! Stores the definitions of one application on the replicated mount, where every machine can read them.
 //!
-//! A *definition* describes how to run one release of the application. The store also has the archives of a Compose project's
-//! files and images. It is content-addressed: the name of each file, its *id*, is its hash. An *approval* is the record in the
-//! Raft log by which root allows all machines to run the definition with one id.
+//! A *definition* describes how to run one release of the application. The store also has the archives of a Compose
+//! project's files and images. It is content-addressed: the name of each file, its *id*, is its hash. An *approval* is
+//! the record in the Raft log by which root allows all machines to run the definition with one id.
 //!
 //! # Rules
 //!
-//! - **Only approved content runs.** The mount is not trusted. A machine runs a definition only if its hash is in an approval,
-//!   and uses a file only after a private copy of it has matched its id. A node changes an approval only for a caller that has
-//!   put a ticket into its data directory. Without this, whoever can restore a file through the API, or write one from a
-//!   container, would run code as root on all machines.
+//! - **Only approved content runs.** The mount is not trusted. A machine runs a definition only if its hash is in an
+//!   approval, and uses a file only after a private copy of it has matched its id. A node changes an approval only for
+//!   a caller that has put a ticket into its data directory. Without this, whoever can restore a file through the API,
+//!   or write one from a container, would run code as root on all machines.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
@@ -96,7 +96,8 @@ impl Store {
         self.directory.join(id)
     }
 
-    /// Creates the directory. Fails if other users have access to it or to its parent, because definitions contain secrets.
+    /// Creates the directory. Fails if other users have access to it or to its parent, because definitions contain
+    /// secrets.
     fn create(&self) -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
         for directory in self.directory.ancestors().take(2) {
@@ -141,7 +142,7 @@ impl Store {
     ) -> Result<String, GuardError> {
         let cannot_read = GuardError::system("read a temporary file");
         let mut content = || {
-            file.seek(SeekFrom::StartOutcome(part.start)).map_err(&cannot_read)?;
+            file.seek(SeekFrom::Start(part.start)).map_err(&cannot_read)?;
             Ok::<_, GuardError>(file.take(part.end - part.start))
         };
         let id = copy(&mut content()?, &mut io::sink()).map_err(&cannot_read)?;

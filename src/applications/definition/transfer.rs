@@ -1,7 +1,8 @@
 //! Copies an application's *places*, the directories and files that are to be replicated, onto the mount.
 //!
 //! To keep the downtime short, [`Transfer::begin`] copies most of the data while the application still runs, and
-//! [`Transfer::complete`] copies the rest once it has stopped. Each place has a [`Mirror`], whose *passes* copy what has changed.
+//! [`Transfer::complete`] copies the rest once it has stopped. Each place has a [`Mirror`], whose *passes* copy what
+//! has changed.
 //!
 //! During `app add`, a marker file in the application's directory says that the copy is incomplete. A repeated command
 //! overwrites a directory with that marker, and never any other.
@@ -20,12 +21,13 @@ use litefs_py_guard::observation::{FileId, find_user_of};
 use litefs_py_guard::places::Place;
 use litefs_py_guard::tree::remove_all;
 
-/// The subdirectory in which the copies are made. Each is renamed to its place when it is complete, because `app update` has
-/// no marker. During `app add`, a copy with large databases is renamed earlier, before they are converted to replicated ones.
+/// The subdirectory in which the copies are made. Each is renamed to its place when it is complete, because
+/// `app update` has no marker. During `app add`, a copy with large databases is renamed earlier, before they are
+/// converted to replicated ones.
 const PARTIAL_DIRECTORY: &str = "partial-copy";
 
-/// Passes are repeated while the application runs, until one takes less than this. An application that writes faster than the
-/// cluster replicates never gets there, so the number of passes is limited too.
+/// Passes are repeated while the application runs, until one takes less than this. An application that writes faster
+/// than the cluster replicates never gets there, so the number of passes is limited too.
 const LAST_PASS_TIME: Duration = Duration::from_secs(1);
 const EARLY_PASSES_MAX: usize = 5;
 
@@ -37,8 +39,8 @@ pub struct Transfer {
     mirrors: Vec<(Mirror, PathBuf)>,
 }
 
-/// Fails if a process other than those in `except` has one of these files open for writing. The copy could be damaged, and
-/// the writer would go on with the original.
+/// Fails if a process other than those in `except` has one of these files open for writing. The copy could be damaged,
+/// and the writer would go on with the original.
 pub(super) fn check_unwritten(files: &HashSet<FileId>, except: &[u32]) -> Result<(), GuardError> {
     let writer = find_user_of(except, |file, is_written| is_written && files.contains(&file));
     let Some(writer) = writer else { return Ok(()) };
@@ -62,8 +64,8 @@ pub(crate) fn catch_up<'a>(
 }
 
 impl Transfer {
-    /// Copies the places while the application may still run. `marker` is the content of the marker file: this node's name
-    /// for an addition, and `None` for an update.
+    /// Copies the places while the application may still run. `marker` is the content of the marker file: this node's
+    /// name for an addition, and `None` for an update.
     pub(super) fn begin(
         data: &Path,
         places: &[&Place],
@@ -98,7 +100,8 @@ impl Transfer {
         Ok(transfer)
     }
 
-    /// Makes the mount convert the copies of large SQLite databases to replicated ones, which would otherwise delay the start.
+    /// Makes the mount convert the copies of large SQLite databases to replicated ones, which would otherwise delay the
+    /// start.
     fn convert_databases(&mut self, progress: Progress<'_>) -> Result<(), GuardError> {
         let mut is_behind = false;
         for (mirror, target) in &mut self.mirrors {

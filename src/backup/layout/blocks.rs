@@ -1,10 +1,14 @@
-//! The blocks in a target. Each one is stored once, for all lines of the tree.
+//! Stores and reads *blocks*, the immutable pieces of large files, in a backup *target* (a bucket or a directory).
+//!
+//! The cluster keeps its ordinary files in one database, the *tree*, which only refers to the blocks. The tree is
+//! backed up in *lines*, each a full copy with its later changes, and in *kept states*, which outlive the lines. A
+//! block is stored once for all of those, and each has a [`BlockManifest`] that says which blocks it may need.
 
 use std::collections::BTreeSet;
 use std::io::Cursor;
 
-use super::history::LineRecord;
-use super::record::RECORD_BYTES_MAX;
+use super::lines::{LineInfo};
+use super::json_file::JSON_BYTES_MAX;
 use crate::error::BackupError;
 use crate::storage::Target;
 use litefs_py_base::DatabaseName;
@@ -18,7 +22,8 @@ fn path_of(name: &str) -> String {
     format!("{}/{name}", directory())
 }
 
-/// The name of an encrypted block does not show its hash, by which somebody could confirm a guess of its content.
+/// The name of a block in the target. If that is encrypted, the name does not show the block's hash, by which somebody
+/// could confirm a guess of its content.
 pub fn block_name(target: &Target, block: &Block) -> String {
     target
         .disguise(&block.file_name())
@@ -31,7 +36,7 @@ pub fn stored_blocks(target: &Target) -> Result<BTreeSet<String>, BackupError> {
     Ok(names.into_iter().filter(|name| Block::id_in(name).is_some()).collect())
 }
 
-/// An encrypted block is padded, so that its size says little about its file.
+/// Uploads a block. An encrypted one is padded, so that its size says little about its file.
 pub fn put_block(
     target: &Target,
     block: &Block,
@@ -62,13 +67,17 @@ pub fn read_block(target: &Target, block: &Block) -> Result<Content, BackupError
     Ok(content)
 }
 
-/// Reads a block of which only the name is known. That has a part of its hash, unless the cipher checks the content.
+/// Reads and checks a block of which only the name is known. The name has a part of the hash, except in an encrypted
+/// target, where the cipher authenticates the content.
 pub fn check_stored_block(target: &Target, name: &str) -> Result<(), BackupError> {
     // An upload to a directory has a longer name until it is complete.
     let is_complete = name.split_once('-').is_some_and(|(_, tag)| tag.len() == 32);
-    let Some(id) = Block::id_in(name).filter(|_| is_complete) else { return Ok(()) };
+    if !is_complete {
+return Ok(());
+}
+let Some(id) = Block::id_in(name) else { return Ok(()) };
     let path = path_of(name);
-    let content = match target.read_all(&path, RECORD_BYTES_MAX) {
+    let content = match target.read_all(&path, JSON_BYTES_MAX) {
         // It has expired since it was listed.
         Err(error) if error.is_damage() && !target.has(&path)? => return Ok(()),
         bytes => Content::of_bytes(bytes?),
@@ -80,6 +89,7 @@ pub fn check_stored_block(target: &Target, name: &str) -> Result<(), BackupError
     Err(BackupError::Damaged { place: target.place(&path), why: "its hash is wrong".into() })
 }
 
+/// The error for a block that the target should have, and lacks.
 pub fn missing_block(target: &Target, block: &Block) -> BackupError {
     let place = target.place(&path_of(&block_name(target, block)));
     BackupError::Damaged { place, why: "it is gone".into() }
@@ -89,16 +99,17 @@ pub fn remove_blocks(target: &Target, names: &[String]) -> Result<(), BackupErro
     target.storage.remove(&names.iter().map(|name| path_of(name)).collect::<Vec<_>>())
 }
 
-/// The blocks that the tree had when one of its lines began, or in a kept state. The file has 8 bytes for each number, big-endian.
-pub struct FirstBlocks {
-    /// All later blocks have higher ids.
+/// The blocks that the tree had when one of its lines began, or in a kept state. Its file has a SHA-256, and then 8
+/// bytes for `last_number` and for each id, big-endian.
+pub struct BlockManifest {
+    /// All blocks that were created later have higher ids.
     pub last_number: i64,
-    /// Sorted.
+    /// The ids of the blocks, in ascending order.
     pub ids: Vec<BlockId>,
 }
 
-impl FirstBlocks {
-    pub fn path(line: &LineRecord) -> String {
+impl BlockManifest {
+    pub fn path(line: &LineInfo) -> String {
         format!("{}/blocks", line.directory(&DatabaseName::of_tree()))
     }
 
@@ -110,18 +121,20 @@ impl FirstBlocks {
         target.storage.put(path, &mut Cursor::new(sealed), time_ms)
     }
 
-    /// The file begins with the SHA-256 of its numbers, because a damaged list would cost blocks.
+    /// Reads the file, and checks its hash, because needed blocks would be removed on the strength of a damaged list.
     pub fn read(target: &Target, path: &str) -> Result<Self, BackupError> {
-        let mut hash = target.read_all(path, RECORD_BYTES_MAX)?;
+        let mut hash = target.read_all(path, JSON_BYTES_MAX)?;
         let bytes = hash.split_off(hash.len().min(32));
         let mut numbers = bytes.as_chunks().0.iter().copied().map(i64::from_be_bytes);
-        match numbers.next().filter(|_| Content::of_bytes(bytes.clone()).sha256 == hash[..]) {
-            Some(last_number) => Ok(Self { last_number, ids: numbers.collect() }),
-            None => Err(target.damaged(path, "its hash is wrong")),
+        match numbers.next() {
+            Some(last_number) if Content::of_bytes(bytes.clone()).sha256 == hash[..] => {
+                Ok(Self { last_number, ids: numbers.collect() })
+            }
+            _ => Err(target.damaged(path, "its hash is wrong")),
         }
     }
 
-    /// Whether some state of the line may use this block. Rule 69: it then stays, also when an older line expires.
+    /// Whether some state of the line may use this block, which then has to stay even when an older line expires.
     pub fn may_need(&self, id: BlockId) -> bool {
         id > self.last_number || self.ids.binary_search(&id).is_ok()
     }

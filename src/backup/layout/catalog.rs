@@ -1,23 +1,26 @@
-//! The catalog of a target: who writes it, and which lines count.
+//! The *catalog* is the index of a backup *target* (a bucket or a directory): who writes it, and what can be restored.
 //!
-//! It is a series of numbered JSON files, its *revisions*. A writer creates the number after the one that it knows, and
-//! the storage refuses that if the name is taken. So a leader that was paused or partitioned changes nothing once
-//! another one has written (Rule 25). Every 32nd revision lists all databases, and the others those that have changed.
+//! For each database, it lists the valid *lines*, each a directory with one full copy and the later changes. It also
+//! lists the *kept states*, the daily, weekly, monthly and named restore points that outlive the lines. Its *claim*
+//! identifies the Raft leader that may write to the target.
+//!
+//! The catalog is a series of numbered JSON files, its *revisions*. A writer creates the number after the one that it
+//! knows, and the storage refuses that if the name is taken. So a leader that was paused or partitioned changes nothing
+//! once another one has written. Every 32nd revision lists all databases, and the others list those that have changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::history::{History, LineRecord};
+use crate::error::{BackupError};
+use crate::storage::{Target};
+use litefs_py_base::{DatabaseName, Position};
+use litefs_py_base::date::{utc};
+use litefs_py_logic::cluster::{Claim};
+use super::lines::{History, LineInfo, CATALOG_DIRECTORY};
+use super::json_file::{self, JSON_BYTES_MAX};
 use super::kept::{KeptCopy, KeptState, Stage};
-use super::names::CATALOG_DIRECTORY;
-use super::old_formats;
-use super::record::{self, RECORD_BYTES_MAX};
-use crate::error::BackupError;
-use crate::storage::Target;
-use litefs_py_base::DatabaseName;
-use litefs_py_base::date::utc;
-use litefs_py_logic::cluster::Claim;
+use super::{old_formats};
 
 /// The version of everything in a target. Format 3 has kept states, whose blocks a writer of format 2 would remove. Until
 /// the cluster keeps states, its catalog has nothing that format 2 lacks, and says so.
@@ -34,34 +37,38 @@ const DIRECTORIES_SEARCHED: usize = 20;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Summary {
     pub cluster: String,
+    /// The token of the leader that has written the revision.
     pub claim: Claim,
     /// A random number that changes whenever a cluster takes the backup from another one by force.
     pub lineage: u64,
-    /// The entry of the log that the writer had applied.
+    /// The entry of the Raft log that the writer had applied.
     pub index: u64,
     /// No time in the catalog is later.
     pub time_ms: i64,
     /// The time of the newest state that has arrived.
     pub stored_ms: Option<i64>,
-    /// Lines that counted before this time may have expired.
+    /// Restores of everything reach back to this time. Lines that were needed only before it may have expired.
     pub horizon_ms: i64,
-    pub drill: Option<Drill>,
+    /// The result of the last drill, which is a test restore.
+    pub drill: Option<DrillResult>,
     /// When the last drill of all databases ended that found nothing wrong.
     pub proven_ms: Option<i64>,
-    /// Since when every writer has recorded moments.
+    /// Since when every writer has recorded moments, the restore points that cover all databases.
     pub moments_since_ms: Option<i64>,
     /// Where the members of the cluster listen.
     pub addresses: Vec<String>,
     pub drill_cursor: DrillCursor,
-    /// The states that outlive the lines, the oldest first.
+    /// The kept states, the oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub kept: Vec<KeptState>,
-    /// The last midnight whose state has been looked for, and the one as of which kept states have expired.
+    /// The last midnight whose state has been looked for.
     pub midnight_ms: Option<i64>,
+    /// The midnight as of which kept states have expired. It lags behind `midnight_ms` after a jump of the clocks.
     pub expiry_ms: Option<i64>,
 }
 
-/// How far the drills have read the blocks, by the numbers of their publication.
+/// How far the drills have read the blocks of large files, which are numbered in the order in which files first used
+/// them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrillCursor {
     /// Each block up to this one has been read at least once.
@@ -70,16 +77,17 @@ pub struct DrillCursor {
     pub sampled: i64,
 }
 
-/// The last drill.
+/// The result of a drill, as the catalog stores it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Drill {
+pub struct DrillResult {
     pub ended_ms: i64,
-    /// The target had everything up to this entry of the log when it began.
+    /// The target had everything up to this entry of the Raft log when the drill began.
     pub index: u64,
     pub node: String,
     pub failure: Option<String>,
 }
 
+/// The content of one file of the catalog.
 #[derive(Serialize, Deserialize)]
 struct Revision {
     format: u32,
@@ -89,23 +97,26 @@ struct Revision {
     databases: BTreeMap<DatabaseName, History>,
 }
 
+/// The one field that is read before it is known whether this version understands the rest.
 #[derive(Deserialize)]
 struct Format {
     format: u32,
 }
 
+/// The catalog in memory. A leader changes it here, and then writes the next revision.
 #[derive(Debug, Default)]
 pub struct Catalog {
     pub summary: Summary,
     databases: BTreeMap<DatabaseName, History>,
     /// The number of the next revision.
     next: u64,
-    /// The databases that have changed since the last one.
+    /// The databases that have changed since the last revision.
     unwritten: BTreeSet<DatabaseName>,
 }
 
 impl Catalog {
-    /// Fails with `NoCatalog` if nobody has written one.
+    /// Reads the newest revision, and those back to the last one that lists all databases. Fails with `NoCatalog` if
+    /// nobody has written one.
     pub fn read(target: &Target) -> Result<Self, BackupError> {
         let Some(&last) = revisions(target)?.last() else {
             check_for_litestream(target)?;
@@ -131,19 +142,20 @@ impl Catalog {
     }
 
     /// The databases that were not deleted, each with its newest line.
-    pub fn live(&self) -> impl Iterator<Item = (&DatabaseName, &LineRecord)> {
+    pub fn live(&self) -> impl Iterator<Item = (&DatabaseName, &LineInfo)> {
         self.databases.iter().filter_map(|(name, history)| Some((name, history.live()?)))
     }
 
-    pub fn live_line(&self, name: &DatabaseName) -> Option<&LineRecord> {
+    pub fn live_line(&self, name: &DatabaseName) -> Option<&LineInfo> {
         self.databases.get(name)?.live()
     }
 
+    /// The copies that the kept states have of a database, the oldest first.
     pub(crate) fn copies(&self, name: &DatabaseName) -> &[KeptCopy] {
         self.databases.get(name).map_or(&[], |history| &history.copies)
     }
 
-    /// The last state up to this time that has been copied out of the lines.
+    /// The last kept state up to this time that has been copied out of the lines.
     pub(crate) fn kept_before(&self, at_ms: i64) -> Option<&KeptState> {
         self.summary
             .kept
@@ -151,6 +163,7 @@ impl Catalog {
             .rfind(|state| state.time_ms <= at_ms && state.stage == Stage::Copied)
     }
 
+    /// The kept state that the user has given this name.
     pub fn named(&self, name: &str) -> Option<&KeptState> {
         self.summary.kept.iter().find(|state| state.names.contains(name))
     }
@@ -161,7 +174,7 @@ impl Catalog {
         match state.stage {
             Stage::Pending => false,
             Stage::Copied => copies.any(|copy| {
-                copy.is_of(state) && copy.sound_content().is_none_or(|content| content.lacks_blocks)
+                copy.is_of(state) && copy.intact_content().is_none_or(|content| content.lacks_blocks)
             }),
             Stage::Lost => true,
         }
@@ -181,7 +194,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// The change goes into the next revision.
+    /// Gives access to a database's entry, and marks it for the next revision.
     pub(crate) fn change(&mut self, name: &DatabaseName) -> &mut History {
         self.unwritten.insert(name.clone());
         self.databases.entry(name.clone()).or_default()
@@ -191,7 +204,7 @@ impl Catalog {
     pub(crate) fn change_line(
         &mut self,
         name: &DatabaseName,
-        change: impl FnOnce(&mut LineRecord),
+        change: impl FnOnce(&mut LineInfo),
     ) {
         if let Some(line) = self.change(name).lines.last_mut() {
             change(line);
@@ -215,7 +228,7 @@ impl Catalog {
 
     /// Writes the next revision. After an error, the changes go into a later one.
     pub(crate) fn write(&mut self, target: &Target) -> Result<(), BackupError> {
-        // This also covers most of what a storage without conditional writes lets through.
+        // This check also catches most of the races that a storage without conditional writes would let through.
         self.check_claim(target)?;
         let name = path(self.next);
         let full = self.next - self.next % FULL_PERIOD;
@@ -228,13 +241,13 @@ impl Catalog {
         let keeps_states = has_copies || !self.summary.kept.is_empty();
         let format = if keeps_states { FORMAT } else { FORMAT_WITHOUT_KEPT_STATES };
         let revision = Revision { format, full, summary: self.summary.clone(), databases };
-        if !target.storage.create(&name, &record::encode(target, &name, &revision)?)? {
+        if !target.storage.create(&name, &json_file::encode(target, &name, &revision)?)? {
             cov_mark::hit!(catalog_revision_is_taken);
             return Err(displaced(target));
         }
-        // The name was also free if a later leader had used it, and removed it since.
+        // The name is also free if a later leader has used it, and has removed it since. Then there is a later revision.
         let numbers = revisions(target)?;
-        if numbers.last() > Some(&self.next) {
+        if numbers.last().is_some_and(|last| *last > self.next) {
             return Err(displaced(target));
         }
         self.next += 1;
@@ -257,6 +270,7 @@ fn displaced(target: &Target) -> BackupError {
     BackupError::Displaced { place: target.place("") }
 }
 
+/// The numbers of the revisions in the target, in ascending order.
 fn revisions(target: &Target) -> Result<Vec<u64>, BackupError> {
     let names = target.storage.list(CATALOG_DIRECTORY, "")?;
     let names = names.iter().filter(|name| name.len() == 16);
@@ -265,15 +279,15 @@ fn revisions(target: &Target) -> Result<Vec<u64>, BackupError> {
 
 fn read_revision(target: &Target, number: u64) -> Result<Revision, BackupError> {
     let name = path(number);
-    let json = target.read_all(&name, RECORD_BYTES_MAX)?;
+    let json = target.read_all(&name, JSON_BYTES_MAX)?;
     if let Some(revision) = old_formats::revision(target, &name, &json)? {
         return Ok(revision);
     }
-    let Format { format } = record::decode(target, &name, &json)?;
+    let Format { format } = json_file::decode(target, &name, &json)?;
     if format > FORMAT {
         return Err(BackupError::Newer { place: target.place("") });
     }
-    record::parse(target, &name, &json)
+    json_file::parse(target, &name, &json)
 }
 
 /// Fails if Litestream has written to the target itself, or to a directory for each database.
@@ -290,4 +304,42 @@ fn check_for_litestream(target: &Target) -> Result<(), BackupError> {
     });
     version
         .map_or(Ok(()), |version| Err(BackupError::Litestream { place: target.place(""), version }))
+}
+
+/// The last object that a leader writes. It names the lines that the next leader may continue, so that a change of the
+/// leader costs no further full copy.
+///
+/// It is a promise that no file of this leader will ever arrive in these lines, so that each line has one writer at a
+/// time. Only the leader whose claim directly follows this one may rely on it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Handover {
+    pub claim: Claim,
+    /// The position at which each line ends, by the line's directory.
+    pub lines: BTreeMap<String, Position>,
+    /// No file in these lines has a later time.
+    pub time_ms: i64,
+    /// Until when the cluster had the state of this leader's newest restore point. [`super::Head`] says that too, but
+    /// is written only every few minutes.
+    pub unchanged_until_ms: Option<i64>,
+}
+
+fn handover_path() -> String {
+    format!("{CATALOG_DIRECTORY}/handover")
+}
+
+impl Handover {
+    /// Returns `None` if the object is missing or damaged, or is that of another claim.
+    pub fn read(target: &Target, claim: Claim) -> Result<Option<Self>, BackupError> {
+        let path = handover_path();
+        let json = target.read_all(&path, JSON_BYTES_MAX);
+        match json.and_then(|json| json_file::decode::<Self>(target, &path, &json)) {
+            Ok(handover) if handover.claim == claim => Ok(Some(handover)),
+            Err(error) if !error.is_damage() => Err(error),
+            _ => Ok(None),
+        }
+    }
+
+    pub fn put(&self, target: &Target) -> Result<(), BackupError> {
+        json_file::put(target, &handover_path(), self, self.time_ms)
+    }
 }

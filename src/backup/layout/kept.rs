@@ -1,34 +1,39 @@
-//! The states that outlive the lines: daily, weekly and monthly ones, and named restore points.
+//! The catalog's entries for *kept states*: the daily, weekly, monthly and named restore points.
 //!
-//! A *kept state* is a moment. Each database has a chain of *copies*, one for each kept state in which it differs from
-//! the one before. The first copy has all pages, and each later one those that have changed. When no state needs a copy
-//! any more, it is merged into the next one, so the target stores no page that nobody can restore.
+//! They outlive the *lines*, the continuous series of a database's backup files, so they are copied out of those. Each
+//! database has a *chain* of *copies*, one for each kept state in which it differs from the one before. The first copy
+//! has all pages, and each later one those that have changed. When no state needs a copy any more, it is merged into
+//! the next one, so the target stores no page that nobody can restore.
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::names::CATALOG_DIRECTORY;
+use super::lines::CATALOG_DIRECTORY;
 use litefs_py_base::Position;
 
+/// How far a kept state has been copied out of the lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stage {
-    /// Only the lines have it so far, and they do not expire meanwhile (Rule 173).
+    /// Only the lines have it so far, and they do not expire meanwhile.
     Pending,
     Copied,
-    /// Its moment could not be read when it was to be copied.
+    /// Its moment, the object with the positions of its databases, could not be read when it was to be copied.
     Lost,
 }
 
+/// A restore point that outlives the lines.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeptState {
-    /// The time of its moment.
+    /// The time of the restore point.
     pub time_ms: i64,
     /// The cluster is known to have had this state until then.
     pub until_ms: i64,
+    /// Its entry of the Raft log.
     pub index: u64,
+    /// The setting `backup.exclude` at that time.
     pub exclude: Vec<String>,
-    /// A state with a name never expires.
+    /// The names that the user has given it. A state with a name never expires.
     pub names: BTreeSet<String>,
     pub stage: Stage,
 }
@@ -39,16 +44,18 @@ impl KeptState {
     }
 }
 
+/// One link of a database's chain, which serves all kept states in a range of time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeptCopy {
     /// The states from this time on have the database at this position, and those from `until_ms` on do not.
     pub from_ms: i64,
     pub until_ms: Option<i64>,
     pub position: Position,
-    /// `None`: its line was damaged when it was to be copied.
+    /// This is `None` if the line was damaged when the copy was to be made.
     pub content: Option<CopyContent>,
 }
 
+/// The files of a kept copy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a field of the catalog")]
 pub struct CopyContent {
@@ -56,21 +63,25 @@ pub struct CopyContent {
     pub id: String,
     /// The name of the file with its pages, which changes with each merge.
     pub file: String,
+    /// Whether it has all pages, and not only those that differ from the copy before.
     pub is_whole: bool,
     /// It could not be read, or builds on a copy that could not. Its files stay, because the storage may get them back.
     pub is_damaged: bool,
     pub page_size: u32,
     pub pages: u32,
+    /// Whether it is a copy of the tree, the database of ordinary files, and so has a list of the blocks of large files.
     pub has_blocks: bool,
-    /// A drill has missed some of them. Its other files can still be restored.
+    /// Whether a test restore has missed some of those blocks. The files without them can still be restored.
     pub lacks_blocks: bool,
 }
 
 impl KeptCopy {
-    pub fn sound_content(&self) -> Option<&CopyContent> {
+    /// The content, unless it is missing or damaged.
+    pub fn intact_content(&self) -> Option<&CopyContent> {
         self.content.as_ref().filter(|content| !content.is_damaged)
     }
 
+    /// Whether this copy is the one for that state.
     pub fn is_of(&self, state: &KeptState) -> bool {
         self.from_ms <= state.time_ms && self.until_ms.is_none_or(|ms| state.time_ms < ms)
     }
@@ -107,7 +118,7 @@ pub fn mark_damaged(chain: &mut [KeptCopy], file: &str) {
     }
 }
 
-/// The place of a copy that no state needs, and that can leave its chain. One that a damaged copy builds on cannot.
+/// The index of a copy that no state needs, and that can leave its chain. One that a damaged copy builds on cannot.
 pub fn find_unneeded(chain: &[KeptCopy], states: &[KeptState]) -> Option<usize> {
     (0..chain.len()).find(|at| {
         let next = chain.get(at + 1).and_then(|next| next.content.as_ref());

@@ -1,50 +1,64 @@
-//! A *moment* says where all databases were at one entry of the log. A restore of several databases takes their
-//! positions from one moment, and so brings back a state that the cluster had (Rule 51).
+//! Writes and finds *moments*, the restore points in a backup *target* (a bucket or a directory).
 //!
-//! Moments are JSON files in `.catalog/moments/<hour>/`, named by their time. In a cluster with many databases a moment
-//! lists only what differs from a *base*, which is in the same directory and has its hash in its name. Each moment
-//! names the one before it, so that a missing one is noticed (Rule 171).
+//! Each database is uploaded by itself. A moment lists the *positions* (transaction id and checksum) that all of them
+//! had at one entry of the Raft log. It is *partial* if the target lacks some of those states.
+//!
+//! Moments are JSON files in `.catalog/moments/<hour>/`, named by their time and their entry. In a cluster with many
+//! databases, a moment lists only what differs from a *base*, a full list that is in the same directory and has its
+//! hash in its name.
+//!
+//! # Rules
+//!
+//! - **Several databases are restored from one moment.** The leader records a moment while no transaction enters the
+//!   log, and uploads it after the states that it refers to. Without this, the upload of the ordinary files could be
+//!   slower than that of a database, and a restored row would name a file that is missing.
+//! - **Moments form a chain.** Each names the one before it, and says how long that one lasted. The [`Head`] does so
+//!   for the last. A restore that finds a hole there fails, and names the state that it has. Without this, a lost
+//!   object or an outage of the target would give an older state, and the restore would report success.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::Cursor;
-use std::ops::RangeInclusive;
+use std::io::{Cursor};
+use std::ops::{RangeInclusive};
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::catalog::Catalog;
-use super::names::CATALOG_DIRECTORY;
-use super::old_formats;
-use super::record::{self, RECORD_BYTES_MAX};
-use crate::error::BackupError;
-use crate::storage::Target;
+use crate::error::{BackupError};
+use crate::storage::{Target};
 use litefs_py_base::{DatabaseName, Position, hex};
+use litefs_py_logic::cluster::{Claim};
+use super::catalog::{Catalog};
+use super::json_file::{self, JSON_BYTES_MAX};
+use super::lines::{CATALOG_DIRECTORY};
+use super::{old_formats};
 
 pub const HOUR_MS: i64 = 3_600_000;
 
-/// Ends the name of a moment that lacks the state of some database.
+/// The suffix of the name of a partial moment.
 const PARTIAL: &str = "-partial";
 
 /// A search reads at most this many partial moments, and after that only complete ones.
 const PARTIAL_READ_MAX: usize = 30;
 
-/// A search by the entry reads this many moments.
+/// [`Moment::near_entry`] reads at most this many moments.
 const NEAR_MAX: usize = 6;
 
 /// A moment with up to this many positions needs no base.
 const WITHOUT_BASE_MAX: usize = 64;
 
+/// The position of each database.
 pub type Positions = BTreeMap<DatabaseName, Position>;
 
+/// A restore point.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Moment {
     pub time_ms: i64,
-    /// The entry of the log.
+    /// The entry of the Raft log.
     pub index: u64,
     pub positions: Positions,
-    /// The databases that the target does not have at their position.
+    /// The databases that the target does not have at their position. The moment is partial if there are any.
     pub missing: BTreeSet<DatabaseName>,
-    /// `backup.exclude` at that time.
+    /// The setting `backup.exclude` at that time.
     pub exclude: Vec<String>,
     /// The path of the last moment that was written before it.
     pub previous: Option<String>,
@@ -52,12 +66,14 @@ pub struct Moment {
     pub previous_until_ms: Option<i64>,
 }
 
+/// A [`Moment`] as its JSON file has it.
 #[derive(Serialize, Deserialize)]
-struct Record {
+struct StoredMoment {
     time_ms: i64,
     index: u64,
+    /// The path of the base, if the moment has one.
     base: Option<String>,
-    /// What differs from the base. Null: the database is gone.
+    /// The positions that differ from the base. `None` means that the database is gone.
     positions: BTreeMap<DatabaseName, Option<Position>>,
     missing: BTreeSet<DatabaseName>,
     exclude: Vec<String>,
@@ -81,7 +97,7 @@ pub struct MomentWriter {
 }
 
 impl MomentWriter {
-    /// Returns the moment's path.
+    /// Uploads a moment, and first a new base if that pays. Returns the moment's path.
     pub fn write(&mut self, target: &Target, moment: Moment) -> Result<String, BackupError> {
         let Moment {
             time_ms,
@@ -97,7 +113,7 @@ impl MomentWriter {
         let mut positions = difference(self.base.as_ref().map(|(_, base)| base), &all);
         // A new base costs its size once, and a long difference costs its size with each moment.
         if positions.len() > WITHOUT_BASE_MAX.max(4 * all.len().isqrt()) {
-            let json = record::to_json(&directory, &all)?;
+            let json = json_file::to_json(&directory, &all)?;
             let path = format!("{directory}/{}", base_name(&json));
             target.storage.put(&path, &mut Cursor::new(target.seal(&path, &json)?), time_ms)?;
             positions.clear();
@@ -105,7 +121,7 @@ impl MomentWriter {
         }
         let suffix = if missing.is_empty() { "" } else { PARTIAL };
         let base = self.base.as_ref().map(|(path, _)| path.clone());
-        let record = Record {
+        let stored = StoredMoment {
             time_ms,
             index,
             base,
@@ -116,7 +132,7 @@ impl MomentWriter {
             previous_until_ms,
         };
         let path = format!("{directory}/{time_ms:015}-{index}{suffix}");
-        record::put(target, &path, &record, time_ms).map(|()| path)
+        json_file::put(target, &path, &stored, time_ms).map(|()| path)
     }
 }
 
@@ -124,6 +140,7 @@ fn base_name(json: &[u8]) -> String {
     format!("base-{}", hex(&Sha256::digest(json)))
 }
 
+/// The entries that turn `base` into `all`.
 fn difference(
     base: Option<&Positions>,
     all: &Positions,
@@ -133,24 +150,25 @@ fn difference(
     differing.map(|name| (name.clone(), all.get(name).copied())).collect()
 }
 
-/// Why a search has not taken a moment.
+/// Why a search has skipped a moment.
 #[derive(Debug)]
-pub enum Passed {
-    /// The target lacks its states of these databases. They are unknown if the search has not read it.
+pub enum SkipReason {
+    /// The target lacks its states of these databases. The set is empty if the search has not read the moment.
     Lacks(BTreeSet<DatabaseName>),
     Damaged(String),
 }
 
-/// The last moment up to some time that lacks none of the needed databases.
+/// The result of a search for the last moment up to some time that lacks none of the needed databases.
 #[derive(Debug, Default)]
-pub struct Search {
+pub struct MomentSearch {
     pub moment: Option<Moment>,
-    /// The later ones up to that time, with their times. The newest comes first.
-    pub passed: Vec<(i64, Passed)>,
+    /// The later moments up to that time, with their times. The newest comes first.
+    pub skipped: Vec<(i64, SkipReason)>,
 }
 
-impl Search {
-    /// The search of a restore. It finds nothing for a time whose lines may have expired.
+impl MomentSearch {
+    /// Searches for a restore to `at_ms`, or to the newest state. It finds nothing for a time whose data may have
+    /// expired.
     pub fn new(
         target: &Target,
         catalog: &Catalog,
@@ -163,33 +181,34 @@ impl Search {
         }
     }
 
+    /// Searches backwards from `until_ms`, whether or not the data of that time have expired.
     pub fn until(
         target: &Target,
         catalog: &Catalog,
         until_ms: i64,
         is_needed: &dyn Fn(&DatabaseName) -> bool,
     ) -> Result<Self, BackupError> {
-        let mut passed = Vec::new();
+        let mut skipped = Vec::new();
         let Some(since_ms) = catalog.summary.moments_since_ms else { return Ok(Self::default()) };
         let times = since_ms..=until_ms;
         for hour in hours(target, &times)?.iter().rev() {
             for (time_ms, path) in moments_of(target, hour, &times)?.into_iter().rev() {
-                if path.ends_with(PARTIAL) && passed.len() >= PARTIAL_READ_MAX {
-                    passed.push((time_ms, Passed::Lacks(BTreeSet::new())));
+                if path.ends_with(PARTIAL) && skipped.len() >= PARTIAL_READ_MAX {
+                    skipped.push((time_ms, SkipReason::Lacks(BTreeSet::new())));
                     continue;
                 }
                 let why = match Moment::read(target, catalog, &path) {
                     Ok(moment) if moment.missing.iter().any(is_needed) => {
-                        Passed::Lacks(moment.missing)
+                        SkipReason::Lacks(moment.missing)
                     }
-                    Ok(moment) => return Ok(Self { moment: Some(moment), passed }),
-                    Err(error) if error.is_damage() => Passed::Damaged(error.to_string()),
+                    Ok(moment) => return Ok(Self { moment: Some(moment), skipped }),
+                    Err(error) if error.is_damage() => SkipReason::Damaged(error.to_string()),
                     Err(error) => return Err(error),
                 };
-                passed.push((time_ms, why));
+                skipped.push((time_ms, why));
             }
         }
-        Ok(Self { moment: None, passed })
+        Ok(Self { moment: None, skipped })
     }
 }
 
@@ -233,7 +252,8 @@ impl Moment {
         newest_moment(target)?.map(|path| Self::read(target, catalog, &path)).transpose()
     }
 
-    /// The complete or partial moments whose entries are nearest to this one, the nearest first. Damaged ones are left out.
+    /// The complete or partial moments whose entries are nearest to this one, the nearest first. Damaged ones are left
+    /// out.
     pub fn near_entry(
         target: &Target,
         catalog: &Catalog,
@@ -259,6 +279,7 @@ impl Moment {
         Ok(!moments_of(target, &hour, &(time_ms..=time_ms))?.is_empty())
     }
 
+    /// The first moment that is later than this time.
     pub(crate) fn first_after(
         target: &Target,
         catalog: &Catalog,
@@ -274,12 +295,13 @@ impl Moment {
         Ok(None)
     }
 
+    /// Reads a moment. One of an old format has no checksum, so its time and its databases' names are checked instead.
     fn read(target: &Target, catalog: &Catalog, path: &str) -> Result<Self, BackupError> {
-        let json = target.read_all(path, RECORD_BYTES_MAX)?;
-        let Some(record) = old_formats::moment(target, path, &json)? else {
-            return Self::of(target, record::decode(target, path, &json)?);
+        let json = target.read_all(path, JSON_BYTES_MAX)?;
+        let Some(stored) = old_formats::moment(target, path, &json)? else {
+            return Self::from_stored(target, json_file::decode(target, path, &json)?);
         };
-        let moment = Self::of(target, record)?;
+        let moment = Self::from_stored(target, stored)?;
         if Some(moment.time_ms) != time_of(path) {
             return Err(target.damaged(path, "its time is not that of its name"));
         }
@@ -296,8 +318,9 @@ impl Moment {
         Ok(moment)
     }
 
-    fn of(target: &Target, record: Record) -> Result<Self, BackupError> {
-        let Record {
+    /// Downloads the base, if there is one, and applies the differences.
+    fn from_stored(target: &Target, stored: StoredMoment) -> Result<Self, BackupError> {
+        let StoredMoment {
             time_ms,
             index,
             base,
@@ -306,7 +329,7 @@ impl Moment {
             exclude,
             previous,
             previous_until_ms,
-        } = record;
+        } = stored;
         let mut positions =
             base.map(|path| read_base(target, &path)).transpose()?.unwrap_or_default();
         for (name, position) in changes {
@@ -320,14 +343,14 @@ impl Moment {
 }
 
 fn read_base(target: &Target, path: &str) -> Result<Positions, BackupError> {
-    let json = target.read_all(path, RECORD_BYTES_MAX)?;
+    let json = target.read_all(path, JSON_BYTES_MAX)?;
     if !path.ends_with(&base_name(&json)) && !old_formats::is_base(path) {
         return Err(target.damaged(path, "its hash is wrong"));
     }
-    record::parse(target, path, &json)
+    json_file::parse(target, path, &json)
 }
 
-/// The time in the path of a moment. `None`: this is a base, or a file that is still being written.
+/// The time in the path of a moment. Returns `None` for a base, and for a file that is still being written.
 pub fn time_of(path: &str) -> Option<i64> {
     parse_name(path).map(|(time_ms, _)| time_ms)
 }
@@ -347,4 +370,38 @@ pub fn remove_moments(target: &Target, horizon_ms: i64) -> Result<(), BackupErro
     hours.iter().try_for_each(|hour| {
         target.storage.remove_directory(&format!("{}/{hour}", hours_directory()))
     })
+}
+
+/// A leader writes the head when changes pause, when somebody waits for the backup, and at least this often.
+pub const HEAD_PERIOD_MS: i64 = 10 * 60_000;
+
+/// The object that names the newest moment. Nothing else would show that the last objects of a backup are missing, or
+/// that the leader has not reached the target for a while.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Head {
+    /// Identifies the leader that has written it.
+    pub claim: Claim,
+    /// The path of the moment.
+    pub moment: String,
+    /// The cluster had no later state until this time.
+    pub time_ms: i64,
+}
+
+fn head_path() -> String {
+    format!("{CATALOG_DIRECTORY}/head")
+}
+
+impl Head {
+    /// Returns `None` if the target has no head.
+    pub fn read(target: &Target) -> Result<Option<Self>, BackupError> {
+        let path = head_path();
+        match target.read_all(&path, JSON_BYTES_MAX) {
+            Err(error) if error.is_damage() && !target.has(&path)? => Ok(None),
+            json => json_file::decode(target, &path, &json?).map(Some),
+        }
+    }
+
+    pub fn put(&self, target: &Target) -> Result<(), BackupError> {
+        json_file::put(target, &head_path(), self, self.time_ms)
+    }
 }

@@ -4,12 +4,12 @@
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::record::parse;
+use super::json_file::parse;
 use crate::error::BackupError;
 use crate::storage::Target;
 use litefs_py_base::DatabaseName;
 
-/// `None`: this is not an old revision of the catalog.
+/// Parses an old revision of the catalog, and adds the fields that it lacks. Returns `None` if this is not one.
 pub fn revision<T: DeserializeOwned>(
     target: &Target,
     path: &str,
@@ -37,7 +37,7 @@ fn fill(object: Option<&mut Value>, field: &str, default: Value) {
     }
 }
 
-/// `None`: this is not an old moment. One that is has no link to the moment before it.
+/// Parses an old moment (restore point), which has no link to the one before it. Returns `None` if this is not one.
 pub fn moment<T: DeserializeOwned>(
     target: &Target,
     path: &str,
@@ -46,8 +46,8 @@ pub fn moment<T: DeserializeOwned>(
     json.starts_with(b"{\"time_ms\":").then(|| parse(target, path, json)).transpose()
 }
 
-/// An old moment has a wrong bit in a name if the catalog has never heard of that database. A restore would take the
-/// real one for an empty file.
+/// Fails if an old moment names a database that the catalog does not know. That is a wrong bit in the name, and a
+/// restore would take the real database for an empty file.
 pub fn check_names<'a>(
     target: &Target,
     path: &str,

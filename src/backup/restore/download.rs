@@ -1,27 +1,35 @@
-//! Applies the files of a plan to a local file, and compares the result with the checksum that the cluster had.
+//! Downloads one state of a database from a backup *target* (a bucket or a directory) into a local SQLite file.
+//!
+//! A [`Plan`] lists the LTX files for that state: a full copy, and then changes. [`download`] writes their pages in
+//! order, and compares the result with the checksum that the cluster had.
 //!
 //! It periodically writes a bookmark beside the file, and resumes from there after an interruption. Neither is synced:
-//! if the checksum is wrong at the end, the restore begins again with an empty file.
+//! if the checksum is wrong at the end, the download begins again with an empty file.
 
-use std::fs;
+use std::fs::{self, File, TryLockError};
+use std::{io};
+use std::num::{NonZeroU64};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::thread::{self, JoinHandle};
 
+use rustix::fs::{Advice, fadvise};
 use serde::{Deserialize, Serialize};
 
-use super::pages::Pages;
-use super::partial::Partial;
-use super::plan::Plan;
 use crate::error::{BackupError, io_at};
-use crate::layout::header_of;
+use crate::layout::{header_of};
 use crate::scratch::{check_room, prepare_directory};
-use crate::storage::Target;
-use litefs_py_store::beside;
+use crate::storage::{Target};
+use litefs_py_base::{Checksum};
+use litefs_py_logic::ltx::{lock_page, page_checksum};
+use litefs_py_store::{beside};
+use super::pages::{PageReader};
+use super::plan::{Plan};
 
 /// How many bytes of pages are written between two bookmarks.
 const BOOKMARK_PERIOD_BYTES: usize = 8 << 20;
 
-/// Where a restore resumes: in this file of the target, after this page, which ends at this offset.
+/// Where a download resumes: in this file of the target, after this page, which ends at this offset.
 #[derive(Serialize, Deserialize)]
 struct Bookmark {
     file: String,
@@ -29,12 +37,13 @@ struct Bookmark {
     offset: u64,
 }
 
+/// A download that is under way.
 struct Download<'a> {
     target: &'a Target,
     plan: &'a Plan,
     path: &'a Path,
     bookmark_path: PathBuf,
-    partial: Partial,
+    partial: PartialDatabase,
     progress: &'a dyn Fn(u64),
 }
 
@@ -47,7 +56,7 @@ pub fn download(
     path: &Path,
     progress: &dyn Fn(u64),
 ) -> Result<u64, BackupError> {
-    let partial = Partial::open(path, plan.page_size).map_err(io_at("opening", path))?;
+    let partial = PartialDatabase::open(path, plan.page_size).map_err(io_at("opening", path))?;
     let bookmark_path = beside(path, ".bookmark");
     let mut download = Download { target, plan, path, bookmark_path, partial, progress };
     let done = download.resume_or_begin();
@@ -67,6 +76,7 @@ pub fn download(
 pub struct ScratchCopy(PathBuf);
 
 impl ScratchCopy {
+    /// Downloads a database into a new file in the directory `scratch`.
     pub fn download(target: &Target, plan: &Plan, scratch: &Path) -> Result<Self, BackupError> {
         prepare_directory(scratch, plan.bytes())?;
         let copy = Self(scratch.join(format!("restored-{:016x}", rand::random::<u64>())));
@@ -88,6 +98,8 @@ impl Drop for ScratchCopy {
 }
 
 impl Download<'_> {
+    /// Keeps a file that is complete already, or else resumes at the bookmark, or else begins anew. Returns how many
+    /// bytes of an earlier attempt it has kept.
     fn resume_or_begin(&mut self) -> Result<u64, BackupError> {
         self.partial.scan().map_err(io_at("reading", self.path))?;
         let there = self.partial.bytes();
@@ -110,17 +122,18 @@ impl Download<'_> {
         self.apply_from(0).map(|()| 0)
     }
 
+    /// Applies the rest of the bookmark's file.
     fn resume(&mut self, Bookmark { file, pgno, offset }: &Bookmark) -> Result<(), BackupError> {
         let header = header_of(self.target, file)?;
-        self.apply(file, Pages::resume(self.target, file, header, *pgno, *offset)?)
+        self.apply(file, PageReader::resume(self.target, file, header, *pgno, *offset)?)
     }
 
-    /// Applies the rest of the plan, and checks the result.
+    /// Applies the plan's files from the one with this index on, and checks the result.
     fn apply_from(&mut self, first: usize) -> Result<(), BackupError> {
         let target = self.target;
         let plan = self.plan;
         for file in plan.files.iter().skip(first) {
-            self.apply(file, Pages::open(target, file)?)?;
+            self.apply(file, PageReader::open(target, file)?)?;
         }
         let found = self.partial.checksum().0;
         let expected = plan.position.checksum.0;
@@ -135,7 +148,8 @@ impl Download<'_> {
         Ok(())
     }
 
-    fn apply(&mut self, file: &str, mut pages: Pages) -> Result<(), BackupError> {
+    /// Writes the pages of one file, and then gives the database the size in its header.
+    fn apply(&mut self, file: &str, mut pages: PageReader) -> Result<(), BackupError> {
         let writing = io_at("writing", self.path);
         let mut page = Vec::new();
         let mut unmarked_bytes = 0;
@@ -154,11 +168,108 @@ impl Download<'_> {
     }
 }
 
-/// Overwrites the previous bookmark in place, so that a kill never leaves an empty file. Spaces cover a longer one's
-/// end.
+/// Overwrites the previous bookmark in place, so that a kill never leaves an empty file. It is padded with spaces,
+/// which cover the end of a longer one.
 fn write_bookmark(path: &Path, bookmark: &Bookmark) -> std::io::Result<()> {
     let mut options = fs::File::options();
     options.write(true).create(true).truncate(false).custom_flags(libc::O_NOFOLLOW);
     let json = format!("{:1024}", serde_json::to_string(bookmark)?);
     options.open(path)?.write_all_at(json.as_bytes(), 0)
+}
+
+/// Pages that follow each other are written together, up to this size.
+const RUN_BYTES_MAX: usize = 1 << 20;
+
+/// A database file while it is restored. It buffers consecutive pages in *runs*.
+pub struct PartialDatabase {
+    file: File,
+    page_size: u32,
+    /// The checksum of each page, including those that are still buffered.
+    sums: Vec<Checksum>,
+    /// Pages that are not written yet, and the offset of the first one.
+    run: Vec<u8>,
+    run_offset: u64,
+    /// Writes the last full run while the next one is decoded, and gives its buffer back.
+    writer: Option<JoinHandle<io::Result<Vec<u8>>>>,
+}
+
+impl PartialDatabase {
+    /// Opens or creates the file, and locks it against other restores.
+    pub fn open(path: &Path, page_size: u32) -> io::Result<Self> {
+        let mut options = File::options();
+        options.read(true).write(true).create(true).truncate(false).custom_flags(libc::O_NOFOLLOW);
+        let file = options.mode(0o600).open(path)?;
+        if let Err(TryLockError::WouldBlock) = file.try_lock() {
+            return Err(io::Error::other("another restore is writing it"));
+        }
+        Ok(Self { file, page_size, sums: Vec::new(), run: Vec::new(), run_offset: 0, writer: None })
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.sums.len() as u64 * u64::from(self.page_size)
+    }
+
+    /// Computes the checksums of the pages that an earlier attempt has left.
+    pub fn scan(&mut self) -> io::Result<()> {
+        let mut page = vec![0; self.page_size as usize];
+        for pgno in 1..=self.file.metadata()?.len() / u64::from(self.page_size) {
+            self.file.read_exact_at(&mut page, self.bytes())?;
+            self.sums.push(page_checksum(pgno as u32, &page));
+        }
+        Ok(())
+    }
+
+    pub fn write(&mut self, pgno: u32, page: &[u8]) -> io::Result<()> {
+        let offset = u64::from(pgno - 1) * u64::from(self.page_size);
+        if offset != self.run_offset + self.run.len() as u64 || self.run.len() >= RUN_BYTES_MAX {
+            self.write_run()?;
+            self.run_offset = offset;
+        }
+        self.run.extend_from_slice(page);
+        self.sums.resize(self.sums.len().max(pgno as usize), Checksum(0));
+        self.sums[pgno as usize - 1] = page_checksum(pgno, page);
+        Ok(())
+    }
+
+    pub fn flush(&mut self) -> io::Result<()> {
+        self.write_run().and_then(|()| self.join_writer()).map(drop)
+    }
+
+    /// Writes the buffered pages: a short run directly, and a full one on another thread.
+    fn write_run(&mut self) -> io::Result<()> {
+        let spare = self.join_writer()?;
+        if self.run.len() < RUN_BYTES_MAX {
+            return self.file.write_all_at(&self.run, self.run_offset).map(|()| self.run.clear());
+        }
+        let file = self.file.try_clone()?;
+        let mut run = std::mem::replace(&mut self.run, spare);
+        let offset = self.run_offset;
+        self.writer = Some(thread::Builder::new().spawn(move || {
+            file.write_all_at(&run, offset)?;
+            // Linux begins to write these pages now (`generic_fadvise`, mm/fadvise.c), so the last sync has little
+            // left.
+            let _ = fadvise(&file, offset, NonZeroU64::new(run.len() as u64), Advice::DontNeed);
+            run.clear();
+            Ok(run)
+        })?);
+        Ok(())
+    }
+
+    /// Waits for the writing thread, if there is one, and returns an empty buffer.
+    fn join_writer(&mut self) -> io::Result<Vec<u8>> {
+        let joined = self.writer.take().map(JoinHandle::join).transpose();
+        joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic)).unwrap_or(Ok(Vec::new()))
+    }
+
+    pub fn resize(&mut self, pages: u32) -> io::Result<()> {
+        self.flush()?;
+        self.sums.resize(pages as usize, Checksum(0));
+        self.file.set_len(self.bytes())
+    }
+
+    /// The checksum of the database.
+    pub fn checksum(&self) -> Checksum {
+        let sums = (1..).zip(&self.sums).filter(|(pgno, _)| *pgno != lock_page(self.page_size));
+        sums.fold(Checksum(0), |total, (_, sum)| total.toggle(*sum))
+    }
 }

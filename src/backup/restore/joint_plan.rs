@@ -1,32 +1,44 @@
-//! Which states a restore by time takes: those of one moment, so that no restored row names a missing file (Rule 51),
-//! or those of a kept state if the lines of that time have expired.
+//! Chooses the states that a restore by time takes, and makes sure that the cluster had no later ones at that time.
+//!
+//! The backup *target* (a bucket or a directory) stores each database in *lines*, each a full copy with the later
+//! changes. Its *catalog* lists them. A [`JointPlan`] takes the states from the first of these that exists:
+//!
+//! 1. A *moment*, a restore point with the positions of all databases at one entry of the Raft log. The databases then
+//!    fit together, so that no restored row names a missing file.
+//! 2. A *kept state*, a daily, weekly, monthly or named moment that has outlived the lines.
+//! 3. The last upload of each database by itself.
+//!
+//! A [`Candidate`] then checks the result. Each moment *links* to the one before it, and says how long that lasted. The
+//! *head* does so for the newest. A lost object or an outage of the backup thus gives an error, and never silently an
+//! older state.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap};
 
-use super::plan::{Plan, Wanted};
-use super::shortfall::{Offer, Verdict};
 use crate::error::{BackupError, Shortfall};
-use crate::layout::{Catalog, KeptState, Moment, Passed, Search};
-use crate::storage::Target;
-use litefs_py_base::DatabaseName;
-use litefs_py_base::date::utc;
+use crate::layout::{Catalog, HEAD_PERIOD_MS, Head, KeptState, Moment, MomentSearch, Positions, SkipReason, time_of};
+use crate::storage::{Target};
+use litefs_py_base::{DatabaseName};
+use litefs_py_base::date::{utc};
+use super::plan::{Plan, Wanted};
 
-/// Without a link, a moment counts as outdated if a line has a state that is this much later.
+/// A moment to which nothing links counts as outdated if a line has a state that is this much later.
 const LATER_STATE_MS: i64 = 60_000;
 
+/// The plans for restoring several databases as of one time.
 #[derive(Debug, Clone)]
 pub struct JointPlan {
     pub plans: BTreeMap<DatabaseName, Plan>,
-    /// When the cluster had this state: milliseconds since 1970.
+    /// When the cluster had this state, in milliseconds since 1970.
     pub time_ms: i64,
-    /// The entry of the log. `None`: the backup has no moment for that time, so each database is as of its own time.
+    /// The entry of the Raft log. It is `None` if the backup has no moment for that time, so that each database is as
+    /// of its own.
     pub index: Option<u64>,
-    /// `backup.exclude` at that time.
+    /// The setting `backup.exclude` at that time.
     pub exclude: Vec<String>,
 }
 
 impl JointPlan {
-    /// The needed databases as they were at `at_ms`; without that, their newest common state. Fails with
+    /// Plans the needed databases as they were at `at_ms`, or for `None` in their newest common state. Fails with
     /// [`BackupError::Older`] if the backup has only an earlier state.
     pub fn new(
         target: &Target,
@@ -34,15 +46,15 @@ impl JointPlan {
         at_ms: Option<i64>,
         is_needed: &dyn Fn(&DatabaseName) -> bool,
     ) -> Result<Self, BackupError> {
-        let search = Search::new(target, catalog, at_ms, is_needed)?;
+        let search = MomentSearch::new(target, catalog, at_ms, is_needed)?;
         let joint =
             match (&search.moment, at_ms.and_then(|ms| Some((ms, catalog.kept_before(ms)?)))) {
                 (Some(moment), _) => {
                     cov_mark::hit!(restore_takes_one_moment);
-                    Self::of_moment(target, catalog, moment, is_needed)?
+                    Self::for_moment(target, catalog, moment, is_needed)?
                 }
                 (None, Some((ms, state))) if state.covers(ms) => {
-                    return Self::of_kept(target, catalog, state, is_needed);
+                    return Self::for_kept_state(target, catalog, state, is_needed);
                 }
                 (None, Some((ms, state))) if ms < catalog.summary.horizon_ms => {
                     return Err(expired(state));
@@ -51,7 +63,7 @@ impl JointPlan {
             };
         let positions = joint.plans.iter().map(|(name, plan)| (name.clone(), plan.position));
         let time_ms = joint.time_ms;
-        let offer = Offer {
+        let candidate = Candidate {
             target,
             catalog,
             search: &search,
@@ -59,16 +71,16 @@ impl JointPlan {
             positions: positions.collect(),
             time_ms,
         };
-        let why = match offer.judge(at_ms)? {
-            Verdict::Current => None,
-            Verdict::Older(why) => Some(why),
-            Verdict::Unlinked => joint.find_later_state(target, catalog, at_ms)?,
+        let why = match candidate.check_freshness(at_ms)? {
+            Freshness::Current => None,
+            Freshness::Older(why) => Some(why),
+            Freshness::Unlinked => joint.find_later_state(target, catalog, at_ms)?,
         };
         why.map_or(Ok(joint), |why| Err(BackupError::Older { time_ms, why }))
     }
 
     /// The needed databases exactly as this moment has them.
-    pub fn of_moment(
+    pub fn for_moment(
         target: &Target,
         catalog: &Catalog,
         moment: &Moment,
@@ -76,14 +88,15 @@ impl JointPlan {
     ) -> Result<Self, BackupError> {
         let mut plans = BTreeMap::new();
         for (name, position) in moment.positions.iter().filter(|(name, _)| is_needed(name)) {
-            let plan = Plan::of_moment(target, catalog, name, *position)?;
+            let plan = Plan::for_moment(target, catalog, name, *position)?;
             plans.insert(name.clone(), Plan { time_ms: moment.time_ms, ..plan });
         }
         let exclude = moment.exclude.clone();
         Ok(Self { plans, time_ms: moment.time_ms, index: Some(moment.index), exclude })
     }
 
-    fn of_kept(
+    /// The needed databases as this kept state has them.
+    fn for_kept_state(
         target: &Target,
         catalog: &Catalog,
         state: &KeptState,
@@ -91,27 +104,28 @@ impl JointPlan {
     ) -> Result<Self, BackupError> {
         let mut plans = BTreeMap::new();
         for name in catalog.databases().keys().filter(|name| is_needed(name)) {
-            let plan = Plan::of_kept(target, catalog, name, state)?;
+            let plan = Plan::for_kept_state(target, catalog, name, state)?;
             plans.extend(plan.map(|plan| (name.clone(), plan)));
         }
         let exclude = state.exclude.clone();
         Ok(Self { plans, time_ms: state.time_ms, index: Some(state.index), exclude })
     }
 
-    /// A database whose first upload had not ended must not be taken for an empty file.
+    /// Plans each database by itself, because no moment was usable. Fails if the newest moment is damaged, or names a
+    /// needed database whose first upload had not ended, which must not be taken for an empty file.
     fn without_moment(
         target: &Target,
         catalog: &Catalog,
-        search: &Search,
+        search: &MomentSearch,
         at_ms: Option<i64>,
         is_needed: &dyn Fn(&DatabaseName) -> bool,
     ) -> Result<Self, BackupError> {
         at_ms.map_or(Ok(()), |ms| catalog.check_horizon(ms))?;
         let joint = Self::one_by_one(target, catalog, at_ms, is_needed)?;
         let is_absent = |name: &&DatabaseName| is_needed(name) && !joint.plans.contains_key(*name);
-        match search.passed.first() {
-            Some((_, Passed::Damaged(why))) => Err(BackupError::NoMoment(why.clone())),
-            Some((_, Passed::Lacks(names))) => match names.iter().find(is_absent) {
+        match search.skipped.first() {
+            Some((_, SkipReason::Damaged(why))) => Err(BackupError::NoMoment(why.clone())),
+            Some((_, SkipReason::Lacks(names))) => match names.iter().find(is_absent) {
                 Some(name) => Err(BackupError::NoBackup(name.clone())),
                 None => Ok(joint),
             },
@@ -138,6 +152,7 @@ impl JointPlan {
         Ok(Self { plans, time_ms, index: None, exclude: Vec::new() })
     }
 
+    /// Looks for a database of which the lines have a much later state up to `at_ms` than this plan.
     fn find_later_state(
         &self,
         target: &Target,
@@ -145,7 +160,8 @@ impl JointPlan {
         at_ms: Option<i64>,
     ) -> Result<Option<Shortfall>, BackupError> {
         let limit_ms = self.time_ms + LATER_STATE_MS;
-        if catalog.summary.stored_ms.min(at_ms.or(Some(i64::MAX))) <= Some(limit_ms) {
+        let Some(stored_ms) = catalog.summary.stored_ms else { return Ok(None) };
+        if stored_ms.min(at_ms.unwrap_or(i64::MAX)) <= limit_ms {
             return Ok(None);
         }
         let own = Self::one_by_one(target, catalog, at_ms, &|name| self.plans.contains_key(name))?;
@@ -157,16 +173,16 @@ impl JointPlan {
         Ok(later.map(|(name, plan)| Shortfall::LaterAlone { name, time_ms: plan.time_ms }))
     }
 
-    /// One database as it was at `at_ms`. It needs no moment, so more of its states can be restored. Fails as
+    /// Plans one database as it was at `at_ms`. That needs no moment, so more of its states can be restored. Fails as
     /// [`JointPlan::new`] does.
-    pub fn of_database(
+    pub fn for_database(
         target: &Target,
         catalog: &Catalog,
         name: &DatabaseName,
         at_ms: Option<i64>,
     ) -> Result<Plan, BackupError> {
         let is_needed = &|other: &DatabaseName| other == name;
-        let search = Search::new(target, catalog, at_ms, is_needed)?;
+        let search = MomentSearch::new(target, catalog, at_ms, is_needed)?;
         let own = Plan::new(target, catalog, name, at_ms.map_or(Wanted::Newest, Wanted::At));
         let has_no_line =
             matches!(own, Err(BackupError::NoBackup(_) | BackupError::TooEarly { .. }));
@@ -174,7 +190,7 @@ impl JointPlan {
         {
             (Some(moment), _) => later_of(target, catalog, name, own, moment)?,
             (None, Some((ms, state))) if state.covers(ms) || has_no_line => {
-                return match Plan::of_kept(target, catalog, name, state)? {
+                return match Plan::for_kept_state(target, catalog, name, state)? {
                     Some(plan) if state.covers(ms) => Ok(plan),
                     Some(_) => Err(expired(state)),
                     None => Err(BackupError::NoBackup(name.clone())),
@@ -187,17 +203,17 @@ impl JointPlan {
         let time_ms =
             search.moment.iter().map(|moment| moment.time_ms).fold(plan.time_ms, i64::max);
         let positions = [(name.clone(), plan.position)].into();
-        match (Offer { target, catalog, search: &search, is_needed, positions, time_ms })
-            .judge(at_ms)?
+        match (Candidate { target, catalog, search: &search, is_needed, positions, time_ms })
+            .check_freshness(at_ms)?
         {
-            Verdict::Older(why) => Err(BackupError::Older { time_ms, why }),
-            Verdict::Current | Verdict::Unlinked => Ok(plan),
+            Freshness::Older(why) => Err(BackupError::Older { time_ms, why }),
+            Freshness::Current | Freshness::Unlinked => Ok(plan),
         }
     }
 }
 
-/// The state that the lines have for a time, unless the moment before that time knows a later one. Its file may be gone,
-/// or have a time a little after the moment's.
+/// Returns `own`, the state that the lines have for a time, unless the moment before that time knows a later one. The
+/// file of that later state may be gone, which is an error, or may have a time a little after the moment's.
 fn later_of(
     target: &Target,
     catalog: &Catalog,
@@ -217,11 +233,99 @@ fn later_of(
         }
         (own, _) => return own,
     };
-    let named = Plan::of_moment(target, catalog, name, position)?;
+    let named = Plan::for_moment(target, catalog, name, position)?;
     let own = own.filter(|own| own.time_ms > named.time_ms);
     Ok(own.unwrap_or(Plan { time_ms: moment.time_ms, ..named }))
 }
 
+/// The error for a time between two kept states, whose lines have expired.
 fn expired(state: &KeptState) -> BackupError {
     BackupError::Older { time_ms: state.time_ms, why: Shortfall::Expired }
+}
+
+/// A restore may lack the changes of this long before the time that was asked for. One round of uploads, or a failover,
+/// takes less.
+pub const TOLERANCE_MS: i64 = 10_000;
+
+/// The state that a restore would give, with the search that has led to it.
+pub struct Candidate<'a> {
+    pub target: &'a Target,
+    pub catalog: &'a Catalog,
+    pub search: &'a MomentSearch,
+    pub is_needed: &'a dyn Fn(&DatabaseName) -> bool,
+    pub positions: Positions,
+    pub time_ms: i64,
+}
+
+/// Whether the cluster still had a candidate's state at the time that was asked for.
+pub enum Freshness {
+    Current,
+    /// The cluster had, or may have had, a later state.
+    Older(Shortfall),
+    /// The backup does not say, because its writer has left no link to the moment.
+    Unlinked,
+}
+
+impl Candidate<'_> {
+    /// Checks the state against the time `at_ms`. `None` asks for the newest state that has reached the target.
+    pub fn check_freshness(&self, at_ms: Option<i64>) -> Result<Freshness, BackupError> {
+        let is_kept = |ms| {
+            let mut states = self.catalog.summary.kept.iter();
+            states.any(|state| state.time_ms <= self.time_ms && state.covers(ms))
+        };
+        if at_ms.is_some_and(|ms| ms <= self.time_ms || is_kept(ms)) {
+            return Ok(Freshness::Current);
+        }
+        let later = || self.search.skipped.iter().filter(|(ms, _)| *ms > self.time_ms);
+        if let Some((_, SkipReason::Damaged(why))) =
+            later().find(|(_, why)| matches!(why, SkipReason::Damaged(_)))
+        {
+            return Ok(Freshness::Older(Shortfall::Damaged(why.clone())));
+        }
+        let newest_ms = later().map(|(ms, _)| *ms).max().unwrap_or(self.time_ms);
+        if let Some(since_ms) = later().map(|(ms, _)| *ms).min()
+            && at_ms.unwrap_or(newest_ms) > since_ms + TOLERANCE_MS
+        {
+            return Ok(Freshness::Older(Shortfall::Incomplete { since_ms }));
+        }
+        match self.check_link(at_ms, newest_ms) {
+            Err(error) if error.is_damage() => {
+                Ok(Freshness::Older(Shortfall::Damaged(error.to_string())))
+            }
+            freshness => freshness,
+        }
+    }
+
+    /// Checks the link of the first moment after `at_ms`, or else of the head. `newest_ms` is the time of the last
+    /// moment before.
+    fn check_link(&self, at_ms: Option<i64>, newest_ms: i64) -> Result<Freshness, BackupError> {
+        let Self { target, catalog, .. } = *self;
+        let next = at_ms.map(|ms| Moment::first_after(target, catalog, ms)).transpose()?.flatten();
+        let (previous, since_ms, margin_ms) = if let Some(mut next) = next {
+            next.positions.retain(|name, _| (self.is_needed)(name));
+            if next.previous.is_none() && next.previous_until_ms.is_none() {
+                return Ok(Freshness::Unlinked);
+            }
+            // An outage does not matter if the needed databases were still the same after it.
+            let since_ms = if next.positions == self.positions { None } else { next.previous_until_ms };
+            (next.previous, since_ms, TOLERANCE_MS)
+        } else {
+            let head = Head::read(target)?.filter(|head| head.claim == catalog.summary.claim);
+            let Some(head) = head else { return Ok(Freshness::Unlinked) };
+            (Some(head.moment), Some(head.time_ms.max(newest_ms)), 2 * HEAD_PERIOD_MS)
+        };
+        if let Some(path) = previous
+            && time_of(&path).is_some_and(|ms| ms > self.time_ms)
+            && !target.has(&path)?
+        {
+            return Err(target.damaged(&path, "it is gone"));
+        }
+        Ok(match (since_ms, at_ms) {
+            (Some(since_ms), Some(at_ms)) if at_ms > since_ms + margin_ms => {
+                cov_mark::hit!(restore_time_is_in_an_outage);
+                Freshness::Older(Shortfall::Outage { since_ms })
+            }
+            _ => Freshness::Current,
+        })
+    }
 }

@@ -1,14 +1,14 @@
-//! Restores a state of a database as an SQLite file: a [`Plan`] names the files, and [`download`] applies them.
+//! Reads states of databases back from a backup target, as SQLite files.
+//!
+//! A [`Plan`] lists the LTX files that give one state of one database. A [`JointPlan`] chooses the states for a time,
+//! and fails if the backup has only older ones. [`download()`] applies a plan's files, which a [`PageReader`] decodes.
 
 mod download;
 mod joint_plan;
 mod pages;
-mod partial;
 mod plan;
-mod shortfall;
 
 pub use download::{ScratchCopy, download};
-pub use joint_plan::JointPlan;
-pub use pages::Pages;
+pub use joint_plan::{JointPlan, Candidate, TOLERANCE_MS, Freshness};
+pub use pages::PageReader;
 pub use plan::{Plan, Wanted, chain};
-pub use shortfall::{Offer, TOLERANCE_MS, Verdict};

@@ -1,4 +1,4 @@
-//! Reads the pages of one file in a target.
+//! Streams the pages of one LTX file from a backup target, and verifies the file's checksum at its end.
 
 use std::io::BufReader;
 
@@ -8,14 +8,16 @@ use litefs_py_logic::ltx::{Header, LitestreamDecoder};
 
 const BUFFER_BYTES: usize = 256 << 10;
 
-pub struct Pages {
+/// A reader of one LTX file.
+pub struct PageReader {
+    /// The file's URL, for errors.
     place: String,
     pub header: Header,
-    /// `None` after the last page, or after an error.
+    /// This is `None` after the last page, and after an error.
     decoder: Option<LitestreamDecoder<BufReader<Reader>>>,
 }
 
-impl Pages {
+impl PageReader {
     pub fn open(target: &Target, path: &str) -> Result<Self, BackupError> {
         let place = target.place(path);
         let reader = BufReader::with_capacity(BUFFER_BYTES, target.read(path, ALL)?);
@@ -42,7 +44,7 @@ impl Pages {
         self.decoder.as_ref().map_or(0, LitestreamDecoder::offset)
     }
 
-    /// Returns the number of the page. `None`: the file has ended, and its checksum is right.
+    /// Reads the next page, and returns its number. `None` means that the file has ended, and that its checksum is right.
     pub fn next(&mut self, page: &mut Vec<u8>) -> Result<Option<u32>, BackupError> {
         let Some(mut decoder) = self.decoder.take() else { return Ok(None) };
         let read = match decoder.next_page(page) {

@@ -1,42 +1,50 @@
-//! Which files a restore needs: a line's whole copy, then from each level the files that continue it, the highest level
-//! first. A missing file is an error, never an older state.
+//! Finds the files in a backup *target* (a bucket or a directory) that give one state of one database.
+//!
+//! The target's *catalog* lists the database's *lines*. Each is a directory with a full ("whole") copy, and LTX files
+//! with the later changes. Those are in *levels*, where a file of a higher level covers a longer time. A [`Plan`] has
+//! the full copy, and then from each level the files that continue it, the highest level first. A missing file is an
+//! error, never an older state.
+//!
+//! A state is identified by its *position*, which is its transaction id and checksum.
 
-use super::pages::Pages;
+use super::pages::PageReader;
 use crate::error::BackupError;
 use crate::layout::{
-    Catalog, FileName, KeptState, LEVELS, LineRecord, files_of, header_of, position_after,
+    Catalog, FileName, KeptState, LEVELS, LineInfo, files_of, header_of, position_after,
 };
 use crate::storage::Target;
 use litefs_py_base::date::utc;
 use litefs_py_base::{Checksum, DatabaseName, Position, Txid};
 
-/// A larger size is believed only if more than the header of the last file has it. A wrong bit there would otherwise be
-/// reported as a lack of room.
+/// Above this size, the size of a database in the last file's header is verified before it is believed. A wrong bit
+/// there would otherwise be reported as a lack of room.
 const UNCHECKED_BYTES_MAX: u64 = 64 << 20;
 
-/// What is to be restored.
+/// Which state of a database is to be restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wanted {
     Newest,
-    /// The last state before or at this moment, in milliseconds since 1970.
+    /// The last state up to this time, in milliseconds since 1970.
     At(i64),
-    /// Exactly this state. Without a checksum, the newest one with this number.
+    /// The state after exactly this transaction. Without a checksum, it is the newest one with this id.
     Position(Txid, Option<Checksum>),
 }
 
+/// The files to apply for one state of a database.
 #[derive(Debug, Clone)]
 pub struct Plan {
     /// The paths in the target, in the order in which they are applied.
     pub files: Vec<String>,
     /// The position after the last file.
     pub position: Position,
-    /// When that state was backed up: milliseconds since 1970.
+    /// When that state was backed up, in milliseconds since 1970.
     pub time_ms: i64,
     pub page_size: u32,
     pub pages: u32,
 }
 
 impl Plan {
+    /// Finds the wanted state in the database's lines.
     pub fn new(
         target: &Target,
         catalog: &Catalog,
@@ -73,8 +81,9 @@ impl Plan {
         Self::in_line(target, database, line, wanted)
     }
 
-    /// A state that a moment names. The moment was written after it, so the target is damaged if it lacks that state.
-    pub(crate) fn of_moment(
+    /// Finds a state that a moment (a restore point) names. The moment was written after that state, so the target is
+    /// damaged if it lacks it.
+    pub(crate) fn for_moment(
         target: &Target,
         catalog: &Catalog,
         database: &DatabaseName,
@@ -95,8 +104,9 @@ impl Plan {
         })
     }
 
-    /// `None`: the state does not have this database.
-    pub(crate) fn of_kept(
+    /// Finds a database in a daily, weekly, monthly or named state, which has its own chain of copies outside the
+    /// lines. Returns `None` if the state does not have this database.
+    pub(crate) fn for_kept_state(
         target: &Target,
         catalog: &Catalog,
         database: &DatabaseName,
@@ -125,14 +135,16 @@ impl Plan {
         }))
     }
 
+    /// The size of the restored database.
     pub fn bytes(&self) -> u64 {
         u64::from(self.pages) * u64::from(self.page_size)
     }
 
+    /// Finds the last state in one line that is not later than the wanted one.
     fn in_line(
         target: &Target,
         database: &DatabaseName,
-        line: &LineRecord,
+        line: &LineInfo,
         wanted: Wanted,
     ) -> Result<Self, BackupError> {
         let directory = line.directory(database);
@@ -149,7 +161,7 @@ impl Plan {
             check_size(target, last)?;
         }
         let position = position_after(&header);
-        // A file may not say to which database it belongs.
+        // A file need not say to which database it belongs, so one that was moved here shows only by its checksum.
         if position.txid == line.position.txid && position != line.position {
             let why = format!("it results in {position}, and the catalog has {}", line.position);
             return Err(BackupError::Damaged { place: target.place(&directory), why });
@@ -164,21 +176,22 @@ impl Plan {
     }
 }
 
-/// The first page of a database has its size at offset 28 ("Database File Format", 1.3). A file that has no such page is
-/// read up to its checksum.
+/// Verifies the number of pages in a file's header. The first page of a database has it at offset 28 ("Database File
+/// Format", 1.3). If the file has no such page with the same number, it is read up to its checksum.
 fn check_size(target: &Target, path: &str) -> Result<(), BackupError> {
-    let mut pages = Pages::open(target, path)?;
+    let mut pages = PageReader::open(target, path)?;
     let mut page = Vec::new();
     let has_size = pages.next(&mut page)? == Some(1)
         && page.get(28..32) == Some(&pages.header.commit.to_be_bytes());
     if has_size { Ok(()) } else { pages.finish() }
 }
 
-/// The files of a line that lead to the wanted state, in the order in which they are applied.
+/// The files of a line that lead to the wanted state, in the order in which they are applied. Fails with
+/// [`BackupError::Gap`] if they stop short of it because a file is missing.
 pub fn chain(
     target: &Target,
     directory: &str,
-    line: &LineRecord,
+    line: &LineInfo,
     wanted: Wanted,
 ) -> Result<Vec<FileName>, BackupError> {
     let is_wanted = |file: &FileName| match wanted {
@@ -187,14 +200,17 @@ pub fn chain(
         Wanted::At(ms) => Ok(header_of(target, &file.path(target, directory))?.timestamp_ms <= ms),
     };
     let mut chain = vec![FileName::whole(line.whole)];
+    // `reached` is the last transaction in the chain, and `end` the last that the line is known to have.
     let mut reached = line.whole;
     let mut end = line.position.txid;
+    // Whether the line continues without a gap after the wanted files.
     let mut goes_on = false;
     for level in (0..LEVELS).rev() {
         let files = files_of(target, directory, level, reached)?;
         end = end.max(files.last().map_or(end, |file| file.last));
         let (early, late) = files.split_at(partition_point(&files, is_wanted)?);
-        // An upload that seemed to fail is repeated, from the same transaction to a later one.
+        // An upload that seemed to fail is repeated from the same transaction to a later one, so the longest such file
+        // counts.
         let mut begin = reached;
         for file in early.chunk_by(|a, b| a.first == b.first).filter_map(<[_]>::last) {
             if file.follows(reached) {
@@ -213,7 +229,7 @@ pub fn chain(
     Ok(chain)
 }
 
-/// How many of the first files are wanted. Times rise with transactions.
+/// How many of the first files are wanted, by a binary search that can fail. Times rise with transactions.
 fn partition_point(
     files: &[FileName],
     is_wanted: impl Fn(&FileName) -> Result<bool, BackupError>,

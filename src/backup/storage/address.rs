@@ -1,23 +1,24 @@
-//! Reads the URL of a bucket.
+//! Parses the `s3://` URL of a backup target into the parts that requests need.
 
 use crate::error::BackupError;
 
+/// Where a backup is in S3.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Address {
-    /// `https://host:port`.
+    /// The scheme and the host, as in `https://host:port`.
     pub origin: String,
     pub host: String,
     pub bucket: String,
     /// The path of the bucket on the host. It is empty if the host's name has the bucket.
     pub root: String,
-    /// Ends in a slash, or is empty.
+    /// The prefix of the backup's keys. It ends in a slash, or is empty.
     pub directory: String,
     pub region: String,
 }
 
 impl Address {
-    /// From `s3://bucket/directory?endpoint=…&region=…`.
-    pub fn of(url: &str) -> Result<Self, BackupError> {
+    /// Parses `s3://bucket/directory?endpoint=…&region=…`.
+    pub fn parse(url: &str) -> Result<Self, BackupError> {
         let wrong = |why: String| BackupError::BucketUrl { url: url.to_owned(), why };
         let rest = url.strip_prefix("s3://").unwrap_or_default();
         let (path, query) = rest.split_once('?').unwrap_or((rest, ""));
@@ -72,7 +73,7 @@ mod tests {
             ("s3://b/f?region=r", "b.s3.r.amazonaws.com", ""),
             ("s3://b.c/f", "s3.us-east-1.amazonaws.com", "/b.c"),
         ] {
-            let address = Address::of(url).unwrap();
+            let address = Address::parse(url).unwrap();
             assert_eq!((address.host.as_str(), address.root.as_str()), (host, root));
         }
     }
@@ -85,7 +86,7 @@ mod tests {
             ("s3://b/f?endpoint=https://", "does not begin with https://"),
             ("s3:///f", "is not a valid target"),
         ] {
-            assert!(Address::of(url).unwrap_err().to_string().contains(why), "{url}");
+            assert!(Address::parse(url).unwrap_err().to_string().contains(why), "{url}");
         }
     }
 }

@@ -1,4 +1,8 @@
-//! A bucket of S3, or of another service that speaks S3.
+//! Implements the backup's [`Storage`] on S3, or on another service with its API, over blocking HTTP.
+//!
+//! A `name` is the path of a file within the backup, and its key is that behind the prefix from the URL. Each request
+//! is signed, and is retried with back-off after a transient failure. A download that breaks off continues with a range
+//! request. Large files are uploaded and copied in multipart uploads.
 
 use std::fmt::{Display, Write as _};
 use std::io::{self, Read, SeekFrom};
@@ -16,12 +20,9 @@ use ureq::http::{Response, StatusCode};
 use ureq::{Agent, Body, SendBody};
 
 use super::address::Address;
-use super::credentials::credentials;
+use super::credentials::{credentials, Request};
 use super::interface::{ALL, Content, LevelNames, Reader, Storage};
-use super::retry::{Patience, Retries, is_transient_answer, is_transient_error};
-use super::service_error::ServiceError;
-use super::signature::Request;
-use super::xml::find;
+use super::retry::{OutageCallback, Retries, is_transient_answer, is_transient_error, ServiceError, find};
 use crate::error::{BackupError, io_at};
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::date::{iso8601_basic, rfc3339};
@@ -44,29 +45,33 @@ const PART_BYTES: u64 = 256 << 20;
 /// How many files S3 removes at once.
 const REMOVED_AT_ONCE: usize = 1000;
 
+/// A client for one backup in one bucket.
 #[derive(Clone)]
 pub struct Bucket {
     agent: Agent,
     address: Address,
     settings: BackupTarget,
-    patience: Option<Patience>,
+    /// If this is set, requests are retried for minutes, as a restore wants, and it is told about the failures.
+    on_outage: Option<OutageCallback>,
 }
 
+/// The body of a request, in a form that can be sent again.
 enum Payload<'a> {
     Nothing,
     Bytes(&'a [u8]),
     Part(&'a mut dyn Content, Range<u64>),
 }
 
-/// An answer that reports an error, or that cannot be read.
-struct Refusal {
+/// The error for an answer that reports a failure, or that cannot be read.
+struct FailedAnswer {
     error: BackupError,
     is_missing_bucket: bool,
 }
 
 impl Bucket {
-    pub fn of(settings: &BackupTarget) -> Result<Self, BackupError> {
-        let address = Address::of(&settings.url)?;
+    /// Fails if the URL is wrong or there are no credentials. It makes no request.
+    pub fn new(settings: &BackupTarget) -> Result<Self, BackupError> {
+        let address = Address::parse(&settings.url)?;
         credentials(settings)?;
         let agent = agent_for(&address.origin)
             .timeout_connect(Some(CONNECT_TIMEOUT))
@@ -77,7 +82,7 @@ impl Bucket {
             agent: agent.build().new_agent(),
             address,
             settings: settings.clone(),
-            patience: None,
+            on_outage: None,
         })
     }
 
@@ -90,7 +95,9 @@ impl Bucket {
         BackupError::Storage { what, place: self.place(name), why: why.to_string() }
     }
 
-    /// `query`: sorted by its keys.
+    /// Signs and sends a request for a file, or for the bucket if `name` is empty, and retries transient failures.
+    /// Returns the last response, whatever its status. `query` has to be sorted by its keys, and `more` has further
+    /// headers.
     fn send(
         &self,
         method: &'static str,
@@ -108,7 +115,7 @@ impl Bucket {
         let query = query.iter().map(pair).collect::<Vec<_>>().join("&");
         let (hash, md5) = digests(&mut content).map_err(|error| failed(error.to_string()))?;
         let time = iso8601_basic(signed_unix_ms());
-        // They are read each time, because temporary ones are replaced in their file.
+        // The credentials are read for each request, because temporary ones are replaced in their file.
         let credentials = credentials(&self.settings)?;
         let mut headers = vec![
             ("host", self.address.host.clone()),
@@ -134,6 +141,7 @@ impl Bucket {
             let request = Builder::new().method(method).uri(&url).header("authorization", &signed);
             let request =
                 headers.iter().fold(request, |all, (name, value)| all.header(*name, value));
+            // A file's content is left to the caller to stream. The flag says whether the response calls for a retry.
             let answer = self.run_with(request, &mut content).and_then(|answer| {
                 let is_file = method == "GET" && !name.is_empty() && answer.status().is_success();
                 if is_file { Ok((answer, false)) } else { read_whole(answer) }
@@ -143,13 +151,14 @@ impl Bucket {
                 Ok((answer, _)) => failed(format!("the storage answered {}", answer.status())),
                 Err(error) => failed(error.to_string()),
             };
-            if !is_transient || !retries.back_off(self.patience.as_ref(), &why()) {
+            if !is_transient || !retries.back_off(self.on_outage.as_ref(), &why()) {
                 let failure = |error| failed(format!("{error}{}", certificate_advice(&error)));
                 return answer.map(|(answer, _)| answer).map_err(failure);
             }
         }
     }
 
+    /// Sends a request once.
     fn run_with(
         &self,
         request: Builder,
@@ -168,16 +177,16 @@ impl Bucket {
 
     /// Returns the body of a response, or the error that the service reports in it.
     fn text(&self, name: &str, answer: Response<Body>) -> Result<String, BackupError> {
-        self.text_or_refusal(name, answer).map_err(|refusal| refusal.error)
+        self.text_or_failure(name, answer).map_err(|refusal| refusal.error)
     }
 
-    fn text_or_refusal(&self, name: &str, mut answer: Response<Body>) -> Result<String, Refusal> {
+    fn text_or_failure(&self, name: &str, mut answer: Response<Body>) -> Result<String, FailedAnswer> {
         let status = answer.status();
         let text = match answer.body_mut().with_config().limit(ANSWER_BYTES_MAX).read_to_string() {
             Ok(text) => text,
             Err(error) => {
                 let error = self.failed("reading the answer for", name, &error);
-                return Err(Refusal { error, is_missing_bucket: false });
+                return Err(FailedAnswer { error, is_missing_bucket: false });
             }
         };
         // Some requests are answered with 200, and an error.
@@ -187,7 +196,7 @@ impl Bucket {
         }
         let reported = ServiceError::parse(&text);
         let said = reported.as_ref().map_or_default(ServiceError::to_string);
-        Err(Refusal {
+        Err(FailedAnswer {
             error: self.failed(
                 "requesting",
                 name,
@@ -197,7 +206,8 @@ impl Bucket {
         })
     }
 
-    /// The names below a prefix; with a delimiter, only those directly in its directory.
+    /// Lists the keys with a prefix that come after `after`, without the prefix. With a delimiter, it lists only the
+    /// files and directories directly below the prefix.
     fn names(
         &self,
         prefix: &str,
@@ -242,7 +252,8 @@ impl Bucket {
         }
     }
 
-    /// Writes a file in parts. `send_part` gets the query and the range of each, and returns its `ETag`.
+    /// Writes a file by a multipart upload. `send_part` gets the query and the range of each part, and returns its
+    /// `ETag`.
     fn in_parts(
         &self,
         name: &str,
@@ -270,12 +281,12 @@ impl Bucket {
             self.text(name, done).map(drop)
         };
         send_all().inspect_err(|_| {
-            // Best effort: parts that stay cost money.
+            // The upload is aborted if possible, because parts that stay cost money.
             let _ = self.send("DELETE", name, &upload, &[], Payload::Nothing);
         })
     }
 
-    /// The text of an element in an answer.
+    /// The text of an XML element in an answer.
     fn field(
         &self,
         name: &str,
@@ -290,7 +301,7 @@ impl Bucket {
         value.ok_or_else(|| self.failed("writing", name, &format!("the answer has no {field}")))
     }
 
-    /// Begins to read a range of a file. `None`: there is no such file.
+    /// Begins to read a range of a file. Returns `None` if there is no such file.
     fn get(&self, name: &str, range: &Range<u64>) -> Result<Option<Reader>, BackupError> {
         let range = (*range != ALL).then(|| ("range", bytes_of(range)));
         let answer = self.send("GET", name, &[], range.as_slice(), Payload::Nothing)?;
@@ -301,10 +312,11 @@ impl Bucket {
         if status == StatusCode::RANGE_NOT_SATISFIABLE {
             return Ok(Some(Box::new(io::empty())));
         }
-        let Err(refusal) = self.text_or_refusal(name, answer) else { return Ok(None) };
+        let Err(refusal) = self.text_or_failure(name, answer) else { return Ok(None) };
         let is_missing = match status {
             StatusCode::NOT_FOUND => !refusal.is_missing_bucket,
-            // That is the answer for a missing file to somebody who may not list the whole bucket.
+            // S3 gives this answer for a missing file to somebody who may not list the whole bucket. A listing with the
+            // key as its prefix decides: the file itself appears as an empty name.
             StatusCode::FORBIDDEN => self
                 .names(&self.key(name), "", "/")
                 .is_ok_and(|rests| !rests.iter().any(String::is_empty)),
@@ -313,7 +325,7 @@ impl Bucket {
         if is_missing { Ok(None) } else { Err(refusal.error) }
     }
 
-    /// A header of an answer.
+    /// The value of a header of a successful answer, or an empty string if it has none.
     fn header(
         &self,
         name: &str,
@@ -334,8 +346,8 @@ impl Storage for Bucket {
         if options.is_empty() { place } else { format!("{place}?{options}") }
     }
 
-    fn patient(&self, patience: Patience) -> Option<Arc<dyn Storage>> {
-        Some(Arc::new(Self { patience: Some(patience), ..self.clone() }))
+    fn patient(&self, on_outage: OutageCallback) -> Option<Arc<dyn Storage>> {
+        Some(Arc::new(Self { on_outage: Some(on_outage), ..self.clone() }))
     }
 
     fn level_names(&self) -> LevelNames {
@@ -439,6 +451,7 @@ fn read_whole(answer: Response<Body>) -> Result<(Response<Body>, bool), ureq::Er
 struct Download {
     bucket: Bucket,
     name: String,
+    /// The range that has not been read yet.
     rest: Range<u64>,
     body: Reader,
     /// The retries since the last byte arrived.
@@ -454,12 +467,12 @@ impl Read for Download {
                     self.retries = None;
                     return Ok(len);
                 }
-                // It must not look like a file that is too short.
+                // The error gets another kind, so that a broken connection does not look like a file that is too short.
                 Err(error) => io::Error::other(error),
             };
             let retries = self.retries.get_or_insert_with(Retries::new);
             let why = self.bucket.failed("reading", &self.name, &error);
-            if !retries.back_off(self.bucket.patience.as_ref(), &why) {
+            if !retries.back_off(self.bucket.on_outage.as_ref(), &why) {
                 return Err(error);
             }
             self.body =

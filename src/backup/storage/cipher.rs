@@ -1,12 +1,14 @@
-//! Encrypts files before they leave the machine.
+//! Encrypts the files of a backup before they leave the machine, and decrypts any range of them.
 //!
 //! A file is `LFPYENC1`, a random salt of 32 bytes, and chunks of 64 KiB that are sealed with ChaCha20-Poly1305 (RFC
 //! 8439). Its key comes by HKDF-SHA256 (RFC 5869) from the key file's text, the salt, and the last part of the file's
 //! name. The nonce is the chunk's number. The last chunk is shorter than the others, and may be empty: so a reader
 //! notices a file that was truncated.
 //!
-//! The salt also binds the file to its database. It has 16 random bytes, 8 that mark it as bound, and 8 that depend on
-//! its directory; the last two parts are HMACs. A salt without the mark is all random, and binds nothing.
+//! The salt also binds the file to its database, so that a file that was moved to another one is refused. It has 16
+//! random bytes, 8 that mark it as bound, and 8 that depend on its directory; the last two parts are HMACs. A salt
+//! without the mark is all random, and binds nothing. A *line* is a directory with one full copy of a database and its
+//! later changes.
 
 use std::io::{self, Read, Write};
 use std::ops::Range;
@@ -27,11 +29,13 @@ const TAG_BYTES: usize = 8;
 const SALT_BYTES: usize = RANDOM_BYTES + 2 * TAG_BYTES;
 pub const HEADER_BYTES: u64 = (MAGIC.len() + SALT_BYTES) as u64;
 const CHUNK_BYTES: u64 = 64 << 10;
+/// A chunk with its authentication tag.
 const SEALED_CHUNK_BYTES: u64 = CHUNK_BYTES + 16;
 
-/// HKDF does not slow down somebody who guesses, so a password is not enough.
+/// The shortest key that is accepted. HKDF does not slow down somebody who guesses, so a password is not enough.
 const KEY_CHARACTERS_MIN: usize = 32;
 
+/// The secret from the key file, from which the key of each file is derived.
 #[derive(Clone)]
 pub struct Key(String);
 
@@ -46,7 +50,7 @@ impl Key {
         Ok(Self(text))
     }
 
-    /// The salt of the file of this name that begins with these random bytes.
+    /// Computes the salt for the file of this name from its random bytes.
     fn salt(&self, name: &str, random: &[u8]) -> Vec<u8> {
         let key = hmac::Key::new(hmac::HMAC_SHA256, self.0.as_bytes());
         let tag =
@@ -55,7 +59,7 @@ impl Key {
         [random, &tag(&[b"bound", random]), &directory].concat()
     }
 
-    /// A name that only the holder of the key can compute from this one.
+    /// Maps a name to another one that only the holder of the key can compute.
     pub fn disguise(&self, name: &str) -> String {
         let key = hmac::Key::new(hmac::HMAC_SHA256, self.0.as_bytes());
         hex(&hmac::sign(&key, &[b"name", name.as_bytes()].concat()).as_ref()[..16])
@@ -73,6 +77,7 @@ impl Key {
         Ok(())
     }
 
+    /// Derives the key of one file.
     fn of_file(&self, name: &str, salt: &[u8]) -> io::Result<LessSafeKey> {
         let info = [name.rsplit('/').next().unwrap_or(name).as_bytes()];
         let secret = Salt::new(HKDF_SHA256, salt).extract(self.0.as_bytes());
@@ -81,8 +86,9 @@ impl Key {
     }
 }
 
-/// The directory that a file is bound to: that of its line. The storage copies a whole copy and its `sums` from one
-/// line to the next, so these are bound to the database. The catalog has no two files of the same name.
+/// The directory that a file is bound to, which is that of its line. The storage duplicates a full copy (level 9) and
+/// its `sums` from one line to the next, so these are bound to the database. The files in `.catalog` need no binding,
+/// because no two of them have the same name.
 fn bound_directory(name: &str) -> String {
     let parts: Vec<&str> = name.split('/').collect();
     let directory = match &parts[..] {
@@ -106,7 +112,7 @@ fn nonce(chunk: u64) -> Nonce {
     Nonce::assume_unique_for_key(bytes)
 }
 
-/// The chunks of an encrypted file that hold a range of its content.
+/// The bytes of an encrypted file that have the chunks for a range of its content.
 pub fn sealed_range(range: &Range<u64>) -> Range<u64> {
     let offset = |chunk: u64| chunk.saturating_mul(SEALED_CHUNK_BYTES).saturating_add(HEADER_BYTES);
     offset(range.start / CHUNK_BYTES)..offset(range.end.div_ceil(CHUNK_BYTES))
@@ -116,6 +122,7 @@ pub fn sealed_range(range: &Range<u64>) -> Range<u64> {
 pub struct Sealer<W: Write> {
     file: W,
     key: Option<LessSafeKey>,
+    /// The number of the chunk that is being filled.
     number: u64,
     chunk: Vec<u8>,
 }
@@ -144,6 +151,7 @@ impl<W: Write> Sealer<W> {
         written
     }
 
+    /// Writes the last, short chunk, and returns the file.
     pub fn finish(mut self) -> io::Result<W> {
         self.write_chunk()?;
         Ok(self.file)
@@ -170,12 +178,15 @@ impl<W: Write> Write for Sealer<W> {
 pub struct Opener<R: Read> {
     chunks: R,
     key: LessSafeKey,
+    /// The number of the next chunk.
     number: u64,
+    /// The decrypted chunk that is being read.
     chunk: io::Cursor<Vec<u8>>,
 }
 
 impl<R: Read> Opener<R> {
-    /// Reads the content from `offset` on. `chunks` begins where [`sealed_range`] says.
+    /// Prepares to read the content from `offset` on. `header` has the file's first [`HEADER_BYTES`], and `chunks`
+    /// begins where [`sealed_range`] says.
     pub fn new(header: &[u8], chunks: R, name: &str, key: &Key, offset: u64) -> io::Result<Self> {
         let salt = header.get(MAGIC.len()..).unwrap_or_default();
         key.check_directory(name, salt)?;

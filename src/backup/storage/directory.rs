@@ -1,5 +1,8 @@
-//! A directory that receives backups: another disk of this machine, or one that is mounted over the network.
-//! Only its owner can read what is stored there, whatever the umask is.
+//! Implements the backup's [`Storage`] in a directory: on another disk of this machine, or on one that is mounted over
+//! the network.
+//!
+//! As in S3, a file appears whole or not at all, because it is written and synced under a temporary name first. Only
+//! the owner can read what is stored, whatever the umask is.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -17,15 +20,16 @@ use litefs_py_base::durable;
 
 const BUFFER_BYTES: usize = 256 << 10;
 
+/// The top directory of a backup.
 #[derive(Debug, Clone)]
 pub struct Directory(PathBuf);
 
 impl Directory {
-    /// From a URL, `file:///mnt/backup`.
+    /// Parses a URL such as `file:///mnt/backup`.
     ///
     /// # Errors
     /// The URL is not `file://` with an absolute path.
-    pub fn of(url: &str) -> Result<Self, BackupError> {
+    pub fn from_url(url: &str) -> Result<Self, BackupError> {
         let path = url.strip_prefix("file://").filter(|path| path.starts_with('/'));
         path.map(|path| Self(path.into())).ok_or_else(|| BackupError::Url { url: url.to_owned() })
     }
@@ -34,7 +38,8 @@ impl Directory {
         self.0.join(name)
     }
 
-    /// The directory is never created: if its disk is not mounted, the backup would go to the disk below it.
+    /// Fails unless the directory exists. It is never created: if its disk is not mounted, the backup would go to the
+    /// disk below.
     pub(super) fn check(&self) -> Result<(), BackupError> {
         if self.0.is_dir() {
             Ok(())
@@ -155,7 +160,8 @@ impl Storage for Directory {
     }
 }
 
-/// Writes a file under another name first. It has its content and its time before anybody can find it.
+/// Writes and syncs a file under a temporary name, and passes that to `give_name`, which moves it to `path`. So it has
+/// its content and its modification time before anybody can find it.
 fn write(
     path: &Path,
     content: &mut dyn Read,
@@ -180,7 +186,8 @@ fn write(
     })
 }
 
-/// There is nothing of this name, or a file that somebody else put there.
+/// Whether the error means that nothing has this name, or that a part of the path is a file, which somebody else has
+/// put there.
 fn is_no_directory(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }

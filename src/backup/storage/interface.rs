@@ -1,15 +1,16 @@
-//! What the backup needs of the place where it goes.
+//! The operations that the backup needs of a directory or a bucket.
 
 use std::io::{Read, Seek};
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::retry::Patience;
+use super::retry::OutageCallback;
 use crate::error::BackupError;
 
 /// The range of a whole file.
 pub const ALL: Range<u64> = 0..u64::MAX;
 
+/// A stream of a stored file's bytes.
 pub type Reader = Box<dyn Read + Send>;
 
 /// What is put into a storage: a file, or bytes.
@@ -17,7 +18,7 @@ pub trait Content: Read + Seek {}
 
 impl<T: Read + Seek> Content for T {}
 
-/// Litestream has two ways to name the directory of a level in a line.
+/// Litestream has two ways to name the directory for one compaction level of a database's LTX files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LevelNames {
     OfDirectory,
@@ -25,7 +26,8 @@ pub enum LevelNames {
 }
 
 impl LevelNames {
-    pub fn of(self, level: u8) -> String {
+    /// The relative path of a level's directory.
+    pub fn directory(self, level: u8) -> String {
         match self {
             Self::OfDirectory => format!("ltx/{level}"),
             Self::OfBucket => format!("{level:04x}"),
@@ -33,13 +35,15 @@ impl LevelNames {
     }
 }
 
-/// Names are paths with slashes. A file appears whole or not at all. A write that failed may still take effect.
+/// A store of files, whose names are paths with slashes. A file appears whole or not at all. A write that has failed
+/// may still take effect.
 pub trait Storage: Send + Sync {
     /// The URL of a name, as people and Litestream write it.
+    // RENAME place -> url_of
     fn place(&self, name: &str) -> String;
 
-    /// The same storage, with requests that outlast an outage. `None`: it retries nothing.
-    fn patient(&self, _patience: Patience) -> Option<Arc<dyn Storage>> {
+    /// The same storage, with requests that are retried through an outage. Returns `None` if this kind retries nothing.
+    fn patient(&self, _patience: OutageCallback) -> Option<Arc<dyn Storage>> {
         None
     }
 
@@ -58,7 +62,7 @@ pub trait Storage: Send + Sync {
     /// Copies a file within the storage. `time_ms` is its time.
     fn copy(&self, from: &str, to: &str, time_ms: i64) -> Result<(), BackupError>;
 
-    /// Reads a range that begins within a file. `None`: there is no such file.
+    /// Reads a range that begins within a file. Returns `None` if there is no such file.
     fn read(&self, name: &str, range: Range<u64>) -> Result<Option<Reader>, BackupError>;
 
     /// Removes files. A missing file is not an error.

@@ -1,5 +1,8 @@
-//! Lets a user read a backup in a directory through the node, which owns the files. Group permissions cannot do that, because
-//! a group has another number on each machine that mounts the directory.
+//! Lets a user read a backup in a directory through the node, which owns the files. Group permissions cannot do that,
+//! because a group has another number on each machine that mounts the directory.
+//!
+//! The node serves the files with a [`SharedDirectory`]. The user's command reads them with [`Proxied`], a read-only
+//! [`Storage`], and a [`Proxy`] carries the calls between the two. Encrypted files stay encrypted on the way.
 
 use std::fs::File;
 use std::io::{self, Cursor, Read, Seek, SeekFrom};
@@ -20,19 +23,21 @@ const PIECE_BYTES: u64 = 4 << 20;
 
 /// The calls that reach the node's [`SharedDirectory`].
 pub trait Proxy: Send + Sync {
+    /// Returns the sorted names in a directory.
     fn list(&self, directory: &str) -> io::Result<Vec<String>>;
 
-    /// `None`: there is no such file.
+    /// Reads up to `bytes` bytes of a file. Returns `None` if there is no such file.
     fn read(&self, name: &str, offset: u64, bytes: u64) -> io::Result<Option<Vec<u8>>>;
 }
 
-/// The node's side. Its callers can choose the target and may own its directory, so it shows only names that a backup can
-/// have, and follows no symbolic link below the target.
+/// The node's side of the proxy. Its callers can choose the backup's URL and may own that directory. So it shows only
+/// names that a backup can have, and follows no symbolic link below the top.
 pub struct SharedDirectory(Directory);
 
 impl SharedDirectory {
+    // RENAME of -> from_url
     pub fn of(url: &str) -> Result<Self, BackupError> {
-        Directory::of(url).map(Self)
+        Directory::from_url(url).map(Self)
     }
 
     /// The sorted names in a directory of the backup.
@@ -50,7 +55,8 @@ impl SharedDirectory {
         list().map_err(io_at("reading", &self.0.path(directory)))
     }
 
-    /// A piece of a file as it is stored. It is empty at the end of the file. `None`: the backup has no such file.
+    /// Reads a piece of a file as it is stored, which is empty at the end of the file. Returns `None` if the backup has
+    /// no such file.
     pub fn read(
         &self,
         name: &str,
@@ -68,6 +74,7 @@ impl SharedDirectory {
         read().map(Some).map_err(io_at("reading", &self.0.path(name)))
     }
 
+    /// Opens a path below the top. Returns `None` if it is missing, or is no name of a backup.
     fn open(&self, name: &str, flags: OFlags) -> Result<Option<OwnedFd>, BackupError> {
         self.0.check()?;
         if !is_of_backup(name) {
@@ -83,7 +90,8 @@ impl SharedDirectory {
     }
 }
 
-/// Whether a name is in the catalog's directory, in that of the tree, or in a line, whose name begins with a date.
+/// Whether a name can belong to a backup: it is below `.catalog` or `.litefs-files`, or in a directory of a database's
+/// files, whose name begins with a date.
 fn is_of_backup(name: &str) -> bool {
     let is_line = |part: &str| {
         part.split_once("Z-").is_some_and(|(time, _)| {
@@ -94,8 +102,9 @@ fn is_of_backup(name: &str) -> bool {
     (is_own || name.split('/').any(is_line)) && !name.split('/').any(|part| part == "..")
 }
 
-/// The user's side. It cannot write.
+/// The user's side of the proxy. It cannot write.
 pub(super) struct Proxied {
+    /// The directory is used only for its URL and its layout, and is never opened.
     pub directory: Directory,
     pub proxy: Arc<dyn Proxy>,
 }
@@ -209,7 +218,7 @@ mod tests {
     fn the_files_of_a_backup_are_shown_and_nothing_else() {
         let top = tempfile::tempdir().unwrap();
         let url = format!("file://{}", top.path().display());
-        let directory = Directory::of(&url).unwrap();
+        let directory = Directory::from_url(&url).unwrap();
         let line = format!("shop/a.db/{}", crate::layout::new_line_name(1_800_000_000_123));
         let name = format!("{line}/sums");
         let content: Vec<u8> = (0..PIECE_BYTES + 100).map(|at| (at % 251) as u8).collect();

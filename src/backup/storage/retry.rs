@@ -1,11 +1,15 @@
-//! Decides whether a request to S3 is sent again, and waits before that.
+//! Interprets the failures of requests to S3, decides whether a request is sent again, and waits before that.
+//!
+//! An ordinary request is retried a few times within seconds, because the leader repeats a failed upload later anyway.
+//! A *patient* request, as a restore makes them, is retried for minutes. [`ServiceError`] parses the XML in which S3
+//! reports an error.
 
-use std::fmt::Display;
-use std::io;
-use std::sync::Arc;
+use std::fmt::{self, Display};
+use std::{io};
+use std::sync::{Arc};
 use std::time::{Duration, Instant};
 
-use super::service_error::ServiceError;
+use roxmltree::{Document, Node};
 
 const FIRST_DELAY: Duration = Duration::from_millis(100);
 const RETRIES_MAX: u32 = 5;
@@ -17,9 +21,11 @@ const RETRY_TIME_MAX: Duration = Duration::from_mins(2);
 const PATIENT_TIME_MAX: Duration = Duration::from_mins(10);
 const DELAY_MAX: Duration = Duration::from_secs(10);
 
-/// Makes requests outlast an outage. It is told the failure whenever a request would have given up without it.
-pub type Patience = Arc<dyn Fn(&str) + Send + Sync>;
+/// A callback whose presence makes requests patient. It is told the failure whenever an ordinary request would have
+/// given up.
+pub type OutageCallback = Arc<dyn Fn(&str) + Send + Sync>;
 
+/// The exponential back-off of one request.
 pub struct Retries {
     began: Instant,
     count: u32,
@@ -30,12 +36,14 @@ impl Retries {
         Self { began: Instant::now(), count: 0 }
     }
 
-    /// Waits before the next attempt. Returns false if no retry is left.
-    pub fn back_off(&mut self, patience: Option<&Patience>, why: &dyn Display) -> bool {
+    /// Sleeps before the next attempt, with jitter. Returns false if no retry is left. `why` describes the failure.
+    pub fn back_off(&mut self, on_outage: Option<&OutageCallback>, why: &dyn Display) -> bool {
         let elapsed = self.began.elapsed();
-        let Some(longest) = delay(self.count, elapsed, patience.is_some()) else { return false };
-        if let Some(tell) = patience.filter(|_| !has_quick_retry(self.count, elapsed)) {
-            tell(&why.to_string());
+        let Some(longest) = delay(self.count, elapsed, on_outage.is_some()) else { return false };
+        if let Some(report) = on_outage
+            && !has_quick_retry(self.count, elapsed)
+        {
+            report(&why.to_string());
         }
         std::thread::sleep(longest.mul_f64(rand::random_range(0.5..1.0)));
         self.count += 1;
@@ -43,11 +51,12 @@ impl Retries {
     }
 }
 
+/// Whether an ordinary request has a retry left.
 fn has_quick_retry(count: u32, elapsed: Duration) -> bool {
     count < RETRIES_MAX && elapsed <= RETRY_TIME_MAX
 }
 
-/// The wait after this many retries, each time twice as long. `None`: no retry is left.
+/// The longest wait after this many retries, which doubles each time. Returns `None` if no retry is left.
 fn delay(count: u32, elapsed: Duration, is_patient: bool) -> Option<Duration> {
     let goes_on =
         if is_patient { elapsed <= PATIENT_TIME_MAX } else { has_quick_retry(count, elapsed) };
@@ -63,7 +72,8 @@ pub fn is_transient_answer(status: u16, body: &str) -> bool {
             && ServiceError::parse(body).is_some_and(|error| error.is_transient()))
 }
 
-/// rustls reports a certificate that it does not trust as `InvalidData`.
+/// Whether a failure of the connection may pass. An untrusted certificate does not, and rustls reports that as
+/// `InvalidData`.
 pub fn is_transient_error(error: &ureq::Error) -> bool {
     use ureq::Error::{ConnectionFailed, HostNotFound, Io, Protocol, Timeout};
     match error {
@@ -73,9 +83,67 @@ pub fn is_transient_error(error: &ureq::Error) -> bool {
     }
 }
 
+/// The error that S3 reports in the body of an answer. Decisions depend on the code, which S3's API defines. The
+/// message is only for people.
+#[derive(Debug)]
+pub struct ServiceError {
+    code: String,
+    message: String,
+}
+
+impl ServiceError {
+    /// Returns `None` if the body is not XML, like the page of a gateway.
+    pub fn parse(body: &str) -> Option<Self> {
+        let xml = Document::parse(body.trim_start()).ok()?;
+        let part = |name| find(xml.root(), name).and_then(|node| node.text()).unwrap_or_default();
+        let message = part("Message").split_whitespace().collect::<Vec<_>>().join(" ");
+        Some(Self { code: part("Code").to_owned(), message })
+    }
+
+    pub fn is_missing_bucket(&self) -> bool {
+        self.code.trim() == "NoSuchBucket"
+    }
+
+    pub fn is_transient(&self) -> bool {
+        matches!(
+            self.code.trim(),
+            "RequestTimeout"
+                | "ConditionalRequestConflict"
+                | "InternalError"
+                | "SlowDown"
+                | "ServiceUnavailable"
+        )
+    }
+
+    /// The advice for the user that is appended to the message.
+    fn advice(&self) -> &'static str {
+        match self.code.as_str() {
+            "InvalidAccessKeyId" | "SignatureDoesNotMatch" | "ExpiredToken" => {
+                "; check the credentials"
+            }
+            "AccessDenied" => "; the credentials must allow listing, reading, writing and deleting",
+            "NoSuchBucket" => "; create the bucket first",
+            "RequestTimeTooSkewed" => "; set this machine's clock (NTP)",
+            "PermanentRedirect" | "AuthorizationHeaderMalformed" => "; check the region in the URL",
+            _ => "",
+        }
+    }
+}
+
+impl fmt::Display for ServiceError {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{}: {}{}", self.code, self.message.trim_end_matches('.'), self.advice())
+    }
+}
+
+/// The first element with this name, at any depth.
+pub fn find<'a, 'input>(node: Node<'a, 'input>, name: &str) -> Option<Node<'a, 'input>> {
+    node.descendants().find(|node| node.tag_name().name() == name)
+}
+
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{*};
 
     #[test]
     fn the_code_of_an_error_decides_on_a_retry_whatever_the_status() {
@@ -103,5 +171,25 @@ mod tests {
             }
             assert!(seconds.contains(&elapsed.as_secs()), "{elapsed:?}");
         }
+    }
+
+    fn error(code: &str, message: &str) -> ServiceError {
+        let body = format!("<Error><Code>{code}</Code><Message>{message}</Message></Error>");
+        ServiceError::parse(&body).unwrap()
+    }
+
+    #[test]
+    fn only_the_code_tells_a_missing_bucket_from_a_missing_file() {
+        assert!(error("NoSuchBucket", "It is gone.").is_missing_bucket());
+        assert!(!error("NoSuchKey", "There is no NoSuchBucket.db.").is_missing_bucket());
+        assert!(ServiceError::parse("404 Not Found").is_none());
+    }
+
+    #[test]
+    fn an_error_is_one_line_with_advice() {
+        assert_eq!(
+            error("NoSuchBucket", "It is\n  gone.").to_string(),
+            "NoSuchBucket: It is gone; create the bucket first"
+        );
     }
 }

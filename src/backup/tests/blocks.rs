@@ -61,7 +61,7 @@ impl States {
     }
 }
 
-/// Rule 69: the expiry of an old line takes no block from a newer one.
+/// The expiry of an old line takes no block from a newer one.
 #[test]
 fn blocks_leave_the_backup_with_the_last_line_that_needs_them() {
     let world = World::new();
@@ -80,7 +80,7 @@ fn blocks_leave_the_backup_with_the_last_line_that_needs_them() {
     assert!((21..45).contains(&stored), "{stored} of 90 blocks are left");
 }
 
-/// Rules 68 and 69: no stored tree names a missing block.
+/// No stored tree names a missing block.
 /// The leader wakes up when the next leader has sent blocks of its own, and has removed others.
 #[test]
 fn each_stored_tree_has_its_blocks_wherever_a_leader_is_paused() {
@@ -121,7 +121,7 @@ fn lost_blocks_reach_the_backup_when_they_turn_up() {
         assert!(stored_blocks(&world.backup().0).unwrap().is_empty());
         leader.node.view.lock().are_blocks_lost = false;
         match occasion {
-            "request" => leader.tenure.as_mut().unwrap().hurry(),
+            "request" => leader.session.as_mut().unwrap().hurry(),
             "time" => _ = world.pass(60_000),
             _ => leader = world.next_leader(&leader.node),
         }

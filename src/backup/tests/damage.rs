@@ -19,24 +19,24 @@ const MINUTE_MS: i64 = 60_000;
 /// Rounds as the uploader makes them when somebody waits, until nothing is left to do.
 pub fn back_up(world: &World, leader: &mut Leader) {
     world.claim(leader).unwrap();
-    leader.tenure.as_mut().unwrap().hurry();
+    leader.session.as_mut().unwrap().hurry();
     let is_idle = (0..9).any(|_| {
         world.pass(1000);
         world.steps(leader).unwrap();
-        leader.tenure.as_ref().unwrap().is_idle()
+        leader.session.as_ref().unwrap().is_idle()
     });
-    assert!(is_idle, "{:?}", leader.tenure.as_ref().unwrap().failure());
+    assert!(is_idle, "{:?}", leader.session.as_ref().unwrap().failure());
 }
 
 /// Lets time pass while the leader sees no change, and ends with a round.
 pub fn idle(world: &World, leader: &mut Leader, ms: i64) {
     world.pass(ms);
-    leader.tenure.as_mut().unwrap().skip_round();
+    leader.session.as_mut().unwrap().skip_round();
     back_up(world, leader);
 }
 
 pub fn open(files: Files) -> Result<(Target, Catalog), BackupError> {
-    let target = Target::of(Arc::new(Memory::with(files)));
+    let target = Target::unencrypted(Arc::new(Memory::with(files)));
     Catalog::read(&target).map(|catalog| (target, catalog))
 }
 
@@ -111,7 +111,7 @@ fn harms(bytes: &[u8]) -> Vec<(String, Option<Vec<u8>>)> {
     places.map(flip).chain([0, len - 1].map(cut)).chain([("removed".to_owned(), None)]).collect()
 }
 
-/// Rules 170 and 171.
+/// Checksums and the links between moments expose any one damaged object, so a restore is right or it fails.
 #[test]
 fn each_object_is_damaged_removed_and_truncated_in_turn() {
     let (world, leader, history) = small_backup();
@@ -152,7 +152,7 @@ fn each_object_is_damaged_removed_and_truncated_in_turn() {
                 };
                 let (target, catalog) = &backup;
                 let alone =
-                    JointPlan::of_database(target, catalog, &name("a"), *at_ms).and_then(|plan| {
+                    JointPlan::for_database(target, catalog, &name("a"), *at_ms).and_then(|plan| {
                         ScratchCopy::download(target, &plan, world.scratch.path())
                             .map(|_| plan.position)
                     });
@@ -199,13 +199,13 @@ fn older(world: &World, at_ms: i64) -> Option<(i64, Shortfall)> {
     };
     let joint = JointPlan::new(&target, &catalog, Some(at_ms), &|_| true).err().map(of);
     assert_eq!(
-        JointPlan::of_database(&target, &catalog, &name("shop"), Some(at_ms)).err().map(of),
+        JointPlan::for_database(&target, &catalog, &name("shop"), Some(at_ms)).err().map(of),
         joint
     );
     joint
 }
 
-/// Rule 170: without its checksum, such a moment restores `shop` as an empty file.
+/// Without its checksum, such a moment restores `shop` as an empty file.
 #[test]
 fn every_wrong_bit_in_a_record_is_noticed() {
     cov_mark::check!(record_checksum_is_wrong);
@@ -247,7 +247,7 @@ fn a_moment_without_a_checksum_is_read_unless_it_names_an_unknown_database() {
     assert!(error.to_string().contains("it names rhop"), "{error}");
 }
 
-/// Rule 171.
+/// A restore to a time at which the leader did not reach the target fails, and names the older state that it has.
 #[test]
 fn a_time_in_an_outage_needs_a_confirmation() {
     cov_mark::check!(restore_time_is_in_an_outage);
@@ -294,13 +294,13 @@ fn the_time_of_a_moment_restores_a_file_that_was_made_just_after_it() {
     let (world, mut leader) = two_rounds();
     world.write(&leader, "shop", 4);
     let positions = leader.positions();
-    let tenure = leader.tenure.as_mut().unwrap();
-    tenure.plan(&leader.settings).unwrap();
-    tenure.take_moment(&leader.settings);
+    let session = leader.session.as_mut().unwrap();
+    session.plan(&leader.settings).unwrap();
+    session.take_moment(&leader.settings);
     let moment_ms = world.pass(5) - 5;
     back_up(&world, &mut leader);
     let (target, catalog) = world.backup();
-    let plan = JointPlan::of_database(&target, &catalog, &name("shop"), Some(moment_ms)).unwrap();
+    let plan = JointPlan::for_database(&target, &catalog, &name("shop"), Some(moment_ms)).unwrap();
     assert_eq!(plan.position, positions[&name("shop")]);
 }
 
@@ -314,7 +314,7 @@ fn a_drill_makes_the_leader_replace_a_damaged_moment() {
     let blocks = BlockCheck { list: &|_| Ok(Vec::new()), reads_all: false };
     let findings = drill(&target, &catalog, None, world.scratch.path(), &|_| None, blocks);
     assert!(findings.failure.as_ref().unwrap().contains(&newest));
-    leader.tenure.as_mut().unwrap().note_drill("n2".into(), 0, findings);
+    leader.session.as_mut().unwrap().note_drill("n2".into(), 0, findings);
     back_up(&world, &mut leader);
     assert_eq!(restore(&world, &leader, &world.backup(), None).unwrap(), leader.positions());
 }

@@ -16,8 +16,8 @@ use super::damage::{back_up, idle, restore};
 use super::storage::Fault;
 use super::world::{DAY_MS, HOUR_MS, Leader, World, name};
 use crate::layout::{Positions, stored_blocks};
-use crate::upload::job::Route;
-use crate::upload::tenure::Tenure;
+use crate::upload::job::UploadContext;
+use crate::upload::session::UploadSession;
 use crate::{BackupError, BlockCheck, Catalog, Findings, JointPlan, Shortfall, Target, drill};
 use litefs_py_base::date::{parse_utc, utc};
 use litefs_py_base::engine::Naming;
@@ -53,7 +53,7 @@ fn change_name(
     leader: &mut Leader,
     naming: fn(litefs_py_base::engine::PointName) -> Naming,
 ) -> Result<(), BackupError> {
-    leader.tenure.as_mut().unwrap().change_name(&naming("release".to_owned().try_into().unwrap()))
+    leader.session.as_mut().unwrap().change_name(&naming("release".to_owned().try_into().unwrap()))
 }
 
 fn stored_bytes(directory: &Path) -> u64 {
@@ -72,12 +72,12 @@ fn a_year_takes_at_most_15_times_the_database(pages: u32, place: &Path) {
     let target =
         Target::open(&BackupTarget::at(&format!("file://{}", directory.path().display()))).unwrap();
     let scratch = tempfile::tempdir_in(place).unwrap();
-    let route = Route {
+    let context = UploadContext {
         cluster: Arc::new(leader.node.clone()),
         scratch: scratch.path().into(),
         target: target.clone(),
     };
-    leader.tenure = Some(Tenure::begin(route, &mut leader.context).unwrap());
+    leader.session = Some(UploadSession::begin(context, &mut leader.claim_state).unwrap());
     let mut random = StdRng::seed_from_u64(1);
     let mut history = BTreeMap::new();
     let mut peak_bytes = 0;
@@ -127,7 +127,8 @@ fn a_year_of_a_gigabyte() {
     a_year_takes_at_most_15_times_the_database(244_200, &std::env::temp_dir());
 }
 
-/// Rule 172. The databases grow, shrink, and are deleted and recreated, and the leader changes.
+/// A copy that expires is merged into the next one, so later states stay intact. The databases grow, shrink, and are
+/// deleted and recreated, and the leader changes.
 #[test]
 fn each_kept_state_is_restored_with_its_files_after_all_merges() {
     cov_mark::check!(expiring_copy_is_merged);
@@ -175,7 +176,7 @@ fn each_kept_state_is_restored_with_its_files_after_all_merges() {
 
     let between_ms = parse_utc("2026-12-15");
     let joint = JointPlan::new(&target, &catalog, between_ms, &|_| true).err();
-    for error in [joint, JointPlan::of_database(&target, &catalog, &name("a"), between_ms).err()] {
+    for error in [joint, JointPlan::for_database(&target, &catalog, &name("a"), between_ms).err()] {
         let Some(BackupError::Older { time_ms, why: Shortfall::Expired }) = error else {
             panic!("{error:?}")
         };
@@ -216,7 +217,8 @@ fn a_named_state_stays_until_it_is_forgotten() {
     assert!(!world.storage.state.lock().files.keys().any(|path| path.contains("/kept/")));
 }
 
-/// Rule 173: the disk for temporary files is unusable for longer than `keep`.
+/// Nothing expires while a state is still to be copied from it. Here the disk for temporary files is unusable for
+/// longer than `keep`.
 #[test]
 fn the_lines_of_a_state_stay_until_it_is_copied() {
     let (world, mut leader) = begin(short(0));
@@ -225,15 +227,15 @@ fn the_lines_of_a_state_stay_until_it_is_copied() {
     let named = leader.positions();
     change_name(&mut leader, Naming::Keep).unwrap();
     let scratch = std::mem::replace(
-        &mut leader.tenure.as_mut().unwrap().route.scratch,
+        &mut leader.session.as_mut().unwrap().context.scratch,
         "/dev/null/none".into(),
     );
     world.write(&leader, "a", 0);
     for _ in 0..3 {
         idle(&world, &mut leader, DAY_MS);
-        assert!(leader.tenure.as_ref().unwrap().failure().is_some());
+        assert!(leader.session.as_ref().unwrap().failure().is_some());
     }
-    leader.tenure.as_mut().unwrap().route.scratch = scratch;
+    leader.session.as_mut().unwrap().context.scratch = scratch;
     for _ in 0..2 {
         idle(&world, &mut leader, DAY_MS);
     }
@@ -246,7 +248,7 @@ fn the_lines_of_a_state_stay_until_it_is_copied() {
     );
 }
 
-/// Rule 174.
+/// Expiry advances by a bounded step at each midnight, so wrong clocks cannot remove a year of states.
 #[test]
 fn clocks_that_jump_by_years_cost_the_states_of_two_days() {
     let (world, mut leader) = begin(short(6));
@@ -277,7 +279,7 @@ fn a_damaged_copy_is_reported_and_later_states_do_not_build_on_it() {
             let blocks = BlockCheck { list: &|_| Ok(Vec::new()), reads_all: true };
             let findings: Findings =
                 drill(&target, &catalog, None, world.scratch.path(), &|_| None, blocks);
-            leader.tenure.as_mut().unwrap().note_drill("n2".into(), 0, findings);
+            leader.session.as_mut().unwrap().note_drill("n2".into(), 0, findings);
         }
         day(&mut leader);
         let (midnight_ms, positions) = day(&mut leader);
@@ -311,7 +313,7 @@ fn a_fault_at_any_request_loses_no_kept_state() {
     let night = |world: &World, leader: &mut Leader| {
         for ms in [13 * HOUR_MS, 0, 0, HOUR_MS, 0] {
             world.pass(ms);
-            leader.tenure.iter_mut().for_each(Tenure::skip_round);
+            leader.session.iter_mut().for_each(UploadSession::skip_round);
             let _ = world.steps(leader);
         }
     };

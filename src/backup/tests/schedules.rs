@@ -89,7 +89,7 @@ fn inject(world: &World, request: usize, fault: Fault) {
     world.storage.state.lock().fault = Some((request, fault));
 }
 
-/// Rules 25 and 28: a paused leader neither replaces nor removes what its successor has written.
+/// A paused leader neither replaces nor removes what its successor has written.
 /// The leader wakes up when the next leader has only claimed the catalog, has written a little, or has
 /// removed all that it knew.
 #[test]
@@ -120,7 +120,7 @@ fn a_leader_is_paused_at_every_request() {
                 let _ = world.round(&mut paused);
             }
             let mut next = next.lock().take().unwrap();
-            let written = &next.tenure.as_ref().unwrap().catalog;
+            let written = &next.session.as_ref().unwrap().catalog;
             let found = world.backup().1;
             assert_eq!(found.summary.claim, written.summary.claim);
             world.write(&next, "a", 8);
@@ -130,7 +130,7 @@ fn a_leader_is_paused_at_every_request() {
     }
 }
 
-/// Rule 24: the catalog lists no incomplete line. The storage goes away, and the leader dies or goes on.
+/// The catalog lists no incomplete line. The storage goes away, and the leader dies or goes on.
 #[test]
 fn an_outage_begins_at_every_request() {
     for dies in [false, true] {
@@ -157,7 +157,7 @@ fn every_request_loses_its_answer_or_arrives_late() {
     }
 }
 
-/// Rule 23: Litestream would join the files of both incarnations, and a position would name two states of one line.
+/// Litestream would join the files of both incarnations, and a position would name two states of one line.
 #[test]
 fn a_recreated_database_gets_a_new_line() {
     cov_mark::check!(line_ends_with_its_database);
@@ -169,7 +169,7 @@ fn a_recreated_database_gets_a_new_line() {
     assert_eq!(world.backup().1.databases()[&name("a")].lines.len(), 2);
 }
 
-/// Rule 26: no cluster lets another one's backup expire. The other cluster has the same name, and more transactions.
+/// No cluster lets another one's backup expire. The other cluster has the same name, and more transactions.
 #[test]
 fn another_cluster_is_refused_until_it_takes_over() {
     let (world, mut first) = begin(8);
@@ -178,7 +178,7 @@ fn another_cluster_is_refused_until_it_takes_over() {
     (0..9).for_each(|_| world.write(&other, "a", 8));
     assert!(matches!(world.round(&mut other), Err(BackupError::OtherCluster { .. })));
     assert_eq!(files(&world), before);
-    other.context.takes_over = true;
+    other.claim_state.takes_over = true;
     world.settle(&mut other);
     world.write(&first, "a", 8);
     assert!(matches!(world.round(&mut first), Err(BackupError::Displaced { .. })));
@@ -186,7 +186,7 @@ fn another_cluster_is_refused_until_it_takes_over() {
     world.settle(&mut other);
 }
 
-/// Rule 26: a clone, or disks that were rolled back, must not let the real backup expire.
+/// A clone, or disks that were rolled back, must not let the real backup expire.
 /// After `recover` the backup goes on.
 #[test]
 fn a_cluster_that_lacks_what_the_backup_has_is_refused() {
@@ -210,7 +210,7 @@ fn a_cluster_that_lacks_what_the_backup_has_is_refused() {
     world.settle(&mut clone);
 }
 
-/// Rule 26: nothing tells this clone from a later leader, until the original writes again.
+/// Nothing tells this clone from a later leader, until the original writes again.
 #[test]
 fn the_original_takes_the_backup_back_from_a_clone() {
     let (world, mut original) = begin(8);
@@ -235,7 +235,7 @@ fn a_cluster_still_knows_its_backup_after_hours_of_failed_claims() {
     world.settle(&mut leader);
 }
 
-/// Rule 27: a leader whose clock is ahead removes no history.
+/// A leader whose clock is ahead removes no history.
 #[test]
 fn times_are_those_of_the_majority() {
     let (world, mut leader) = begin(8);
@@ -254,13 +254,13 @@ fn times_are_those_of_the_majority() {
     assert_eq!(files(&world), before);
 }
 
-/// Rule 30: only the pages that differ are sent, whatever was missed.
+/// Only the pages that differ are sent, whatever was missed.
 #[test]
 fn an_outage_of_hours_and_a_new_leader_cost_no_whole_copy() {
     let (world, mut leader) = begin(1000);
     let whole_bytes = world.storage.state.lock().sent_bytes;
     for (is_replaced, new_files_max) in [(false, 3), (true, 5)] {
-        let stored_ms = |leader: &Leader| leader.tenure.as_ref().unwrap().catalog.summary.stored_ms;
+        let stored_ms = |leader: &Leader| leader.session.as_ref().unwrap().catalog.summary.stored_ms;
         let before = files(&world);
         let before_ms = stored_ms(&leader);
         world.storage.state.lock().is_down = true;
@@ -291,8 +291,8 @@ fn an_outage_of_hours_and_a_new_leader_cost_no_whole_copy() {
 /// Ends a leader's tenure as a planned change of the leader does, and returns the next leader.
 fn hand_over(world: &World, mut leader: Leader) -> Leader {
     let next = world.next_leader(&leader.node);
-    if let Some(tenure) = leader.tenure.take() {
-        let _ = tenure.hand_over();
+    if let Some(session) = leader.session.take() {
+        let _ = session.hand_over();
     }
     next
 }
@@ -323,7 +323,7 @@ fn leaders_that_hand_over_continue_one_line() {
     );
 }
 
-/// Rule 23: a request that has failed may still arrive, and would meet the next leader's files in the line.
+/// A request that has failed may still arrive, and would meet the next leader's files in the line.
 #[test]
 fn a_line_with_a_failed_upload_is_not_handed_over() {
     let (world, mut leader) = begin(8);
@@ -340,7 +340,7 @@ fn a_line_with_a_failed_upload_is_not_handed_over() {
     assert_eq!((lines_of(&world, "a"), lines_of(&world, "idle")), (2, 1));
 }
 
-/// Rule 23: the leader between the two has died, and its last files may still arrive.
+/// The leader between the two has died, and its last files may still arrive.
 #[test]
 fn only_the_next_leader_may_use_a_handover() {
     let (world, first) = begin(8);
@@ -373,7 +373,7 @@ fn a_leader_that_continues_lines_has_a_fault_at_every_request() {
     }
 }
 
-/// Rule 30: an unchanged database is never sent again.
+/// An unchanged database is never sent again.
 #[test]
 fn idle_databases_cost_no_request() {
     let (world, mut leader) = begin_without_kept_states(8);
@@ -452,14 +452,14 @@ fn a_database_that_fails_a_drill_is_uploaded_again() {
     let whole = files(&world).into_keys().find(|file| file.contains("/9/")).unwrap();
     world.storage.state.lock().files.get_mut(&whole).unwrap()[120] ^= 1;
     assert_eq!(findings().damaged, [name("a")]);
-    leader.tenure.as_mut().unwrap().note_drill("n2".into(), 0, findings());
+    leader.session.as_mut().unwrap().note_drill("n2".into(), 0, findings());
     assert!(world.round(&mut leader).unwrap());
     assert_eq!(findings().damaged, []);
     // These pages have the right checksums, but are not a valid database.
     assert!(findings().failure.unwrap().starts_with("SQLite finds a damaged"));
 }
 
-/// Rule 51: a restore mixes no states of different times. The leader dies when one of two changed databases has arrived.
+/// A restore mixes no states of different times. The leader dies when one of two changed databases has arrived.
 #[test]
 fn a_restore_of_all_takes_no_part_of_a_round() {
     cov_mark::check!(restore_takes_one_moment);
@@ -467,14 +467,14 @@ fn a_restore_of_all_takes_no_part_of_a_round() {
     let before = leader.positions();
     world.write(&leader, "a", 8);
     world.write(&leader, "idle", 2);
-    let tenure = leader.tenure.as_mut().unwrap();
-    tenure.plan(&BackupSettings::default()).unwrap();
-    tenure.take_moment(&BackupSettings::default());
-    let mut job = tenure.next_job(None).unwrap();
-    let outcome = job.run(&tenure.route);
-    tenure.finish(job, outcome);
+    let session = leader.session.as_mut().unwrap();
+    session.plan(&BackupSettings::default()).unwrap();
+    session.take_moment(&BackupSettings::default());
+    let mut job = session.next_job(None).unwrap();
+    let outcome = job.run(&session.context);
+    session.finish(job, outcome);
     world.pass(5000);
-    tenure.commit().unwrap();
+    session.commit().unwrap();
     assert_eq!(world.joint_positions(None), before);
 
     let (target, catalog) = world.backup();
@@ -482,23 +482,23 @@ fn a_restore_of_all_takes_no_part_of_a_round() {
     assert_eq!(alone.plans[&name("a")].position, leader.positions()[&name("a")]);
 }
 
-/// Rule 51: a restore mixes no states of different times. The pause has ended before a database was read.
+/// A restore mixes no states of different times. The pause has ended before a database was read.
 #[test]
 fn a_moment_that_a_database_has_overtaken_is_not_restored() {
     let (world, mut leader) = begin(8);
     let before = leader.positions();
     world.write(&leader, "a", 8);
-    let mut tenure = leader.tenure.take().unwrap();
-    tenure.plan(&BackupSettings::default()).unwrap();
-    tenure.take_moment(&BackupSettings::default());
+    let mut session = leader.session.take().unwrap();
+    session.plan(&BackupSettings::default()).unwrap();
+    session.take_moment(&BackupSettings::default());
     world.write(&leader, "idle", 2);
     world.write(&leader, "a", 8);
-    let mut job = tenure.next_job(None).unwrap();
-    let outcome = job.run(&tenure.route);
-    tenure.finish(job, outcome);
-    tenure.commit().unwrap();
+    let mut job = session.next_job(None).unwrap();
+    let outcome = job.run(&session.context);
+    session.finish(job, outcome);
+    session.commit().unwrap();
     assert_eq!(world.joint_positions(None), before);
-    leader.tenure = Some(tenure);
+    leader.session = Some(session);
     world.settle(&mut leader);
     assert_eq!(world.joint_positions(None), leader.positions());
 }

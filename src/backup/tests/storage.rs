@@ -67,7 +67,7 @@ impl Memory {
         assert_eq!(
             Arc::strong_count(&self.readers),
             1,
-            "Rule 29: no database is locked during a request"
+            "no database is locked during a request"
         );
         let mut state = self.state.lock();
         let number = state.requests;

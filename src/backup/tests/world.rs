@@ -9,9 +9,9 @@ use tempfile::TempDir;
 
 use super::cluster::{Node, View};
 use super::storage::Memory;
-use crate::upload::claim::ClaimContext;
-use crate::upload::job::Route;
-use crate::upload::tenure::Tenure;
+use crate::upload::claim::ClaimState;
+use crate::upload::job::UploadContext;
+use crate::upload::session::UploadSession;
 use crate::{BackupError, Catalog, Cluster, JointPlan, Plan, Target, Wanted, download};
 use litefs_py_base::{DatabaseName, Position};
 use litefs_py_config::BackupSettings;
@@ -31,8 +31,8 @@ pub fn name(text: &str) -> DatabaseName {
 
 pub struct Leader {
     pub node: Node,
-    pub context: ClaimContext,
-    pub tenure: Option<Tenure>,
+    pub claim_state: ClaimState,
+    pub session: Option<UploadSession>,
     pub settings: BackupSettings,
 }
 
@@ -81,8 +81,8 @@ impl World {
         };
         Leader {
             node,
-            context: ClaimContext::default(),
-            tenure: None,
+            claim_state: ClaimState::default(),
+            session: None,
             settings: BackupSettings::default(),
         }
     }
@@ -118,7 +118,7 @@ impl World {
         self.pass(500);
         let done = self.steps(leader);
         if matches!(done, Err(BackupError::Displaced { .. })) {
-            leader.tenure = None;
+            leader.session = None;
         }
         let now_ms = self.pass(500);
         if matches!(done, Ok(true)) && !leader.node.view.lock().is_replaced {
@@ -131,15 +131,15 @@ impl World {
 
     /// Does nothing if the leader has the catalog already.
     pub fn claim(&self, leader: &mut Leader) -> Result<(), BackupError> {
-        let route = Route {
+        let context = UploadContext {
             cluster: Arc::new(leader.node.clone()),
             scratch: self.scratch.path().into(),
-            target: Target::of(self.storage.clone()),
+            target: Target::unencrypted(self.storage.clone()),
         };
-        if leader.tenure.is_none() {
-            let mut tenure = Tenure::begin(route, &mut leader.context)?;
-            tenure.accept_handover()?;
-            leader.tenure = Some(tenure);
+        if leader.session.is_none() {
+            let mut session = UploadSession::begin(context, &mut leader.claim_state)?;
+            session.accept_handover()?;
+            leader.session = Some(session);
         }
         Ok(())
     }
@@ -147,14 +147,14 @@ impl World {
     /// A round without the checks.
     pub fn steps(&self, leader: &mut Leader) -> Result<bool, BackupError> {
         self.claim(leader)?;
-        let tenure = leader.tenure.as_mut().unwrap();
-        tenure.plan(&leader.settings)?;
-        tenure.take_moment(&leader.settings);
-        while let Some(mut job) = tenure.next_job(None) {
-            let outcome = job.run(&tenure.route);
-            tenure.finish(job, outcome);
+        let session = leader.session.as_mut().unwrap();
+        session.plan(&leader.settings)?;
+        session.take_moment(&leader.settings);
+        while let Some(mut job) = session.next_job(None) {
+            let outcome = job.run(&session.context);
+            session.finish(job, outcome);
         }
-        Ok(tenure.commit()?.0 == leader.node.index())
+        Ok(session.commit()?.0 == leader.node.index())
     }
 
     /// Goes on until the backup is complete, and restores every state that was promised and has not expired.
@@ -174,7 +174,7 @@ impl World {
 
     /// The target and its catalog, as a restore finds them.
     pub fn backup(&self) -> (Target, Catalog) {
-        let target = Target::of(Arc::new(self.storage.snapshot()));
+        let target = Target::unencrypted(Arc::new(self.storage.snapshot()));
         match Catalog::read(&target) {
             Err(BackupError::NoCatalog { .. }) => (target, Catalog::default()),
             catalog => (target, catalog.unwrap()),
@@ -203,7 +203,7 @@ impl World {
             let found = plan.as_ref().map(|plan| &plan.position);
             let is_right = possible.iter().any(|positions| positions.get(&database) == found);
             assert!(is_right, "{database}, {wanted:?}: {found:?} is none of {possible:?}");
-            if let Some(plan) = plan.filter(|_| downloads) {
+            if let Some(plan) = plan && downloads {
                 let path = self.scratch.path().join("restored");
                 download(&target, &plan, &path, &|_| {}).unwrap();
                 std::fs::remove_file(path).unwrap();

@@ -1,17 +1,27 @@
-//! A leader claims the catalog of a target, or finds that it must leave it alone, so that it does not let another cluster's
-//! backup expire (Rule 26).
+//! Makes a Raft leader the only writer of a backup *target* (a bucket or a directory), or finds that it must leave that
+//! alone.
 //!
-//! It reads the catalog, then asks a quorum whether it still leads, then writes the next revision. In this order, a
-//! leader that is paused at any point never takes the catalog from a later leader (Rule 25).
+//! The target's *catalog* is its index, a series of numbered revisions. It lists the *lines* of each database, each a
+//! full copy with the later changes. To *claim* the catalog, a leader stores a new token, its [`Claim`], on a quorum,
+//! and writes it into the next revision. So a later leader can tell whether the last writer belonged to its own
+//! cluster.
 //!
 //! A clone of the cluster knows the same claims. It is refused if the backup has anything that the clone lacks. If not,
 //! the original finds itself displaced while it still leads, and takes the catalog back for good.
+//!
+//! # Rules
+//!
+//! - **Read, confirm, write.** A leader reads the catalog, confirms with a quorum that it still leads, and creates the
+//!   next revision only if neither that nor a later one exists. Without this order, a paused leader could wake up, and
+//!   replace its successor's catalog by its old view.
+//! - **Only the cluster's own backup is written.** A leader writes only to a catalog whose claim its cluster knows, and
+//!   that is not ahead of it. Without this, a clone, or a cluster with a copied configuration, would let the real
+//!   backup expire.
 
-use super::file::Route;
-use crate::clock::SKEW_MAX_MS;
-use crate::cluster::Committed;
+use super::job::{UploadContext};
+use crate::cluster::{SKEW_MAX_MS, Committed};
 use crate::error::BackupError;
-use crate::layout::{Catalog, DrillCursor, LineRecord, files_of, header_of, position_after};
+use crate::layout::{Catalog, DrillCursor, LineInfo, files_of, header_of, position_after};
 use crate::storage::Target;
 use litefs_py_base::DatabaseName;
 use litefs_py_base::date::utc;
@@ -25,10 +35,11 @@ const THREADS_MAX: usize = 16;
 
 /// What a leader remembers between its attempts to claim a catalog.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct ClaimContext {
-    /// An operator allows it to take the catalog from another cluster.
+pub struct ClaimState {
+    /// Whether an operator allows it to take the catalog from another cluster.
     pub takes_over: bool,
-    /// This leader had the catalog of this lineage earlier in its term.
+    /// The lineage of the catalog that this leader had earlier in its term. The lineage is a random number that changes
+    /// only when a catalog is taken by force, so a foreign claim with the same lineage is that of a clone.
     pub lineage: Option<u64>,
     /// The claim of a failed attempt, which is reused. With a new claim for each attempt, the nodes would soon forget
     /// the one in the catalog.
@@ -38,13 +49,14 @@ pub struct ClaimContext {
 /// A catalog that this leader has claimed.
 pub struct Claimed {
     pub catalog: Catalog,
-    /// The claim of the last leader, if that belongs to this cluster's history and may hand lines over.
+    /// The claim of the last leader, if that belongs to this cluster's history and may still hand its lines over to
+    /// this one.
     pub predecessor: Option<Claim>,
 }
 
-/// Changes nothing in the target unless the claim is allowed.
-pub fn claim(route: &Route, context: &mut ClaimContext) -> Result<Claimed, BackupError> {
-    let Route { cluster, target, .. } = route;
+/// Claims the catalog, or creates one. It changes nothing in the target unless the claim is allowed.
+pub fn claim(context: &UploadContext, claim_state: &mut ClaimState) -> Result<Claimed, BackupError> {
+    let UploadContext { cluster, target, .. } = context;
     let (mut catalog, is_new) = match Catalog::read(target) {
         Err(BackupError::NoCatalog { .. }) => (Catalog::default(), true),
         catalog => (catalog?, false),
@@ -52,8 +64,9 @@ pub fn claim(route: &Route, context: &mut ClaimContext) -> Result<Claimed, Backu
     let claims = cluster.confirm()?;
     let found = catalog.summary.clone();
     let is_own = claims.knows(found.claim);
-    let takes_back = !is_own && context.lineage == Some(found.lineage);
-    let by_force = is_new || takes_back || context.takes_over || claims.is_abandoned(found.claim);
+    let takes_back = !is_own && claim_state.lineage == Some(found.lineage);
+    // A claim is abandoned if it is from before `litefs-py recover`, whose operator has given up later transactions.
+    let by_force = is_new || takes_back || claim_state.takes_over || claims.is_abandoned(found.claim);
     if !by_force && !is_own {
         return Err(BackupError::OtherCluster { place: target.place(""), name: found.cluster });
     }
@@ -64,16 +77,17 @@ pub fn claim(route: &Route, context: &mut ClaimContext) -> Result<Claimed, Backu
     let committed = cluster.committed();
     match claims.restored_ms(found.claim) {
         _ if by_force => {}
-        Some(restored_ms) => check_original_is_gone(route, &catalog, restored_ms)?,
+        Some(restored_ms) => check_original_is_gone(context, &catalog, restored_ms)?,
         None if claims.is_forked(found.claim) || is_ahead(&catalog, &committed) => {
             cluster.store_claims(Claims::of_fork(found.claim))?;
             return Err(BackupError::Fork { place: target.place("") });
         }
         None => {}
     }
-    let now_ms = check_clock(route, &catalog)?;
+    let now_ms = check_clock(context, &catalog)?;
     catalog.summary.moments_since_ms.get_or_insert(now_ms.max(catalog.summary.time_ms));
     catalog.summary.addresses = cluster.addresses();
+    // The lines may have another history, so each database gets a new one, and earlier test restores prove nothing.
     if by_force {
         catalog.summary.lineage = rand::random();
         catalog.summary.drill = None;
@@ -85,11 +99,11 @@ pub fn claim(route: &Route, context: &mut ClaimContext) -> Result<Claimed, Backu
         }
     }
     catalog.summary.cluster = cluster.name();
-    catalog.summary.claim = context.unused.map_or_else(|| cluster.new_claim(), Ok)?;
-    context.unused = Some(catalog.summary.claim);
+    catalog.summary.claim = claim_state.unused.map_or_else(|| cluster.new_claim(), Ok)?;
+    claim_state.unused = Some(catalog.summary.claim);
     catalog.summary.index = committed.index;
     catalog.write(target)?;
-    *context = ClaimContext { lineage: Some(catalog.summary.lineage), ..ClaimContext::default() };
+    *claim_state = ClaimState { lineage: Some(catalog.summary.lineage), ..ClaimState::default() };
     if takes_back {
         tracing::error!(
             url = target.place(""),
@@ -118,42 +132,42 @@ pub fn check_target(settings: &BackupTarget) -> Result<(), BackupError> {
     }
 }
 
-/// The time of the quorum, unless it is earlier than what the backup has. A restore by time would then find the wrong
-/// state (Rule 27).
-pub fn check_clock(route: &Route, catalog: &Catalog) -> Result<i64, BackupError> {
-    route.cluster.compare_clocks()?;
-    let now_ms = route.cluster.now_ms();
+/// Returns the time on which a quorum agrees. Fails if that is earlier than what the backup has, because a restore by
+/// time would then find the wrong state.
+pub fn check_clock(context: &UploadContext, catalog: &Catalog) -> Result<i64, BackupError> {
+    context.cluster.compare_clocks()?;
+    let now_ms = context.cluster.now_ms();
     let written_ms = catalog.summary.time_ms;
     // The last leader may have been ahead of the quorum by as much as this one is behind.
     if now_ms + 2 * SKEW_MAX_MS < written_ms {
-        let place = route.target.place("");
+        let place = context.target.place("");
         return Err(BackupError::ClockBehind { place, written: utc(written_ms), now: utc(now_ms) });
     }
     Ok(now_ms)
 }
 
-/// A cluster that was restored from a backup continues that backup automatically only if the original shows no sign of
-/// life.
+/// For a cluster that was restored from this backup at `restored_ms`: fails if the original cluster has written to it
+/// since, or still listens. Only otherwise does the restored one continue the backup automatically.
 fn check_original_is_gone(
-    route: &Route,
+    context: &UploadContext,
     catalog: &Catalog,
     restored_ms: i64,
 ) -> Result<(), BackupError> {
-    let own = route.cluster.addresses();
+    let own = context.cluster.addresses();
     let mut theirs = catalog.summary.addresses.iter().filter(|address| !own.contains(address));
-    let why = if catalog.summary.stored_ms > Some(restored_ms) {
+    let why = if catalog.summary.stored_ms.is_some_and(|ms| ms > restored_ms) {
         "which has written to it since".to_owned()
-    } else if let Some(address) = theirs.find(|address| route.cluster.is_listening(address)) {
+    } else if let Some(address) = theirs.find(|address| context.cluster.is_listening(address)) {
         format!("which still runs at {address}")
     } else {
         return Ok(());
     };
-    Err(BackupError::OriginalLives { place: route.target.place(""), why })
+    Err(BackupError::OriginalLives { place: context.target.place(""), why })
 }
 
 /// Whether the backup has something that this cluster has not committed.
 fn is_ahead(catalog: &Catalog, committed: &Committed) -> bool {
-    let is_line_ahead = |(name, line): (_, &LineRecord)| {
+    let is_line_ahead = |(name, line): (_, &LineInfo)| {
         committed.databases.get(name).is_some_and(|own| {
             let is_same_incarnation = !line.is_stale && own.incarnation == line.incarnation;
             is_same_incarnation
@@ -164,12 +178,13 @@ fn is_ahead(catalog: &Catalog, committed: &Committed) -> bool {
     catalog.summary.index > committed.index || catalog.live().any(is_line_ahead)
 }
 
-/// Records how far the lines of the last leader reach.
+/// Records in the catalog how far the last leader's open lines really reach, and closes them. It may have uploaded
+/// files after its last revision.
 fn close_lines(target: &Target, catalog: &mut Catalog) -> Result<(), BackupError> {
     let open: Vec<_> = catalog.live().filter(|(_, line)| line.is_open).collect();
-    let look = |lines: &[(&DatabaseName, &LineRecord)]| -> Result<Vec<_>, BackupError> {
+    let look = |lines: &[(&DatabaseName, &LineInfo)]| -> Result<Vec<_>, BackupError> {
         let one =
-            |(name, line): &(&DatabaseName, &LineRecord)| match last_header(target, name, line) {
+            |(name, line): &(&DatabaseName, &LineInfo)| match last_header(target, name, line) {
                 Err(error) if !error.is_damage() => Err(error),
                 header => Ok(((*name).clone(), header)),
             };
@@ -199,7 +214,7 @@ fn close_lines(target: &Target, catalog: &mut Catalog) -> Result<(), BackupError
 fn last_header(
     target: &Target,
     name: &DatabaseName,
-    line: &LineRecord,
+    line: &LineInfo,
 ) -> Result<Option<Header>, BackupError> {
     let directory = line.directory(name);
     let target = &target.for_line(&directory)?;

@@ -1,5 +1,15 @@
-//! The jobs that write and remove the copies of kept states. They read only the target, so they hold no writer back, and
-//! each state is restored once before it is kept.
+//! The background jobs that write and remove the copies of *kept states*, the daily, weekly, monthly and named restore
+//! points.
+//!
+//! A kept state has to outlive the *lines*, the continuous series of each database's backup files. So each database has
+//! a *chain* of copies: a full one, and then the pages that differ in each later state. The *catalog*, the index of the
+//! backup, lists them. The jobs read only the backup, so they hold back no writer, and each state has been restored
+//! once before it is kept.
+//!
+//! # Rules
+//!
+//! - **An expiring copy is merged.** Before a copy leaves its chain, the next one gets the pages that it has from it.
+//!   Without this, the expiry of a daily state would break all later ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -7,42 +17,44 @@ use std::io::BufReader;
 use std::os::unix::fs::FileExt;
 
 use super::blocks::remove_unneeded;
-use super::file::{LocalFile, Route};
+use super::job::{LocalFile, UploadContext};
 use crate::drill::Findings;
 use crate::error::{BackupError, io_at};
 use crate::layout::{
-    Catalog, CopyContent, FirstBlocks, KeptCopy, Search, Stage, block_name, differing_pages,
+    Catalog, CopyContent, BlockManifest, KeptCopy, MomentSearch, Stage, block_name, differing_pages,
     find_unneeded, kept_directory, mark_damaged, new_line_name, put_sums, read_sums, stored_blocks,
 };
-use crate::restore::{Pages, Plan, ScratchCopy};
+use crate::restore::{PageReader, Plan, ScratchCopy};
 use litefs_py_base::date::utc;
 use litefs_py_base::{Checksum, DatabaseName, Position, Txid};
 use litefs_py_logic::cluster::Claim;
 use litefs_py_logic::ltx::{Header, WalSpan, lock_page, page_checksum};
 
-/// What the job has done so far.
+/// The job that brings the chains in line with the kept states. Its fields are what it has done so far, which the
+/// leader enters into the catalog afterwards.
 #[derive(Default)]
 pub struct Copying {
     /// The chains that have changed.
     pub chains: BTreeMap<DatabaseName, Vec<KeptCopy>>,
     /// The new stages of states, by their times.
     pub stages: BTreeMap<i64, Stage>,
+    /// The damage that it has met.
     pub findings: Findings,
 }
 
 impl Copying {
     /// Copies the pending states, and then drops the copies that no state needs.
-    pub fn run(&mut self, route: &Route) -> Result<(), BackupError> {
-        let catalog = Catalog::read(&route.target)?;
+    pub fn run(&mut self, context: &UploadContext) -> Result<(), BackupError> {
+        let catalog = Catalog::read(&context.target)?;
         let states = &catalog.summary.kept;
         for state in states.iter().filter(|state| state.stage == Stage::Pending) {
-            let stage = self.copy_state(route, &catalog, state.time_ms)?;
+            let stage = self.copy_state(context, &catalog, state.time_ms)?;
             self.stages.insert(state.time_ms, stage);
         }
         for name in catalog.databases().keys() {
             while let Some(at) = find_unneeded(self.chain(&catalog, name), states) {
                 let chain = self.chain_mut(&catalog, name);
-                if let Err(error) = drop_copy(route, chain, at) {
+                if let Err(error) = drop_copy(context, chain, at) {
                     self.note_damage(error)?;
                 }
             }
@@ -50,6 +62,7 @@ impl Copying {
         Ok(())
     }
 
+    /// A database's chain, with this job's changes.
     fn chain<'a>(&'a self, catalog: &'a Catalog, name: &DatabaseName) -> &'a [KeptCopy] {
         self.chains.get(name).map_or(catalog.copies(name), Vec::as_slice)
     }
@@ -58,7 +71,7 @@ impl Copying {
         self.chains.entry(name.clone()).or_insert_with(|| catalog.copies(name).to_vec())
     }
 
-    /// Damage is reported, and the job goes on. Any other error ends it.
+    /// Records an error that is damage in the backup, so that the job goes on. Returns any other error.
     fn note_damage(&mut self, error: BackupError) -> Result<(), BackupError> {
         if !error.is_damage() {
             return Err(error);
@@ -67,14 +80,15 @@ impl Copying {
         Ok(())
     }
 
+    /// Extends the chain of each database that differs in the state of this time, and returns the state's new stage.
     fn copy_state(
         &mut self,
-        route: &Route,
+        context: &UploadContext,
         catalog: &Catalog,
         time_ms: i64,
     ) -> Result<Stage, BackupError> {
-        let target = &route.target;
-        let search = Search::until(target, catalog, time_ms, &|_| true)?;
+        let target = &context.target;
+        let search = MomentSearch::until(target, catalog, time_ms, &|_| true)?;
         let Some(moment) = search.moment.filter(|moment| moment.time_ms == time_ms) else {
             let why = format!("the restore point of {} cannot be read", utc(time_ms));
             return self.note_damage(target.damaged("", why)).map(|()| Stage::Lost);
@@ -85,10 +99,12 @@ impl Copying {
             let last = self.chain(catalog, name).last().cloned();
             let open = last.as_ref().filter(|last| last.until_ms.is_none());
             let position = moment.positions.get(name).copied();
+            // The chain needs nothing if its last copy is still current and intact, or if this very state has tried it
+            // already.
             let is_there = match open {
                 Some(open) => {
                     Some(open.position) == position
-                        && (open.sound_content().is_some() || open.from_ms == time_ms)
+                        && (open.intact_content().is_some() || open.from_ms == time_ms)
                 }
                 None => position.is_none(),
             };
@@ -97,7 +113,7 @@ impl Copying {
             }
             let mut copy = None;
             if let Some(position) = position {
-                let content = match write_copy(route, catalog, name, position, last.as_ref()) {
+                let content = match write_copy(context, catalog, name, position, last.as_ref()) {
                     Ok(content) => Some(content),
                     Err(error) => {
                         self.note_damage(error)?;
@@ -119,29 +135,30 @@ impl Copying {
 
 /// Restores a state of a database from its lines, and stores the pages that differ from the last copy.
 fn write_copy(
-    route: &Route,
+    context: &UploadContext,
     catalog: &Catalog,
     name: &DatabaseName,
     position: Position,
     last: Option<&KeptCopy>,
 ) -> Result<CopyContent, BackupError> {
-    let target = &route.target;
-    let plan = Plan::of_moment(target, catalog, name, position)?;
+    let target = &context.target;
+    let plan = Plan::for_moment(target, catalog, name, position)?;
     let Plan { page_size, pages, .. } = plan;
-    let restored = ScratchCopy::download(target, &plan, &route.scratch)?;
+    let restored = ScratchCopy::download(target, &plan, &context.scratch)?;
     let reading = io_at("reading", restored.path());
     let file = File::open(restored.path()).map_err(&reading)?;
     let sums = sums_of(&file, &plan).map_err(&reading)?;
+    // The checksums of the last copy's pages. Without them, this becomes a full copy.
     let mut before = None;
     // A file that begins with the first transaction has all pages (LTX spec: `IsSnapshot`).
     if let Some(last) = last
-        && let Some(content) = last.sound_content()
+        && let Some(content) = last.intact_content()
         && content.page_size == page_size
         && position.txid > Txid(1)
     {
         before = read_sums(target, &content.sums_path(), content.pages, last.position.checksum)?;
     }
-    let time_ms = route.cluster.now_ms();
+    let time_ms = context.cluster.now_ms();
     let id = new_line_name(time_ms);
     let is_whole = before.is_none();
     let content = CopyContent {
@@ -154,13 +171,14 @@ fn write_copy(
         lacks_blocks: false,
         is_damaged: false,
     };
+    // The tree, the database of ordinary files, also gets a list of the blocks of its large files, so that those stay.
     if let Some(path) = content.blocks_path() {
         let stored = stored_blocks(target)?;
-        let used = route.cluster.blocks_of(restored.path()).map_err(&reading)?;
+        let used = context.cluster.blocks_of(restored.path()).map_err(&reading)?;
         // A block that the cluster had lost is reported by the cluster, and never reached the target.
         let used = used.iter().filter(|(_, block)| stored.contains(&block_name(target, block)));
         let ids: BTreeSet<_> = used.map(|(_, block)| block.id).collect();
-        FirstBlocks { last_number: i64::MAX, ids: ids.into_iter().collect() }
+        BlockManifest { last_number: i64::MAX, ids: ids.into_iter().collect() }
             .put(target, &path, time_ms)?;
     }
     let changed = differing_pages(&before.unwrap_or_default(), &sums);
@@ -173,11 +191,12 @@ fn write_copy(
     };
     let header = header_for(&content, position, time_ms);
     let count = changed.iter().count() as u64;
-    LocalFile::encode(route, content.pages_path(), header, count, &mut next_page)?.send(target)?;
+    LocalFile::encode(context, content.pages_path(), header, count, &mut next_page)?.send(target)?;
     put_sums(target, &content.sums_path(), &sums, time_ms)?;
     Ok(content)
 }
 
+/// The checksum of each page of a restored database.
 fn sums_of(file: &File, plan: &Plan) -> std::io::Result<Vec<u64>> {
     let mut reader = BufReader::with_capacity(1 << 20, file);
     let mut page = vec![0; plan.page_size as usize];
@@ -188,6 +207,7 @@ fn sums_of(file: &File, plan: &Plan) -> std::io::Result<Vec<u64>> {
     (1..=plan.pages).map(sum).collect()
 }
 
+/// The LTX header of a copy. Only a full one may begin at transaction 1. The node id holds the database's checksum.
 fn header_for(content: &CopyContent, position: Position, time_ms: i64) -> Header {
     Header {
         page_size: content.page_size,
@@ -201,15 +221,15 @@ fn header_for(content: &CopyContent, position: Position, time_ms: i64) -> Header
     }
 }
 
-/// Takes a copy out of its chain. Rule 172: the next one first gets the pages that it has from this one. If either is
-/// damaged, both stay, and the next one is marked.
-fn drop_copy(route: &Route, chain: &mut Vec<KeptCopy>, at: usize) -> Result<(), BackupError> {
+/// Takes a copy out of its chain, after merging it into the next one if that builds on it. If either is damaged, both
+/// stay, and the next one is marked.
+fn drop_copy(context: &UploadContext, chain: &mut Vec<KeptCopy>, at: usize) -> Result<(), BackupError> {
     if let Some([KeptCopy { content: Some(older), .. }, KeptCopy { position, content: next, .. }]) =
         chain.get_mut(at..at + 2)
         && let Some(newer) = next.as_mut().filter(|newer| !newer.is_whole)
     {
         cov_mark::hit!(expiring_copy_is_merged);
-        match merge(route, older, newer, *position) {
+        match merge(context, older, newer, *position) {
             Ok(content) => *newer = content,
             Err(error) => {
                 if error.is_damage() {
@@ -224,25 +244,27 @@ fn drop_copy(route: &Route, chain: &mut Vec<KeptCopy>, at: usize) -> Result<(), 
     Ok(())
 }
 
+/// Uploads a file with the pages of both copies, where `newer` wins, and returns the replacement for `newer`.
 fn merge(
-    route: &Route,
+    context: &UploadContext,
     older: &CopyContent,
     newer: &CopyContent,
     position: Position,
 ) -> Result<CopyContent, BackupError> {
-    let target = &route.target;
-    let time_ms = route.cluster.now_ms();
+    let target = &context.target;
+    let time_ms = context.cluster.now_ms();
     let content =
         CopyContent { file: new_line_name(time_ms), is_whole: older.is_whole, ..newer.clone() };
-    let mut old = Pages::open(target, &older.pages_path())?;
-    let mut new = Pages::open(target, &newer.pages_path())?;
+    let mut old = PageReader::open(target, &older.pages_path())?;
+    let mut new = PageReader::open(target, &newer.pages_path())?;
     let (mut old_page, mut new_page) = (Vec::new(), Vec::new());
     let (mut old_pgno, mut new_pgno) = (old.next(&mut old_page)?, new.next(&mut new_page)?);
-    // Both files are read to their ends, where their checksums are, before the result is sent.
+    // This merges two sorted streams, and skips the old pages that were replaced or truncated. Both files are read to
+    // their ends, where their checksums are, before the result is sent.
     let mut next_page = |page: &mut Vec<u8>| loop {
         if old_pgno.is_some_and(|pgno| pgno > content.pages || Some(pgno) == new_pgno) {
             old_pgno = old.next(&mut old_page)?;
-        } else if old_pgno.is_some() && (new_pgno.is_none() || old_pgno < new_pgno) {
+        } else if old_pgno.is_some_and(|old| new_pgno.is_none_or(|new| old < new)) {
             std::mem::swap(page, &mut old_page);
             return Ok(std::mem::replace(&mut old_pgno, old.next(&mut old_page)?));
         } else {
@@ -252,21 +274,21 @@ fn merge(
     };
     let header = header_for(&content, position, time_ms);
     let merged = LocalFile::encode(
-        route,
+        context,
         content.pages_path(),
         header,
         content.pages.into(),
         &mut next_page,
     );
-    // A wrong number of a page can fail the encoder before the file's checksum is reached.
+    // A damaged page number can fail the encoder before the file's checksum is reached, so the inputs are checked first.
     merged.or_else(|error| old.finish().and(new.finish()).and(Err(error)))?.send(target)?;
     Ok(content)
 }
 
-/// Removes the files and blocks of the copies that the catalog has dropped. The catalog is read after the files are listed,
-/// so that no file of a later leader is among them.
-pub fn sweep(route: &Route, claim: Claim) -> Result<(), BackupError> {
-    let target = &route.target;
+/// Removes the files and blocks of the copies that the catalog has dropped, provided that it still has this leader's
+/// `claim`. The catalog is read after the files are listed, so that no file of a later leader is among them.
+pub fn sweep(context: &UploadContext, claim: Claim) -> Result<(), BackupError> {
+    let target = &context.target;
     let directory = kept_directory();
     let names = target.storage.list(&directory, "")?;
     let mut paths: BTreeSet<_> = names.iter().map(|name| format!("{directory}/{name}")).collect();
@@ -282,5 +304,5 @@ pub fn sweep(route: &Route, claim: Claim) -> Result<(), BackupError> {
         return Ok(());
     }
     target.storage.remove(&Vec::from_iter(paths))?;
-    remove_unneeded(route, claim)
+    remove_unneeded(context, claim)
 }

@@ -1,37 +1,46 @@
-//! One line of a database's backup: a whole copy first, then what has changed, again and again.
+//! Uploads one database to its *line*: a directory in the backup *target* with a full ("whole") copy, and LTX files
+//! with the later changes. The target's *catalog* has a [`LineInfo`] for each line.
 //!
-//! Each file is made from the database as it is now, never from the log or from other files. So after hours without the
-//! target one file has all that was missed (Rule 30). Files of the levels 1 to 3 repeat what those below have: a
-//! restore needs few of them.
+//! The changes are in *levels*. Level 0 gets a file at each upload. Levels 1 to 3 repeat the same changes in one file
+//! for a longer period, so that a restore needs few files. The *tree*, the database with the cluster's ordinary files,
+//! also refers to *blocks*, the pieces of large files. Those are numbered as files *publish* them, and are uploaded
+//! before the tree.
+//!
+//! # Rules
+//!
+//! - **A line has one history.** It has one writer at a time, one full copy, and one *incarnation* of the database,
+//!   which ends when that is deleted. The next leader continues it only if the last one has handed it over. Without
+//!   this, two histories would meet in one directory, and be restored as a state that never existed.
+//! - **Files are made from the pages that differ.** They are read from the database as it is, never from the Raft log
+//!   or from other files, so after hours without the target one file has all that was missed. Without this, an outage
+//!   or a new leader would cost a full copy of every database.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet};
 
-use super::base::{Base, sums_path};
-use super::blocks::{self, Skipped};
-use super::file::{LocalFile, Route};
 use crate::cluster::{Pause, Version, Watch};
-use crate::error::BackupError;
-use crate::layout::{
-    FileName, LEVELS, LineRecord, differing_pages, new_line_name, position_after, put_sums,
-};
-use crate::restore::{Pages, Wanted, chain};
-use crate::storage::Target;
-use litefs_py_base::clock::since_boot;
+use crate::error::{BackupError};
+use crate::layout::{FileName, LEVELS, LineInfo, differing_pages, header_of, new_line_name, position_after, put_sums, read_sums};
+use crate::restore::{PageReader, Wanted, chain};
+use crate::storage::{Target};
 use litefs_py_base::{Checksum, DatabaseName, Txid};
-use litefs_py_blocks::BlockId;
-use litefs_py_logic::ltx::page_checksum;
-use litefs_py_store::PageSet;
+use litefs_py_base::clock::{since_boot};
+use litefs_py_blocks::{BlockId};
+use litefs_py_logic::ltx::{Header, page_checksum};
+use litefs_py_store::{PageSet};
+use super::blocks::{self, Skipped};
+use super::job::{LocalFile, UploadContext};
 
 /// The interval between the files of each level. Those of level 0 are created whenever there is something new.
 const PERIODS_MS: [i64; LEVELS as usize] = [1, 30_000, 5 * 60_000, 3_600_000];
 
-/// Before the hour is over, a file of a higher level has to be worth its space: for each file of level 0 that it spares a
-/// restore, it may have this many bytes and this share of that file. Otherwise it waits, but for no more than so many files.
+/// Before the hour is over, a file of a higher level is written only if it is worth its space. For each file of level 0
+/// that it *spares* a restore, it may have this many bytes, plus that file's size divided by `SPARED_SHARE`.
 const SPARED_FILE_BYTES: u64 = 64 << 10;
 const SPARED_SHARE: u64 = 16;
+/// For each level, the number of spared files from which its file is written whatever its size.
 const SPARED_FILES_MAX: [u64; LEVELS as usize] = [0, 900, u64::MAX, 0];
 
-/// To continue a line, a leader downloads as much as the database has, and this many bytes even for a small one.
+/// To continue a line, a leader downloads at most the size of the database, or this many bytes if that is more.
 const RESUMING_BYTES_MIN: u64 = 16 << 20;
 
 /// What goes into the next file of a level.
@@ -39,6 +48,7 @@ const RESUMING_BYTES_MIN: u64 = 16 << 20;
 struct Level {
     /// The last transaction that this level has.
     after: Txid,
+    /// The pages that have changed since.
     changed: PageSet,
     /// When its last file was made.
     made_ms: i64,
@@ -52,6 +62,7 @@ impl Level {
         Self { after, changed: PageSet::default(), made_ms, spared_files: 0, spared_bytes: 0 }
     }
 
+    /// The size of the changed pages.
     fn bytes(&self, page_size: u32) -> u64 {
         self.changed.iter().count() as u64 * u64::from(page_size)
     }
@@ -77,23 +88,23 @@ struct LineEnd {
 }
 
 impl LineEnd {
-    /// Reads the changes since the line's whole copy. Returns `None` if they are larger than that copy, or do not lead to the
-    /// position of the record.
+    /// Reads the changes since the line's full copy. Returns `None` if they are larger than that copy, or do not lead
+    /// to the position in the catalog.
     fn read(
         target: &Target,
         database: &DatabaseName,
-        record: &LineRecord,
+        info: &LineInfo,
     ) -> Result<Option<Self>, BackupError> {
-        let Some(Base { mut header, mut sums, .. }) = Base::read(target, database, record)? else {
+        let Some(BaseCopy { mut header, mut sums, .. }) = BaseCopy::read(target, database, info)? else {
             return Ok(None);
         };
-        let directory = record.directory(database);
-        let mut levels = vec![Level::new(record.whole, header.timestamp_ms); PERIODS_MS.len()];
+        let directory = info.directory(database);
+        let mut levels = vec![Level::new(info.whole, header.timestamp_ms); PERIODS_MS.len()];
         let mut bytes_left =
             (u64::from(header.commit) * u64::from(header.page_size)).max(RESUMING_BYTES_MIN);
         let mut page = Vec::new();
-        for file in &chain(target, &directory, record, Wanted::Newest)?[1..] {
-            let mut pages = Pages::open(target, &file.path(target, &directory))?;
+        for file in &chain(target, &directory, info, Wanted::Newest)?[1..] {
+            let mut pages = PageReader::open(target, &file.path(target, &directory))?;
             header = pages.header;
             let mut changed = PageSet::default();
             let mut file_sums = Vec::new();
@@ -103,7 +114,7 @@ impl LineEnd {
                 changed.insert(pgno);
                 file_sums.push((pgno, page_checksum(pgno, &page).0));
             }
-            // The size counts only now that the file's checksum has been verified.
+            // The size in the header is trusted only now that the file's checksum has been verified.
             sums.resize(header.commit as usize, 0);
             for (pgno, sum) in file_sums {
                 sums[pgno as usize - 1] = sum;
@@ -116,12 +127,12 @@ impl LineEnd {
             }
         }
         let total = sums.iter().fold(Checksum(0), |total, sum| total.toggle(Checksum(*sum)));
-        if position_after(&header) != record.position || total != record.position.checksum {
+        if position_after(&header) != info.position || total != info.position.checksum {
             return Ok(None);
         }
         let version = Version {
-            incarnation: record.incarnation,
-            position: record.position,
+            incarnation: info.incarnation,
+            position: info.position,
             page_size: header.page_size,
             pages: header.commit,
         };
@@ -133,52 +144,55 @@ impl LineEnd {
 pub struct Line {
     database: DatabaseName,
     directory: String,
-    /// The target has the blocks that were published up to this number. `None`: the line has no blocks.
+    /// The target has the blocks that were published up to this number. It is `None` if the database has no blocks.
     blocks_sent: Option<i64>,
-    /// The exceptions to that.
+    /// The exceptions to that: the blocks that no node could provide.
     skipped: Skipped,
-    /// The last attempt to send blocks has failed, perhaps after many of them.
+    /// Whether the last attempt to send blocks has failed, perhaps after many of them.
     has_failed: bool,
-    /// The upload of a file has failed. That file may still arrive at any time, so no other leader may continue the line.
-    pub has_doubtful_file: bool,
+    /// Whether the upload of a file has failed. That file may still arrive at any time, so no other leader may continue
+    /// the line.
+    pub has_unconfirmed_file: bool,
+    /// Reports the pages that change.
     watch: Box<dyn Watch>,
     levels: Vec<Level>,
-    /// What the target has.
+    /// The newest state that the target has.
     pub stored: Version,
     /// The time of the last file, whether it arrived or not.
     pub time_ms: i64,
 }
 
 impl Line {
-    /// Sends the first files of a line, which have `wanted` at least, and a time after `floor_ms`. `before`: a line
-    /// whose whole copy may serve again. `damaged`: blocks that are sent although the target has them.
+    /// Uploads the first files of a new line, and returns it with its entry for the catalog. It has at least the state
+    /// `wanted`, and a time after `floor_ms`. The full copy of the line `before` is reused if it still fits. The
+    /// `damaged` blocks are sent even if the target has them.
     pub fn begin(
-        route: &Route,
+        context: &UploadContext,
         database: &DatabaseName,
         wanted: &Version,
-        before: Option<&LineRecord>,
+        before: Option<&LineInfo>,
         floor_ms: i64,
         damaged: &BTreeSet<BlockId>,
-    ) -> Result<(Self, LineRecord), BackupError> {
-        let target = &route.target;
-        let base = before.map(|line| Base::read(target, database, line)).transpose()?.flatten();
-        let watch = route.cluster.watch(database)?;
+    ) -> Result<(Self, LineInfo), BackupError> {
+        let target = &context.target;
+        let base = before.map(|line| BaseCopy::read(target, database, line)).transpose()?.flatten();
+        let watch = context.cluster.watch(database)?;
         let mut sums = Vec::new();
         let read_at = since_boot();
         let image = watch.read(&mut PageSet::default(), Some(&mut sums))?;
-        // The files of a new leader may still lack what the last leader has sent.
+        // A new leader may not have applied yet all that the last leader has uploaded.
         let image = image.filter(|image| image.version().covers(wanted));
         let image = image.ok_or_else(|| BackupError::Busy(database.clone()))?;
         let stored = image.version();
         let list =
-            if database.is_tree() { route.cluster.list_blocks(None, read_at)? } else { None };
-        let time_ms = route.cluster.now_ms().max(floor_ms + 1);
+            if database.is_tree() { context.cluster.list_blocks(None, read_at)? } else { None };
+        let time_ms = context.cluster.now_ms().max(floor_ms + 1);
         let txid = stored.position.txid;
         let base = base.and_then(|base| Some((base.changes(&stored, &sums)?, base)));
         let (whole, whole_ms) = base
             .as_ref()
             .map_or((txid, time_ms), |(_, base)| (base.header.max_txid, base.header.timestamp_ms));
-        let record = LineRecord {
+        let info = LineInfo {
             name: new_line_name(time_ms),
             incarnation: stored.incarnation,
             began_ms: time_ms,
@@ -193,9 +207,9 @@ impl Line {
             has_blocks: list.is_some(),
             lacks_blocks: false,
         };
-        let directory = record.directory(database);
+        let directory = info.directory(database);
         let make =
-            |name, changed| LocalFile::make(route, &*image, &directory, name, changed, time_ms);
+            |name, changed| LocalFile::make(context, &*image, &directory, name, changed, time_ms);
         let file = match &base {
             None => Some(make(FileName::whole(txid), None)?),
             Some(_) if whole == txid => None,
@@ -208,7 +222,7 @@ impl Line {
         };
         let mut skipped = Skipped::new();
         if let Some(list) = &list {
-            skipped = blocks::begin_line(route, &record, list, damaged).inspect_err(discard)?;
+            skipped = blocks::begin_line(context, &info, list, damaged).inspect_err(discard)?;
         }
         file.map_or(Ok(()), |file| file.send(target)).inspect_err(discard)?;
         match &base {
@@ -218,11 +232,11 @@ impl Line {
             Some((_, base)) => {
                 if let Err(error) = base.copy_to(target, &directory).inspect_err(discard) {
                     tracing::warn!(%database, %error, "the target does not copy files; uploading the whole database");
-                    return Self::begin(route, database, wanted, None, time_ms, &skipped);
+                    return Self::begin(context, database, wanted, None, time_ms, &skipped);
                 }
             }
         }
-        // The higher levels continue from the whole copy.
+        // The higher levels continue from the full copy.
         let changed = base.map_or_default(|(changed, _)| changed);
         let mut levels = vec![Level { changed, ..Level::new(whole, time_ms) }; PERIODS_MS.len()];
         levels[0] = Level::new(txid, time_ms);
@@ -235,46 +249,46 @@ impl Line {
                 blocks_sent,
                 skipped,
                 has_failed: false,
-                has_doubtful_file: false,
+                has_unconfirmed_file: false,
                 watch,
                 levels,
                 stored,
                 time_ms,
             },
-            record,
+            info,
         ))
     }
 
-    /// Continues a line that the last leader has handed over. It adds no file to it. Returns `None` if the database needs a
-    /// new line.
+    /// Takes over a line that the last leader has handed over, without adding a file to it. Returns `None` if the
+    /// database needs a new line.
     pub fn resume(
-        route: &Route,
+        context: &UploadContext,
         database: &DatabaseName,
-        record: &LineRecord,
+        info: &LineInfo,
         floor_ms: i64,
     ) -> Result<Option<Self>, BackupError> {
-        let end = match LineEnd::read(&route.target, database, record) {
+        let end = match LineEnd::read(&context.target, database, info) {
             Err(error) if error.is_damage() => None,
             end => end?,
         };
         let Some(LineEnd { version: stored, sums: stored_sums, mut levels }) = end else {
             return Ok(None);
         };
-        let watch = route.cluster.watch(database)?;
+        let watch = context.cluster.watch(database)?;
         let mut sums = Vec::new();
         let read_at = since_boot();
         let now = watch.read(&mut PageSet::default(), Some(&mut sums))?.map(|it| it.version());
         let now = now.ok_or_else(|| BackupError::Busy(database.clone()))?;
         if now.incarnation == stored.incarnation && !now.covers(&stored) {
-            // The files of a new leader may still lack what the last leader has sent.
+            // A new leader may not have applied yet all that the last leader has uploaded.
             return Err(BackupError::Busy(database.clone()));
         }
         let list =
-            if database.is_tree() { route.cluster.list_blocks(None, read_at)? } else { None };
+            if database.is_tree() { context.cluster.list_blocks(None, read_at)? } else { None };
         let is_continuation = now.incarnation == stored.incarnation
             && now.page_size == stored.page_size
             && (now.position.txid > stored.position.txid || now.position == stored.position)
-            && list.is_some() == record.has_blocks;
+            && list.is_some() == info.has_blocks;
         if !is_continuation {
             return Ok(None);
         }
@@ -283,16 +297,16 @@ impl Line {
             level.changed.add(&changed);
         }
         let skipped = match &list {
-            Some(list) => blocks::send_missing(route, list, &BTreeSet::new())?,
+            Some(list) => blocks::send_missing(context, list, &BTreeSet::new())?,
             None => Skipped::new(),
         };
         Ok(Some(Self {
             database: database.clone(),
-            directory: record.directory(database),
+            directory: info.directory(database),
             blocks_sent: list.map(|list| list.last_number),
             skipped,
             has_failed: false,
-            has_doubtful_file: false,
+            has_unconfirmed_file: false,
             watch,
             levels,
             stored,
@@ -305,17 +319,17 @@ impl Line {
     }
 
     /// Sends the lost blocks of which a copy has turned up, and forgets those that have expired.
-    pub fn retry_skipped(&mut self, route: &Route) -> Result<(), BackupError> {
-        let list = route.cluster.list_blocks(None, since_boot())?;
+    pub fn retry_skipped(&mut self, context: &UploadContext) -> Result<(), BackupError> {
+        let list = context.cluster.list_blocks(None, since_boot())?;
         let all = list.iter().flat_map(|list| &list.blocks).map(|(_, block)| block);
         let skipped: Vec<_> = all.filter(|block| self.skipped.contains(&block.id)).collect();
-        self.skipped = blocks::send_blocks(route, &skipped)?;
+        self.skipped = blocks::send_blocks(context, &skipped)?;
         Ok(())
     }
 
-    /// Sends what is new. Returns false if the database needs a new line, because it was replaced. Two histories in one line
-    /// would be restored as a state that never existed (Rule 23).
-    pub fn extend(&mut self, route: &Route, pause: Option<Pause>) -> Result<bool, BackupError> {
+    /// Uploads what has changed. `pause` holds back new commits until the read transaction has begun. Returns false if
+    /// the database needs a new line, because it was replaced or has changed its format.
+    pub fn extend(&mut self, context: &UploadContext, pause: Option<Pause>) -> Result<bool, BackupError> {
         let mut changed = PageSet::default();
         let read_at = since_boot();
         let image = self.watch.read(&mut changed, None);
@@ -330,25 +344,28 @@ impl Line {
             return Ok(false);
         }
         let list = if self.database.is_tree() {
-            route.cluster.list_blocks(Some(self.blocks_sent.unwrap_or(i64::MAX)), read_at)?
+            context.cluster.list_blocks(Some(self.blocks_sent.unwrap_or(i64::MAX)), read_at)?
         } else {
             None
         };
-        // The tree was upgraded.
+        // The tree has been upgraded to the format with blocks.
         if list.is_some() != self.blocks_sent.is_some() {
             return Ok(false);
         }
         let txid = now.position.txid;
-        self.time_ms = route.cluster.now_ms().max(self.time_ms + 1);
+        self.time_ms = context.cluster.now_ms().max(self.time_ms + 1);
         let mut files = Vec::new();
         let mut below = txid;
         let new_bytes = self.levels[0].bytes(now.page_size);
-        for level in self.levels.iter_mut().filter(|_| now.position != self.stored.position) {
-            level.spared_files += 1;
-            level.spared_bytes += new_bytes;
+        if now.position != self.stored.position {
+            for level in &mut self.levels {
+                level.spared_files += 1;
+                level.spared_bytes += new_bytes;
+            }
         }
         let top = PERIODS_MS.len() - 1;
         let is_hour_over = self.levels[top].is_due(PERIODS_MS[top], self.time_ms);
+        // Each level that is due gets a local file, from the lowest up. `below` is where the last of those files begins.
         for ((number, level), period_ms) in (0..).zip(&self.levels).zip(PERIODS_MS) {
             // A file would be empty, or the same as that of the level below.
             if level.after == below || !level.is_due(period_ms, self.time_ms) {
@@ -360,7 +377,7 @@ impl Line {
             below = level.after;
             let name = FileName::changes(number, level.after, txid);
             files.push(LocalFile::make(
-                route,
+                context,
                 &*image,
                 &self.directory,
                 name,
@@ -368,21 +385,22 @@ impl Line {
                 self.time_ms,
             )?);
         }
+        // The read transaction ends before anything is uploaded.
         drop(image);
         if let Some(list) = list {
             cov_mark::hit!(blocks_are_sent_before_the_tree);
             let is_retry = std::mem::replace(&mut self.has_failed, true);
             self.skipped.extend(if is_retry && !list.blocks.is_empty() {
-                blocks::send_missing(route, &list, &BTreeSet::new())?
+                blocks::send_missing(context, &list, &BTreeSet::new())?
             } else {
                 let all: Vec<_> = list.blocks.iter().map(|(_, block)| block).collect();
-                blocks::send_blocks(route, &all)?
+                blocks::send_blocks(context, &all)?
             });
             self.blocks_sent = Some(list.last_number);
             self.has_failed = false;
         }
         for (file, level) in files.into_iter().zip(&mut self.levels) {
-            file.send(&route.target).inspect_err(|_| self.has_doubtful_file = true)?;
+            file.send(&context.target).inspect_err(|_| self.has_unconfirmed_file = true)?;
             *level = Level::new(txid, self.time_ms);
             self.stored = now;
         }
@@ -390,9 +408,66 @@ impl Line {
     }
 }
 
+/// The full copy of an earlier line, which a new line can reuse.
+///
+/// The storage duplicates that file itself, without an upload. From the checksums of its pages, the leader knows which
+/// of its own pages differ, and sends only those, whatever has happened in between.
+pub struct BaseCopy {
+    /// The directory of the earlier line.
+    directory: String,
+    pub header: Header,
+    /// The checksum of each page.
+    pub sums: Vec<u64>,
+}
+
+pub fn sums_path(directory: &str) -> String {
+    format!("{directory}/sums")
+}
+
+impl BaseCopy {
+    /// Reads the header and the checksums of a line's full copy. Returns `None` if they are damaged.
+    pub fn read(
+        target: &Target,
+        database: &DatabaseName,
+        line: &LineInfo,
+    ) -> Result<Option<Self>, BackupError> {
+        let directory = line.directory(database);
+        let header = match header_of(target, &FileName::whole(line.whole).path(target, &directory))
+        {
+            Err(error) if error.is_damage() => return Ok(None),
+            header => header?,
+        };
+        let checksum = position_after(&header).checksum;
+        let sums = read_sums(target, &sums_path(&directory), header.commit, checksum)?;
+        Ok(sums.map(|sums| Self { directory, header, sums }))
+    }
+
+    /// The pages that differ in the state `now`, whose pages have the checksums `sums`. Returns `None` if the copy is
+    /// no earlier state with the same page size, or if half of the pages differ, so that a new full copy is better.
+    pub fn changes(&self, now: &Version, sums: &[u64]) -> Option<PageSet> {
+        let changed = differing_pages(&self.sums, sums);
+        let then = position_after(&self.header);
+        let is_earlier = then.txid < now.position.txid || then == now.position;
+        let is_usable = self.header.page_size == now.page_size && is_earlier;
+        (is_usable && changed.iter().count() < sums.len() / 2).then_some(changed)
+    }
+
+    /// Makes the storage duplicate the copy and its checksums into the directory of the new line.
+    pub fn copy_to(&self, target: &Target, directory: &str) -> Result<(), BackupError> {
+        let file = FileName::whole(self.header.max_txid);
+        let time_ms = self.header.timestamp_ms;
+        target.storage.copy(&sums_path(&self.directory), &sums_path(directory), time_ms)?;
+        target.storage.copy(
+            &file.path(target, &self.directory),
+            &file.path(target, directory),
+            time_ms,
+        )
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{*};
 
     #[test]
     fn a_large_file_of_a_higher_level_waits_until_it_spares_a_restore_enough() {

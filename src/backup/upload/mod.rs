@@ -1,19 +1,19 @@
-//! The leader's side of the backup.
+//! The Raft leader's side of the backup, which keeps a *target* (a bucket or a directory) up to date.
 //!
-//! An [`Uploader`] is the thread for one target. It claims the catalog ([`claim`]), and then runs a [`tenure`], which
-//! decides what has to be sent. Each [`job`] sends one database, by its [`line`], on a thread of its own. The
-//! [`keeper`] decides which states outlive the lines, and [`copying`] stores them.
+//! An [`Uploader`] is the thread for one target. It first makes itself the writer of the target's index, the *catalog*
+//! ([`claim`]). It then runs a [`session`], which decides what has to be sent, and records restore points
+//! ([`pending_moments`]). Each [`job`] runs on a thread of its own, and usually adds to the [`line`](mod@line) of one
+//! database: its full copy with the later changes. [`retention`] decides which daily, weekly, monthly and named states
+//! outlive the lines, and [`copying`] stores those.
 
-mod base;
 mod blocks;
 pub mod claim;
 mod copying;
-mod file;
 pub mod job;
-mod keeper;
+mod retention;
 mod line;
-mod open_moments;
-pub mod tenure;
+mod pending_moments;
+pub mod session;
 mod uploader;
 
 pub use claim::check_target;

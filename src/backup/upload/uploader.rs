@@ -1,7 +1,13 @@
-//! The thread that sends what is new to one target, while this node leads.
+//! The thread that keeps one backup *target* (a bucket or a directory) up to date while this node is the Raft leader.
 //!
-//! It begins a round every `backup.interval`, and gives each job a thread. A stop waits only briefly for these threads: a
-//! target may hang, and the catalog keeps what they still do from doing harm.
+//! The thread first *claims* the target's index, the *catalog*, which makes it the only writer, and gives it an
+//! [`UploadSession`]. The session makes the decisions, and this module has the timing, the threads and the reporting.
+//! Every `backup.interval`, it begins a *round*: it takes a *moment* (a restore point), starts a thread for each
+//! upload, and commits the result when those have ended. An upload adds to the *line* of one database, which is its
+//! full copy with the later changes.
+//!
+//! At a stop, the thread *hands over* its lines, so that the next leader can continue them. It waits only briefly for
+//! running jobs: a target may hang, and the claim keeps what they still do from doing harm.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,21 +16,21 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{oneshot, watch};
 
-use super::claim::ClaimContext;
-use super::job::{Job, Route};
-use super::tenure::Tenure;
+use super::claim::ClaimState;
+use super::job::{Job, UploadContext};
+use super::session::UploadSession;
 use crate::cluster::{Cluster, Pause};
 use crate::drill::Findings;
 use crate::error::{BackupError, io_at};
-use crate::layout::Drill;
+use crate::layout::DrillResult;
 use crate::storage::Target;
 use litefs_py_base::engine::Naming;
 use litefs_py_base::panics;
 use litefs_py_config::{BackupSettings, BackupTarget};
 use litefs_py_logic::cluster::Claim;
 
-/// How many databases are sent at once. Those that only add to their line must all begin within one pause, so more of
-/// them may run.
+/// How many databases are sent at once. Those that only add to their line must all begin within the one short pause of
+/// commits in which a moment is taken, so more of them may run.
 const JOBS_MAX: usize = 8;
 const EXTENDING_JOBS_MAX: usize = 128;
 
@@ -35,11 +41,11 @@ const ROUND_DELAY_MAX: Duration = Duration::from_secs(3);
 /// The longest delay between two attempts to reach the target.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 
-/// The interval between rounds while nothing changes. They find the lines that have expired.
+/// The interval between rounds while nothing changes. Those rounds find the lines that have expired.
 const IDLE_PERIOD: Duration = Duration::from_mins(1);
 
 /// The interval between rounds while somebody waits for the backup.
-const HURRY_PERIOD: Duration = Duration::from_millis(100);
+const AWAITED_PERIOD: Duration = Duration::from_millis(100);
 
 /// How long the old leader waits for its jobs before it hands its lines over, and the new leader for that handover.
 const LAST_JOBS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -48,10 +54,11 @@ pub const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a failure that lasts is logged.
 const WARNING_PERIOD: Duration = Duration::from_mins(10);
 
-/// How far the backup to one target is.
+/// The status of the backup to one target.
 #[derive(Debug, Clone, Default)]
+// RENAME Progress -> UploadProgress
 pub struct Progress {
-    /// A restore finds everything up to this entry of the log.
+    /// A restore finds everything up to this entry of the Raft log.
     pub index: u64,
     /// Since when the target has lacked something.
     pub behind_since: Option<Instant>,
@@ -60,36 +67,45 @@ pub struct Progress {
     pub settled: Option<Instant>,
     /// When the last round began that has reached the target.
     pub confirmed: Option<Instant>,
+    /// The time of the newest state in the target. Like the fields below, it comes from the catalog.
     pub stored_ms: Option<i64>,
+    /// The earliest time to which everything can be restored.
     pub restorable_from_ms: Option<i64>,
     pub claim: Option<Claim>,
+    /// How many databases the backup has.
     pub databases: usize,
-    pub drill: Option<Drill>,
+    /// The result of the last drill, which is a test restore.
+    pub drill: Option<DrillResult>,
+    /// When a drill of all databases last found nothing wrong.
     pub proven_ms: Option<i64>,
 }
 
+/// A message to the thread.
 enum Event {
-    /// A job of the tenure with this claim has ended.
+    /// A job of the session with this claim has ended.
     Finished(Claim, Job, Result<(), BackupError>),
     Settings(BackupSettings),
-    Hurry {
+    /// Somebody waits for the backup. With `takes_over`, the target is claimed even from another cluster.
+    BackUpNow {
         takes_over: bool,
     },
+    /// A drill has ended on this node, which began it when the target had this entry of the log.
     Drilled(String, u64, Findings),
+    /// A restore point is to be named, or a name forgotten.
     Naming(Naming, NamingAnswer),
     Stop,
 }
 
 type NamingAnswer = oneshot::Sender<Result<(), BackupError>>;
 
-/// The thread ends when this is dropped.
+/// The handle of the thread for one target. The thread ends when this is dropped.
 pub struct Uploader {
     events: Sender<Event>,
     progress: watch::Receiver<Progress>,
 }
 
 impl Uploader {
-    /// `scratch`: a directory for temporary files.
+    /// Starts the thread. `scratch` is a directory for temporary files.
     pub fn start(
         cluster: Arc<dyn Cluster>,
         target: BackupTarget,
@@ -107,12 +123,12 @@ impl Uploader {
             scratch,
             events: events.clone(),
             report: report.clone(),
-            tenure: None,
-            context: ClaimContext::default(),
+            session: None,
+            claim_state: ClaimState::default(),
             jobs: 0,
             began: now,
             due: now,
-            is_asked: true,
+            is_requested: true,
             awaited_index: 0,
             namings: Vec::new(),
             failing_since: None,
@@ -128,13 +144,15 @@ impl Uploader {
         self.progress.clone()
     }
 
+    /// Replaces the settings.
     pub fn set(&self, settings: BackupSettings) {
         self.send(Event::Settings(settings));
     }
 
-    /// Begins a round at once. `takes_over`: also if the target belongs to another cluster or history.
+    /// Begins a round at once. With `takes_over`, it does so even if the target belongs to another cluster or history.
+    // RENAME hurry -> back_up_now
     pub fn hurry(&self, takes_over: bool) -> watch::Receiver<Progress> {
-        self.send(Event::Hurry { takes_over });
+        self.send(Event::BackUpNow { takes_over });
         self.progress()
     }
 
@@ -145,6 +163,7 @@ impl Uploader {
         answered
     }
 
+    /// Passes on the result of a drill that `node` began when the target had the log entry `index`.
     pub fn note_drill(&self, node: String, index: u64, findings: Findings) {
         self.send(Event::Drilled(node, index, findings));
     }
@@ -172,6 +191,7 @@ fn spawn(work: impl FnOnce() + Send + 'static) -> Result<(), BackupError> {
     thread.map(drop).map_err(io_at("starting a thread for", "the backup".as_ref()))
 }
 
+/// The state of the thread.
 struct Worker {
     cluster: Arc<dyn Cluster>,
     target: BackupTarget,
@@ -179,21 +199,23 @@ struct Worker {
     scratch: PathBuf,
     events: Sender<Event>,
     report: watch::Sender<Progress>,
-    tenure: Option<Tenure>,
-    context: ClaimContext,
+    /// This is `None` until the catalog is claimed, and after another leader has taken it.
+    session: Option<UploadSession>,
+    claim_state: ClaimState,
     /// How many jobs of rounds are running.
     jobs: usize,
     /// When the last round began, and when the next one does.
     began: Instant,
     due: Instant,
-    /// The next round takes place even if the log has nothing new.
-    is_asked: bool,
+    /// Whether the next round has been requested, and so takes place even if the log has nothing new.
+    is_requested: bool,
     /// Somebody waits until the target has this entry.
     awaited_index: u64,
-    /// They wait for a complete moment.
+    /// The requests about names, which wait for a moment that has all databases.
     namings: Vec<(Naming, NamingAnswer)>,
-    /// The target as a whole fails. No job begins meanwhile.
+    /// Since when the target as a whole has been failing. No job begins meanwhile.
     failing_since: Option<Instant>,
+    /// When the present failure was last logged. It is `None` while the backup works.
     warned: Option<Instant>,
 }
 
@@ -207,11 +229,11 @@ impl Worker {
                     return self.hand_over(inbox);
                 }
             }
-            let is_delayed = !self.is_asked
+            let is_delayed = !self.is_requested
                 && self.began.elapsed() < ROUND_DELAY_MAX
-                && self.tenure.as_ref().is_some_and(Tenure::is_round_running);
+                && self.session.as_ref().is_some_and(UploadSession::is_round_running);
             if is_delayed {
-                self.due = self.due.max(Instant::now() + HURRY_PERIOD);
+                self.due = self.due.max(Instant::now() + AWAITED_PERIOD);
             }
             let done = if Instant::now() >= self.due {
                 self.begin_round(had_jobs)
@@ -224,7 +246,7 @@ impl Worker {
                 self.fail(&error);
             }
             if self.is_round_awaited() {
-                self.due = self.due.min(Instant::now() + HURRY_PERIOD);
+                self.due = self.due.min(Instant::now() + AWAITED_PERIOD);
             }
         }
     }
@@ -237,7 +259,7 @@ impl Worker {
         {
             self.handle(event);
         }
-        if let Some(Err(error)) = self.tenure.map(Tenure::hand_over) {
+        if let Some(Err(error)) = self.session.map(UploadSession::hand_over) {
             let url = self.target.url;
             tracing::debug!(url, %error, "cannot hand the backup over, so the next leader begins new lines");
         }
@@ -249,7 +271,7 @@ impl Worker {
         let is_naming =
             self.warned.is_none() && self.namings.iter().any(|(_, answer)| !answer.is_closed());
         (is_awaited || is_naming)
-            && self.tenure.as_ref().is_none_or(|tenure| !tenure.is_sending(self.awaited_index))
+            && self.session.as_ref().is_none_or(|session| !session.is_sending(self.awaited_index))
     }
 
     /// Returns false when the thread must end.
@@ -257,126 +279,131 @@ impl Worker {
         match event {
             Event::Stop => return false,
             Event::Finished(claim, job, outcome) => {
-                if let Some(tenure) =
-                    self.tenure.as_mut().filter(|now| now.catalog.summary.claim == claim)
+                if let Some(session) =
+                    self.session.as_mut().filter(|now| now.catalog.summary.claim == claim)
                 {
-                    self.jobs -= usize::from(job.is_of_round());
-                    tenure.finish(job, outcome);
+                    self.jobs -= usize::from(job.belongs_to_round());
+                    session.finish(job, outcome);
                 }
                 return true;
             }
             Event::Settings(settings) => self.settings = settings,
-            Event::Hurry { takes_over } => {
-                self.context.takes_over = takes_over;
+            Event::BackUpNow { takes_over } => {
+                self.claim_state.takes_over = takes_over;
                 self.awaited_index = self.cluster.index();
-                self.tenure.iter_mut().for_each(Tenure::hurry);
+                self.session.iter_mut().for_each(UploadSession::expedite);
             }
             Event::Naming(naming, answer) => self.namings.push((naming, answer)),
             Event::Drilled(node, index, findings) => {
-                if let Some(tenure) = &mut self.tenure {
-                    tenure.note_drill(node, index, findings);
+                if let Some(session) = &mut self.session {
+                    session.note_drill(node, index, findings);
                 }
             }
         }
         self.due = Instant::now();
-        self.is_asked = true;
+        self.is_requested = true;
         true
     }
 
-    /// `had_jobs`: the last round has not ended.
+    /// Begins a round, or skips it if nothing has changed. `had_jobs` says that the last round has not been committed.
     fn begin_round(&mut self, had_jobs: bool) -> Result<(), BackupError> {
         let now = Instant::now();
         self.due = now + self.settings.interval;
         let is_idle =
-            self.failing_since.is_none() && self.tenure.as_ref().is_some_and(Tenure::is_idle);
-        if is_idle && !had_jobs && !self.is_asked && now - self.began < IDLE_PERIOD {
-            self.tenure.iter_mut().for_each(Tenure::skip_round);
+            self.failing_since.is_none() && self.session.as_ref().is_some_and(UploadSession::is_idle);
+        if is_idle && !had_jobs && !self.is_requested && now - self.began < IDLE_PERIOD {
+            self.session.iter_mut().for_each(UploadSession::skip_round);
             return Ok(());
         }
         self.began = now;
-        self.is_asked = false;
+        self.is_requested = false;
         if !is_idle {
             self.report.send_modify(|progress| _ = progress.behind_since.get_or_insert(now));
         }
         let must_commit = had_jobs || self.failing_since.is_some();
-        let tenure = match self.tenure.take() {
-            Some(tenure) => tenure,
+        let session = match self.session.take() {
+            Some(session) => session,
             None => self.claim()?,
         };
-        self.tenure.insert(tenure).plan(&self.settings)?;
+        self.session.insert(session).plan(&self.settings)?;
         if must_commit {
             self.commit(None)?;
         }
-        let pause = self.tenure.as_mut().and_then(|tenure| tenure.take_moment(&self.settings));
+        let pause = self.session.as_mut().and_then(|session| session.take_moment(&self.settings));
         self.start_jobs(pause)
     }
 
-    fn claim(&mut self) -> Result<Tenure, BackupError> {
+    /// Claims the catalog, and waits briefly for the last leader's handover.
+    fn claim(&mut self) -> Result<UploadSession, BackupError> {
         let cluster = Arc::clone(&self.cluster);
         let scratch = self.scratch.clone();
-        let route = Route { cluster, scratch, target: Target::open(&self.target)? };
-        let mut tenure = Tenure::begin(route, &mut self.context)?;
+        let context = UploadContext { cluster, scratch, target: Target::open(&self.target)? };
+        let mut session = UploadSession::begin(context, &mut self.claim_state)?;
         // A leader that has died writes no handover.
         let deadline = Instant::now() + HANDOVER_TIMEOUT;
-        while !tenure.accept_handover()? && Instant::now() < deadline {
-            std::thread::sleep(HURRY_PERIOD);
+        while !session.accept_handover()? && Instant::now() < deadline {
+            std::thread::sleep(AWAITED_PERIOD);
         }
-        Ok(tenure)
+        Ok(session)
     }
 
-    /// The round ends when no job is left.
+    /// Starts as many jobs as may run, and commits the round once none is left. `pause` holds back commits until the
+    /// jobs that get it have begun to read.
     fn start_jobs(&mut self, pause: Option<Pause>) -> Result<(), BackupError> {
-        while let Some(tenure) = &mut self.tenure
-            && self.jobs < if tenure.extends_next() { EXTENDING_JOBS_MAX } else { JOBS_MAX }
-            && let Some(mut job) = tenure.next_job(pause.as_ref())
+        while let Some(session) = &mut self.session
+            && self.jobs < if session.extends_next() { EXTENDING_JOBS_MAX } else { JOBS_MAX }
+            && let Some(mut job) = session.next_job(pause.as_ref())
         {
-            let route = tenure.route.clone();
-            let claim = tenure.catalog.summary.claim;
+            let context = session.context.clone();
+            let claim = session.catalog.summary.claim;
             let events = self.events.clone();
-            let is_of_round = job.is_of_round();
+            let belongs_to_round = job.belongs_to_round();
             let started = spawn(move || {
-                let outcome = job.run(&route);
+                let outcome = job.run(&context);
                 // Nobody listens after a stop.
                 let _ = events.send(Event::Finished(claim, job, outcome));
             });
-            // The tenure would wait for this job for ever.
+            // The session would wait for ever for a job whose thread has not started, so it is given up.
             started.inspect_err(|_| {
-                self.tenure = None;
+                self.session = None;
                 self.jobs = 0;
             })?;
-            self.jobs += usize::from(is_of_round);
+            self.jobs += usize::from(belongs_to_round);
         }
         drop(pause);
         if self.jobs == 0 { self.commit(Some(self.began)) } else { Ok(()) }
     }
 
-    /// `settled` is when the round began, if nothing of it is left to do.
+    /// Commits the session's work, answers the requests about names, and publishes the status. `settled` is when the
+    /// round began, if nothing of it is left to do.
     fn commit(&mut self, settled: Option<Instant>) -> Result<(), BackupError> {
-        let Some(tenure) = &mut self.tenure else { return Ok(()) };
-        let (index, behind_since) = tenure.commit()?;
+        let Some(session) = &mut self.session else { return Ok(()) };
+        let (index, behind_since) = session.commit()?;
         self.namings.retain(|(_, answer)| !answer.is_closed());
-        if tenure.has_current_moment() {
+        if session.has_current_moment() {
             for (naming, answer) in self.namings.drain(..) {
                 // Whoever asked may have given up just now.
-                let _ = answer.send(tenure.change_name(&naming));
+                let _ = answer.send(session.change_name(&naming));
             }
         }
         self.failing_since = None;
-        self.context.takes_over = false;
-        let summary = &tenure.catalog.summary;
+        self.claim_state.takes_over = false;
+        let summary = &session.catalog.summary;
         let last = self.report.borrow().clone();
         let progress = Progress {
             index,
             // While nothing arrives, the backlog is as old as it was.
-            behind_since: behind_since
-                .map(|since| last.behind_since.filter(|_| index <= last.index).unwrap_or(since)),
-            failure: tenure.failure().map(ToString::to_string),
+            behind_since: behind_since.map(|since| match last.behind_since {
+                Some(earlier) if index <= last.index => earlier,
+                _ => since,
+            }),
+            failure: session.failure().map(ToString::to_string),
             settled: settled.or(last.settled),
             confirmed: Some(self.began),
             stored_ms: summary.stored_ms,
-            restorable_from_ms: tenure.catalog.restorable_from_ms(),
+            restorable_from_ms: session.catalog.restorable_from_ms(),
             claim: Some(summary.claim),
-            databases: tenure.catalog.live().count(),
+            databases: session.catalog.live().count(),
             drill: summary.drill.clone(),
             proven_ms: summary.proven_ms,
         };
@@ -385,19 +412,20 @@ impl Worker {
         Ok(())
     }
 
+    /// Reports that the target as a whole has failed, and schedules the next attempt with back-off.
     fn fail(&mut self, error: &BackupError) {
         let now = Instant::now();
         let since = *self.failing_since.get_or_insert(now);
-        self.due = now + (now - since).clamp(HURRY_PERIOD, RETRY_DELAY_MAX);
+        self.due = now + (now - since).clamp(AWAITED_PERIOD, RETRY_DELAY_MAX);
         if matches!(error, BackupError::Displaced { .. }) {
             self.jobs = 0;
-            if self.tenure.take().is_some() {
-                // The next claim finds out why.
-                self.due = now + HURRY_PERIOD;
+            if self.session.take().is_some() {
+                // Another leader has written to the catalog. The next claim finds out why.
+                self.due = now + AWAITED_PERIOD;
                 return;
             }
         }
-        self.context.takes_over = false;
+        self.claim_state.takes_over = false;
         let why = error.to_string();
         self.log(Some(&why));
         self.report.send_modify(|progress| {

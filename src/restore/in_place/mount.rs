@@ -1,4 +1,5 @@
-//! The mount of this machine's node, as a restore finds it.
+//! What a restore in place needs of the node on this machine: a description of its replicated mount, and a way to back up
+//! the data that are about to be replaced. The caller provides both.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
@@ -14,26 +15,32 @@ use litefs_py_files::Permissions;
 
 /// Backs up what a restore is about to replace.
 pub trait Undo {
-    /// Waits until one target has all that is committed.
+    /// Waits until one target of the backup has all that is committed.
     fn back_up(&self) -> Result<(), NodeError>;
 
     /// Backs up the present content of a path, and returns the point that restores it.
     fn back_up_moment(&self, root: &Path) -> Result<UndoPoint, NodeError>;
 }
 
+/// The mount of this machine's node, with the databases that it had when the caller asked. The paths that its methods
+/// take are relative to the mount.
 pub struct Mount {
     pub config: Config,
+    /// The mount point.
     pub path: PathBuf,
     /// The positions of the databases, by their paths on the mount.
     pub databases: BTreeMap<PathBuf, Position>,
 }
 
 impl Mount {
+    // RENAME place -> absolute_path
     pub fn place(&self, path: &Path) -> PathBuf {
         self.path.join(path)
     }
 
-    /// What is at a path now. No symbolic link is followed on the way.
+    /// The metadata of what is at a path now. Returns `None` if nothing is, or if the way there leads through a
+    /// symbolic link.
+    // RENAME found -> metadata
     pub fn found(&self, path: &Path) -> Option<Metadata> {
         let is_directory = |directory: &Path| {
             self.place(directory).symlink_metadata().is_ok_and(|found| found.is_dir())
@@ -42,13 +49,14 @@ impl Mount {
         path.ancestors().skip(1).all(is_directory).then_some(found)
     }
 
-    /// A database that has no backup could not be brought back.
+    /// Whether the path is a database that `backup.exclude` leaves out, now or at the restored time. It must not be
+    /// removed, because it could not be brought back.
     pub fn is_excluded(&self, contents: &Contents, path: &Path) -> bool {
         let is_excluded = |name| self.config.backup.excludes(&name) || contents.was_excluded(path);
         self.databases.contains_key(path) && database_name(path).is_some_and(is_excluded)
     }
 
-    /// The permissions from the settings, for a database that has no entry in the tree.
+    /// The permissions from the settings, for a database whose own ones the backup lacks.
     pub fn default_permissions(&self) -> Result<Permissions> {
         let top = fs::metadata(&self.path).map_err(cannot("read", &self.path))?;
         let mode = u32::from(self.config.mount.mode.0);
@@ -62,11 +70,12 @@ impl Mount {
     }
 
     /// Whether a restore leaves this database alone, because it has no backup and was not asked for by its name.
+    // RENAME is_left -> is_left_alone
     pub fn is_left(&self, contents: &Contents, path: &Path) -> bool {
         self.is_excluded(contents, path) && path != contents.root
     }
 
-    /// The place of the deepest directory that exists at or above a path.
+    /// The absolute path of the deepest directory that exists at or above a path.
     pub fn nearest_directory(&self, path: &Path) -> PathBuf {
         let directory =
             path.ancestors().find(|path| self.found(path).is_some_and(|found| found.is_dir()));

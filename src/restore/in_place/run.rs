@@ -1,15 +1,22 @@
-//! The steps of a restore in place, up to its first change.
+//! Drives a restore in place, which replaces a path on the live replicated mount by its state in the backup.
+//!
+//! [`InPlace::prepare`] downloads what differs while applications still run. The caller then stops them, and calls
+//! [`InPlace::run`]. That downloads what has changed since, backs up the present data, and writes the ordinary files to
+//! a hidden [`Staging`] directory on the mount. Only then does a [`Switch`] make the visible changes.
+//! [`InPlace::differences`] verifies the result.
+//!
+//! Databases are not staged. Each is replaced in one transaction, so programs can keep it open. A SQLite file that was
+//! copied onto the mount is an ordinary file until SQLite first uses it. If the backup has it as such a file and the
+//! mount has it as a database, it is written as a database, which *absorbs* its journal and WAL from the backup.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::compare::Comparison;
-use super::later::{Later, LaterFiles};
+use super::compare::{Comparison, ExtraFileAction, ExtraFiles};
 use super::mount::{Mount, Undo};
-use super::staging::Staging;
-use super::switch::{Options, StagedFile, Switch, Work};
+use super::switch::{Staging, Options, StagedFile, Switch, ChangeSet};
 use crate::contents::{Contents, Item, JOURNALS};
 use crate::downloads::{Downloads, Outcome};
 use crate::error::{RestoreError, Result, cannot};
@@ -19,14 +26,17 @@ use litefs_py_backup::check_room;
 use litefs_py_files::{can_set_owner, set_attributes, set_xattrs};
 use litefs_py_store::{PageWriter, SqliteFile, beside};
 
+/// A restore in place of one path.
 pub struct InPlace<'a> {
     source: &'a Source,
+    /// The state to restore.
     contents: &'a Contents,
     workspace: &'a Workspace,
     comparison: Comparison<'a>,
     downloads: Downloads<'a>,
-    /// The databases that were written, each with its copy, and the journals that went into those.
+    /// The databases that were written, each with its downloaded copy.
     written: BTreeMap<&'a Path, PathBuf>,
+    /// The journals that went into those databases, and so do not exist as files.
     absorbed: BTreeSet<PathBuf>,
 }
 
@@ -53,22 +63,23 @@ impl<'a> InPlace<'a> {
         Ok(restore)
     }
 
-    /// `mount` has to be looked at anew, because programs have written during the download. Every error but
-    /// [`RestoreError::Incomplete`] leaves the mount as it was, and not with some old and some new files (Rule 77).
+    /// Carries out the restore. `mount` has to be described anew, because programs have written during the download.
+    /// Every error but [`RestoreError::Incomplete`] leaves the mount as it was, and never with some old and some new
+    /// files.
     pub fn run(&mut self, mount: &Mount, undo: &dyn Undo, options: Options) -> Result<Outcome> {
         let changed = self.fetch_changed(mount)?;
         let contents = self.contents;
         let observer = self.source.observer;
-        let work = self.work(mount, &changed)?;
+        let changes = self.plan_changes(mount, &changed)?;
         if !options.is_new {
-            self.check_owners(mount, &work)?;
+            self.check_owners(mount, &changes)?;
         }
-        self.written.clone_from(&work.databases);
-        self.absorbed.clone_from(&work.absorbed);
+        self.written.clone_from(&changes.databases);
+        self.absorbed.clone_from(&changes.absorbed);
         let mut staging = Staging::new(mount, &contents.root, contents.is_directory())?;
-        check_room(&mount.path, work.file_bytes + work.database_bytes)?;
+        check_room(&mount.path, changes.file_bytes + changes.database_bytes)?;
         let skipped = &self.downloads.damage;
-        let switch = Switch { contents, mount, undo, options, observer, work: &work, skipped };
+        let switch = Switch { contents, mount, undo, options, observer, changes: &changes, skipped };
         let mut outcome = Outcome {
             resumed_bytes: self.downloads.resumed_bytes,
             skipped: skipped.clone(),
@@ -78,11 +89,11 @@ impl<'a> InPlace<'a> {
             return Ok(outcome);
         }
         outcome.undo = switch.back_up()?;
-        let files = self.stage(&work, &mut staging)?;
+        let files = self.stage(&changes, &mut staging)?;
         switch.check()?;
         match switch.run(staging, &files, &mut outcome) {
             Ok(()) => Ok(outcome),
-            // The transaction has not begun.
+            // A single database was refused before its transaction began, so nothing has changed.
             Err(error @ (RestoreError::NoUndo { .. } | RestoreError::Taken(_)))
                 if !contents.is_directory() =>
             {
@@ -119,13 +130,13 @@ impl<'a> InPlace<'a> {
         }
         if removes && mount.place(&contents.root).is_dir() {
             differences.extend(
-                LaterFiles { contents, mount, skipped }.visit(&contents.root, Later::Keep)?,
+                ExtraFiles { contents, mount, skipped }.visit(&contents.root, ExtraFileAction::Keep)?,
             );
         }
         Ok(differences)
     }
 
-    /// Returns the paths that differ, and can be restored.
+    /// Downloads the paths that differ on the mount, and returns those whose backup is not damaged.
     fn fetch_changed(&mut self, mount: &Mount) -> Result<BTreeSet<&'a Path>> {
         let is_in_the_way =
             |directory: &&Path| mount.found(directory).is_some_and(|found| !found.is_dir());
@@ -138,51 +149,53 @@ impl<'a> InPlace<'a> {
         Ok(changed)
     }
 
-    fn work(&self, mount: &Mount, changed: &BTreeSet<&Path>) -> Result<Work<'a>> {
-        let mut work = Work::default();
+    /// Sorts the changed paths into databases and ordinary files.
+    fn plan_changes(&self, mount: &Mount, changed: &BTreeSet<&Path>) -> Result<ChangeSet<'a>> {
+        let mut changes = ChangeSet::default();
         for (path, item) in
             self.contents.items.iter().filter(|(path, _)| changed.contains(path.as_path()))
         {
             let copy = match (item, self.downloads.copy(path)) {
                 (Item::Database(..), Some(copy)) => copy.to_owned(),
-                // SQLite has used the file since, and programs may have it open.
+                // The backup has an ordinary file, which has since become a database that programs may have open.
                 (Item::Entry(entry), _)
                     if mount.databases.contains_key(path)
                         && self.downloads.is_sqlite_file(path, entry)? =>
                 {
-                    work.absorbed.extend(
+                    changes.absorbed.extend(
                         JOURNALS.into_iter().chain(["-shm"]).map(|suffix| beside(path, suffix)),
                     );
                     self.copy_with_journals(path)?
                 }
                 _ => continue,
             };
-            work.database_bytes += item.bytes();
-            work.databases.insert(path, copy);
+            changes.database_bytes += item.bytes();
+            changes.databases.insert(path, copy);
         }
         for (entry, mut names) in self.contents.files() {
             names.retain(|path| {
                 changed.contains(path)
-                    && !work.databases.contains_key(path)
-                    && !work.absorbed.contains(*path)
+                    && !changes.databases.contains_key(path)
+                    && !changes.absorbed.contains(*path)
             });
             if !names.is_empty() {
                 let extents = self.contents.tree_copy()?.extents(entry)?;
-                work.file_bytes += extents.iter().map(|extent| extent.len).sum::<u64>();
-                work.files.push((entry, names));
+                changes.file_bytes += extents.iter().map(|extent| extent.len).sum::<u64>();
+                changes.files.push((entry, names));
             }
         }
-        Ok(work)
+        Ok(changes)
     }
 
-    /// Fails if a path would come back as this user's although it was another's, who could then no longer use it. All files
-    /// are this user's on a mount that it owns, such as that of `litefs-py dev`, whoever has made the backup.
-    fn check_owners(&self, mount: &Mount, work: &Work<'a>) -> Result<()> {
+    /// Fails if a path would be created that this user cannot give back to its owner, who could then no longer use it.
+    /// On a mount that this user owns, such as that of `litefs-py dev`, all files are this user's, whoever has made the
+    /// backup.
+    fn check_owners(&self, mount: &Mount, changes: &ChangeSet<'a>) -> Result<()> {
         let top = mount.path.metadata().map_err(cannot("read", &mount.path))?;
         if !mount.config.has_files() || top.uid() == rustix::process::geteuid().as_raw() {
             return Ok(());
         }
-        let replaced: BTreeSet<_> = work.file_paths().collect();
+        let replaced: BTreeSet<_> = changes.file_paths().collect();
         let foreign = self.contents.items.iter().find(|(path, item)| {
             item.entry().is_some_and(|entry| !can_set_owner(entry.permissions))
                 && !self.downloads.damage.contains_key(*path)
@@ -191,6 +204,8 @@ impl<'a> InPlace<'a> {
         foreign.map_or(Ok(()), |(path, _)| Err(RestoreError::NotOwner(mount.place(path))))
     }
 
+    /// Writes an ordinary SQLite file and its journals from the backup to the workspace, and returns the path of the
+    /// copy.
     fn copy_with_journals(&self, path: &Path) -> Result<PathBuf> {
         let directory = self.workspace.path().join(name_for(&path));
         remove(&directory)
@@ -207,11 +222,11 @@ impl<'a> InPlace<'a> {
         Ok(copy)
     }
 
-    /// Gives the cluster all new files under temporary names. Returns them in the order of their paths.
-    fn stage(&self, work: &Work<'a>, staging: &mut Staging) -> Result<Vec<StagedFile<'a>>> {
-        let progress = self.source.progress("writing files", work.file_bytes);
+    /// Writes all new files to the mount under temporary names, and returns them in the order of their final paths.
+    fn stage(&self, changes: &ChangeSet<'a>, staging: &mut Staging) -> Result<Vec<StagedFile<'a>>> {
+        let progress = self.source.progress("writing files", changes.file_bytes);
         let mut files = Vec::new();
-        for (entry, names) in &work.files {
+        for (entry, names) in &changes.files {
             let path = names[0];
             let first = staging.new_name()?;
             self.downloads.write(path, entry, &first, &progress)?;

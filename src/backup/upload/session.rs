@@ -1,23 +1,39 @@
-//! The time in which one leader has one catalog. It decides what is sent, and what the catalog says of it.
+//! Decides what the Raft leader uploads to one backup *target* (a bucket or a directory), and keeps the target's
+//! *catalog*.
 //!
-//! A round is [`Tenure::plan`], [`Tenure::take_moment`], jobs from [`Tenure::next_job`] to [`Tenure::finish`], and
-//! [`Tenure::commit`]. A long job runs through many rounds, and keeps no other database waiting. There is no thread
-//! here: the simulation takes the same steps.
+//! The catalog is the backup's index. It lists the *lines* of each database, each a full copy with the later changes. An
+//! [`UploadSession`] lasts while this leader has the *claim* on it, which makes it the only writer. It works in *rounds*:
+//!
+//! 1. [`UploadSession::plan`] compares the databases with the catalog, and lets old lines expire.
+//! 2. [`UploadSession::take_moment`] notes the positions of all databases as a *moment*, which is a restore point.
+//! 3. The caller runs the jobs from [`UploadSession::next_job`], and returns each to [`UploadSession::finish`]. A long
+//!    job runs through many rounds, and keeps no other database waiting.
+//! 4. [`UploadSession::commit`] writes the catalog, and then the moments whose data have arrived.
+//!
+//! The *tree* is the database with the cluster's ordinary files, and *blocks* are the pieces of its large files. A
+//! *drill* is a test restore. There is no thread here, so the simulation in the tests takes the same steps.
+//!
+//! # Rules
+//!
+//! - **The catalog lists only complete lines.** It lists a line only when its first state is complete. Files are
+//!   uploaded in order, and a missing one is an error. Without this, a leader could die between two files, and leave a
+//!   newest line that cannot be restored, so that the newest state is a day old.
+//! - **The catalog drops a line before it is removed.** Only whole lines are removed, and only after that. Without
+//!   this, a delayed removal could delete a part of the next leader's line.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::mem::{Discriminant, discriminant};
 use std::time::{Duration, Instant};
 
-use super::claim::{ClaimContext, Claimed, check_clock, claim};
-use super::file::Route;
-use super::job::{Job, Upload};
-use super::keeper::Keeper;
+use super::claim::{ClaimState, Claimed, check_clock, claim};
+use super::job::{UploadContext, Job, Upload};
+use super::retention::Retention;
 use super::line::Line;
-use super::open_moments::OpenMoments;
+use super::pending_moments::PendingMoments;
 use crate::cluster::{Committed, Pause, Version};
 use crate::drill::Findings;
 use crate::error::BackupError;
-use crate::layout::{Catalog, Drill, HOUR_MS, Handover, History, Moment, mark_damaged};
+use crate::layout::{Catalog, DrillResult, HOUR_MS, Handover, History, Moment, mark_damaged};
 use litefs_py_base::DatabaseName;
 use litefs_py_base::engine::Naming;
 use litefs_py_blocks::BlockId;
@@ -25,10 +41,10 @@ use litefs_py_config::BackupSettings;
 use litefs_py_logic::cluster::Claim;
 use litefs_py_supervision as supervision;
 
-/// A database that changes gets a new whole copy, and so a new line, when its last one is this old.
+/// A database that changes gets a new full copy, and so a new line, when its last one is this old.
 const WHOLE_PERIOD_MS: i64 = 24 * 3_600_000;
 
-/// How often the catalog is told how far the lines reach, while they grow.
+/// How often the catalog is written while the lines only grow.
 const REVISION_PERIOD_MS: i64 = 60_000;
 
 /// The longest delay before an upload is retried, and the delay before a removal is.
@@ -38,10 +54,10 @@ const REMOVAL_DELAY_MS: i64 = 10 * 60_000;
 /// How often the blocks that were lost are tried again.
 const BLOCK_RETRY_PERIOD_MS: i64 = 60_000;
 
-/// A database that stays busy for this long is reported.
+/// A database that cannot be read is reported as a failure after this long.
 const BUSY_REPORTED_MS: i64 = 10_000;
 
-/// The target had everything up to this entry of the log, and has lacked something since this moment.
+/// How far the target lags: it has everything up to the Raft log entry `index`, and has lacked something since `since`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Backlog {
     pub index: u64,
@@ -51,67 +67,76 @@ pub struct Backlog {
 /// A database of which the target lacks something.
 struct Pending {
     backlog: Backlog,
-    /// What the backlog will be if the job that runs succeeds.
+    /// This is set while an upload runs, to what the backlog will be if that succeeds.
     running: Option<Backlog>,
     failure: Option<Failure>,
 }
 
+/// The last error of a database's uploads, with the time of the first in a row, and of the next attempt.
 struct Failure {
     error: BackupError,
     first_ms: i64,
     retry_ms: i64,
 }
 
-/// Counts the requests to try lost blocks again. A job answers only those that were made before it began.
+/// Counts the requests to try the blocks again that the cluster had lost. A job answers only those from before it began.
 #[derive(Default)]
 struct BlockRetries {
     requested: u64,
     answered: u64,
-    /// When the next one is made without anybody asking.
+    /// When the next request is made automatically.
     due_ms: i64,
 }
 
-pub struct Tenure {
-    pub route: Route,
+/// The state of one leader's backup to one target.
+pub struct UploadSession {
+    pub context: UploadContext,
     pub catalog: Catalog,
+    /// The lines that this leader extends. A running upload has taken its line out.
     lines: BTreeMap<DatabaseName, Line>,
-    /// The claim of the last leader, until its handover has been found.
+    /// The claim of the last leader, until its handover has been found, which names the lines that this one may continue.
     predecessor: Option<Claim>,
     /// The databases whose lines that leader has handed over, and to which this one has added nothing yet.
     handed_over: BTreeSet<DatabaseName>,
-    /// What the last plan found, and when.
+    /// The states that the target should have, as the last comparison has found them, and the time of that comparison.
     wanted: Committed,
     planned: Instant,
-    moments: OpenMoments,
-    keeper: Keeper,
+    moments: PendingMoments,
+    /// Schedules the daily, weekly, monthly and named states.
+    retention: Retention,
     /// The entry of the log at which the last moment was taken.
     moment_index: u64,
-    /// The horizon of the last removal of moments, and that of the next one if it is due.
+    /// The time before which moments were last removed, and the next such time if a removal is due.
     moments_removed_ms: i64,
     moment_removal_ms: Option<i64>,
     pending: BTreeMap<DatabaseName, Pending>,
+    /// The pending databases whose upload can begin, in order.
     queue: VecDeque<DatabaseName>,
-    /// The expired lines that the written catalog has dropped, and when the next removal may begin. One runs at a time.
+    /// The databases whose expired lines the written catalog has dropped, each with the time before which those began.
     removals: Vec<(DatabaseName, i64)>,
+    /// When the next of those removals may begin. It is `None` while one runs.
     removal_ms: Option<i64>,
     /// The outcomes of the jobs that remove something, by their kind.
     removal_statuses: HashMap<Discriminant<Job>, supervision::Job>,
     /// The blocks that a drill could not read. The next line of the tree sends them again.
     damaged_blocks: BTreeSet<BlockId>,
     block_retries: BlockRetries,
-    /// The catalog has a change without which a restore or a job would be wrong.
+    /// Whether the catalog has a change without which a restore or a job would be wrong.
     must_write: bool,
-    /// Files were sent since the last commit.
+    /// Whether the next commit has to check that this leader still has the claim, as after sending files.
     must_check: bool,
-    /// Somebody waits for the backup, and may copy it or rely on it next.
-    is_hurried: bool,
+    /// Whether somebody waits for the backup, and may copy it or rely on it next. The next commits then write the head,
+    /// the object that names the newest moment.
+    is_awaited: bool,
+    /// When the catalog was last written.
     written_ms: i64,
 }
 
-impl Tenure {
-    pub fn begin(route: Route, context: &mut ClaimContext) -> Result<Self, BackupError> {
-        let moments = OpenMoments::new(&route.target)?;
-        let Claimed { catalog, predecessor } = claim(&route, context)?;
+impl UploadSession {
+    /// Claims the target's catalog.
+    pub fn begin(context: UploadContext, claim_state: &mut ClaimState) -> Result<Self, BackupError> {
+        let moments = PendingMoments::new(&context.target)?;
+        let Claimed { catalog, predecessor } = claim(&context, claim_state)?;
         Ok(Self {
             lines: BTreeMap::new(),
             predecessor,
@@ -120,21 +145,21 @@ impl Tenure {
             wanted: Committed::default(),
             planned: Instant::now(),
             moments,
-            keeper: Keeper::new(&catalog, route.cluster.now_ms()),
+            retention: Retention::new(&catalog, context.cluster.now_ms()),
             moment_index: 0,
             moments_removed_ms: 0,
             moment_removal_ms: None,
             pending: BTreeMap::new(),
             queue: VecDeque::new(),
-            removals: given_up(&catalog),
+            removals: expired_lines(&catalog),
             removal_ms: Some(0),
             damaged_blocks: BTreeSet::new(),
             block_retries: BlockRetries::default(),
             must_write: false,
             must_check: false,
-            is_hurried: false,
-            written_ms: route.cluster.now_ms(),
-            route,
+            is_awaited: false,
+            written_ms: context.cluster.now_ms(),
+            context,
             catalog,
         })
     }
@@ -143,7 +168,7 @@ impl Tenure {
     /// Call it only before the first round.
     pub fn accept_handover(&mut self) -> Result<bool, BackupError> {
         let Some(claim) = self.predecessor else { return Ok(true) };
-        let Some(handover) = Handover::read(&self.route.target, claim)? else { return Ok(false) };
+        let Some(handover) = Handover::read(&self.context.target, claim)? else { return Ok(false) };
         self.predecessor = None;
         if let Some(until_ms) = handover.unchanged_until_ms {
             self.moments.note_unchanged(until_ms);
@@ -159,16 +184,17 @@ impl Tenure {
                 .change_line(name, |line| (line.is_open, line.position) = (true, *position));
         }
         self.catalog.summary.time_ms = self.catalog.summary.time_ms.max(handover.time_ms);
-        // The next leader looks for further files only in open lines, so this comes before the first of them.
-        self.catalog.write(&self.route.target)?;
+        // The next leader looks for further files only in open lines, so the catalog is written before any is added.
+        self.catalog.write(&self.context.target)?;
         self.handed_over = ends.into_keys().collect();
         Ok(true)
     }
 
-    /// Ends the tenure, and tells the next leader which lines it may continue. A line that a job still has is not among them.
+    /// Ends the session, and tells the next leader which lines it may continue. A line with a running or a failed
+    /// upload is not among them.
     pub fn hand_over(self) -> Result<(), BackupError> {
         let is_complete = |name: &DatabaseName| match self.lines.get(name) {
-            Some(line) => !line.has_doubtful_file,
+            Some(line) => !line.has_unconfirmed_file,
             None => {
                 self.handed_over.contains(name)
                     && self.pending.get(name).is_none_or(|pending| pending.running.is_none())
@@ -180,23 +206,23 @@ impl Tenure {
         let summary = &self.catalog.summary;
         let unchanged_until_ms = self.moments.unchanged_until_ms();
         Handover { claim: summary.claim, lines, time_ms: summary.time_ms, unchanged_until_ms }
-            .put(&self.route.target)
+            .put(&self.context.target)
     }
 
     /// Whether a round would find nothing to do, apart from what comes with time.
     pub fn is_idle(&self) -> bool {
         let is_committed = !self.must_write && !self.must_check && self.moments.is_settled();
-        let has_chores =
-            self.moments.is_head_behind() || self.keeper.is_due(self.route.cluster.now_ms());
+        let has_maintenance =
+            self.moments.is_head_behind() || self.retention.is_due(self.context.cluster.now_ms());
         is_committed
-            && !has_chores
+            && !has_maintenance
             && self.pending.is_empty()
-            && self.moment_index == self.route.cluster.index()
+            && self.moment_index == self.context.cluster.index()
     }
 
-    /// Takes the place of a round while the tenure is idle.
+    /// Takes the place of a round while the session is idle.
     pub fn skip_round(&mut self) {
-        self.moments.note_unchanged(self.route.cluster.now_ms());
+        self.moments.note_unchanged(self.context.cluster.now_ms());
     }
 
     /// Whether a job runs without which the target does not have this entry of the log.
@@ -206,26 +232,27 @@ impl Tenure {
             .any(|pending| pending.running.is_some() && pending.backlog.index < index)
     }
 
-    /// Compares the cluster with the catalog. It makes no request to the target.
+    /// Compares the cluster with the catalog, and drops what has expired. It makes no request to the target.
     pub fn plan(&mut self, settings: &BackupSettings) -> Result<(), BackupError> {
-        let now_ms = check_clock(&self.route, &self.catalog)?;
+        let now_ms = check_clock(&self.context, &self.catalog)?;
         let retries = &mut self.block_retries;
         if retries.answered == retries.requested && retries.due_ms <= now_ms {
             retries.requested += 1;
         }
         self.compare(settings, now_ms);
-        self.must_write |= self.keeper.plan(&self.route, &mut self.catalog, settings);
-        let needed_ms = self.keeper.oldest_needed_ms(&self.catalog).unwrap_or(i64::MAX);
+        self.must_write |= self.retention.plan(&self.context, &mut self.catalog, settings);
+        let needed_ms = self.retention.oldest_needed_ms(&self.catalog).unwrap_or(i64::MAX);
         self.expire(now_ms.saturating_sub(millis(settings.keep)).min(needed_ms));
         Ok(())
     }
 
-    /// Notes where all databases are now. The jobs that get the pause read them there, so that a restore does not mix
-    /// states of different times (Rule 51).
+    /// Notes the present positions of all databases as a moment. If lines are to be extended, or the tree lags, it
+    /// first pauses new commits, and returns that pause. The jobs that get it read their databases at these positions,
+    /// so that a restore does not mix states of different times.
     pub fn take_moment(&mut self, settings: &BackupSettings) -> Option<Pause> {
         let extends = self.queue.iter().any(|name| self.lines.contains_key(name));
-        let pause = (extends || self.wanted.lacks_records).then(|| self.route.cluster.pause());
-        let now_ms = self.route.cluster.now_ms();
+        let pause = (extends || self.wanted.lacks_records).then(|| self.context.cluster.pause());
+        let now_ms = self.context.cluster.now_ms();
         self.compare(settings, now_ms);
         self.moment_index = self.wanted.index;
         let wanted = &self.wanted.databases;
@@ -244,10 +271,11 @@ impl Tenure {
         pause
     }
 
+    /// Reads the committed states into `wanted`, and rebuilds `pending` and `queue` from them.
     fn compare(&mut self, settings: &BackupSettings, now_ms: i64) {
         self.planned = Instant::now();
         let backlog = Backlog { index: self.moment_index, since: self.planned };
-        self.wanted = self.route.cluster.committed();
+        self.wanted = self.context.cluster.committed();
         self.wanted.databases.retain(|name, _| !settings.excludes(name));
         let wanted = &self.wanted.databases;
         self.pending.retain(|name, pending| pending.running.is_some() || wanted.contains_key(name));
@@ -270,7 +298,7 @@ impl Tenure {
             (pending.failure.as_ref().map(|failure| failure.retry_ms), pending.backlog)
         });
         self.queue = due.into_iter().map(|(name, _)| name.clone()).collect();
-        // Those that only need a read transaction go first, while the pause lasts.
+        // Those that only extend their line go first, so that their read transactions begin while the pause lasts.
         self.queue.make_contiguous().sort_by_key(|name| !self.lines.contains_key(name));
     }
 
@@ -285,7 +313,7 @@ impl Tenure {
         running.any(|backlog| backlog.since == self.planned)
     }
 
-    /// Whether the target has this state, or a later one. An unchanged database is never sent again (Rule 30).
+    /// Whether the target has this state, or a later one. An unchanged database is never sent again.
     fn has(&self, name: &DatabaseName, version: &Version) -> bool {
         !self.must_retry_blocks(name)
             && self.catalog.live_line(name).is_some_and(|line| {
@@ -315,7 +343,7 @@ impl Tenure {
                 closing.push((name.clone(), is_gone));
             }
         }
-        let ended_ms = self.route.cluster.now_ms().max(self.catalog.summary.time_ms + 1);
+        let ended_ms = self.context.cluster.now_ms().max(self.catalog.summary.time_ms + 1);
         for (name, is_gone) in closing {
             self.lines.remove(&name);
             self.handed_over.remove(&name);
@@ -328,6 +356,8 @@ impl Tenure {
         }
     }
 
+    /// Drops from the catalog the lines that no restore to `horizon_ms` or later needs, and schedules the removal of
+    /// old moments once for each hour.
     fn expire(&mut self, horizon_ms: i64) {
         let removed_hour = self.moments_removed_ms / HOUR_MS;
         if horizon_ms / HOUR_MS > removed_hour && self.moments.last_ms() / HOUR_MS >= removed_hour {
@@ -342,8 +372,10 @@ impl Tenure {
         }
     }
 
+    /// Returns the next job that can begin: a removal, an upload, or else one for the kept states. An upload gets a
+    /// clone of `pause`.
     pub fn next_job(&mut self, pause: Option<&Pause>) -> Option<Job> {
-        let now_ms = self.route.cluster.now_ms();
+        let now_ms = self.context.cluster.now_ms();
         if self.removal_ms.is_some_and(|ms| ms <= now_ms)
             && let Some((database, before_ms)) = self.removals.pop()
         {
@@ -358,7 +390,7 @@ impl Tenure {
             return if self.must_write {
                 None
             } else {
-                self.keeper.next_job(&self.catalog, now_ms)
+                self.retention.next_job(&self.catalog, now_ms)
             };
         };
         let wanted = *self.wanted.databases.get(&database)?;
@@ -386,6 +418,7 @@ impl Tenure {
         })))
     }
 
+    /// Records the result of a job in the catalog in memory.
     pub fn finish(&mut self, job: Job, outcome: Result<(), BackupError>) {
         if matches!(job, Job::Sweep { .. } | Job::MomentRemoval { .. } | Job::Removal { .. }) {
             let name = "removing what has expired from the backup";
@@ -394,24 +427,24 @@ impl Tenure {
                 .or_insert_with(|| supervision::Job::new(name, std::time::Duration::ZERO))
                 .record(&outcome);
         }
-        let now_ms = self.route.cluster.now_ms();
+        let now_ms = self.context.cluster.now_ms();
         match (job, outcome) {
             (Job::Upload(upload), outcome) => self.finish_upload(*upload, outcome, now_ms),
             (Job::Copying(copying), outcome) => {
                 let findings =
-                    self.keeper.finish_copying(&mut self.catalog, *copying, outcome, now_ms);
+                    self.retention.finish_copying(&mut self.catalog, *copying, outcome, now_ms);
                 self.must_write = true;
                 // Copying restores a state, so damage that it meets is reported like that of a drill.
                 if let Some(why) = &findings.failure {
                     tracing::error!(
-                        url = self.route.target.place(""),
+                        url = self.context.target.place(""),
                         why,
                         "the backup is damaged"
                     );
                     self.note_drill("the leader".to_owned(), 0, findings);
                 }
             }
-            (Job::Sweep { .. }, outcome) => self.keeper.finish_sweep(outcome, now_ms),
+            (Job::Sweep { .. }, outcome) => self.retention.finish_sweep(outcome, now_ms),
             (Job::MomentRemoval { .. }, Ok(())) => {}
             (Job::MomentRemoval { .. }, Err(error)) => {
                 tracing::warn!(%error, "cannot remove old restore points from the backup; retrying in an hour");
@@ -430,22 +463,23 @@ impl Tenure {
 
     fn finish_upload(&mut self, upload: Upload, outcome: Result<(), BackupError>, now_ms: i64) {
         let Upload { database, line, begun, damaged_blocks, block_retry, .. } = upload;
-        if let Some(request) = block_retry.filter(|_| outcome.is_ok()) {
+        if let Some(request) = block_retry
+            && outcome.is_ok()
+        {
             self.block_retries.answered = request;
             self.block_retries.due_ms = now_ms + BLOCK_RETRY_PERIOD_MS;
         }
-        // Rule 24: the catalog names a line only when the target has all of its first state. Otherwise a leader that dies
-        // would leave a newest line that cannot be restored.
-        if let Some(record) = begun {
-            self.catalog.change(&database).lines.push(record);
+        // Only now does the target have all of a new line's first state, so that the catalog may list it.
+        if let Some(info) = begun {
+            self.catalog.change(&database).lines.push(info);
             self.damaged_blocks.retain(|id| !damaged_blocks.contains(id));
             self.must_write = true;
         }
         if let Some(line) = line {
             self.handed_over.remove(&database);
-            self.catalog.change_line(&database, |record| {
-                self.must_write |= record.lacks_blocks != line.lacks_blocks();
-                (record.position, record.lacks_blocks) =
+            self.catalog.change_line(&database, |info| {
+                self.must_write |= info.lacks_blocks != line.lacks_blocks();
+                (info.position, info.lacks_blocks) =
                     (line.stored.position, line.lacks_blocks());
             });
             self.catalog.summary.time_ms = self.catalog.summary.time_ms.max(line.time_ms);
@@ -474,51 +508,53 @@ impl Tenure {
     }
 
     /// Makes the next round try everything that has failed, and look at the target even if nothing is new.
-    pub fn hurry(&mut self) {
+    pub fn expedite(&mut self) {
         self.must_check = true;
-        self.is_hurried = true;
+        self.is_awaited = true;
         self.block_retries.requested += 1;
         for failure in self.pending.values_mut().filter_map(|pending| pending.failure.as_mut()) {
             failure.retry_ms = 0;
         }
     }
 
-    /// Makes what the jobs have sent count. Returns the entry of the log up to which a restore now finds everything,
-    /// and since when the target has lacked something, if it does.
+    /// Writes the catalog and the moments as needed, so that restores find what the jobs have sent. Returns the entry
+    /// of the Raft log up to which a restore now finds everything, and since when the target has lacked something, if
+    /// it does.
     pub fn commit(&mut self) -> Result<(u64, Option<Instant>), BackupError> {
-        let now_ms = self.route.cluster.now_ms();
-        let addresses = self.route.cluster.addresses();
+        let now_ms = self.context.cluster.now_ms();
+        let addresses = self.context.cluster.addresses();
         self.must_write |= addresses != self.catalog.summary.addresses;
         self.catalog.summary.addresses = addresses;
         if self.must_write || (self.must_check && now_ms - self.written_ms >= REVISION_PERIOD_MS) {
             self.catalog.summary.index = self.wanted.index.max(self.catalog.summary.index);
-            self.catalog.write(&self.route.target)?;
+            self.catalog.write(&self.context.target)?;
             self.written_ms = now_ms;
-            // Rule 28: files are removed only after the catalog has dropped them, so that a late removal takes nothing
-            // from the next leader's lines.
-            self.removals = given_up(&self.catalog);
+            // Files are removed only after the written catalog has dropped them.
+            self.removals = expired_lines(&self.catalog);
         } else if self.must_check {
-            self.catalog.check_claim(&self.route.target)?;
+            self.catalog.check_claim(&self.context.target)?;
         }
         let is_checked = self.must_write || self.must_check;
         self.must_write = false;
         self.must_check = false;
         self.moments.keep_uploads(|name| self.pending.contains_key(name));
-        let is_busy = self.moments.write(&self.route.target, now_ms)? || !self.pending.is_empty();
-        let is_head_wanted = self.is_hurried || (self.moments.is_head_behind() && !is_busy);
+        let is_busy = self.moments.write(&self.context.target, now_ms)? || !self.pending.is_empty();
+        // While changes keep coming, the head is written only periodically.
+        let is_head_wanted = self.is_awaited || (self.moments.is_head_behind() && !is_busy);
         if is_head_wanted || self.moments.is_head_old(now_ms) {
             if !is_checked {
-                self.catalog.check_claim(&self.route.target)?;
+                self.catalog.check_claim(&self.context.target)?;
             }
-            self.moments.write_head(&self.route.target, self.catalog.summary.claim)?;
+            self.moments.write_head(&self.context.target, self.catalog.summary.claim)?;
         }
-        self.is_hurried &= self.moments.current().is_none();
+        self.is_awaited &= self.moments.current().is_none();
         if self.moments.has_written() {
-            self.must_write = self.keeper.note_midnight(&self.route, &mut self.catalog)?;
+            self.must_write = self.retention.note_midnight(&self.context, &mut self.catalog)?;
         }
         let oldest = self.pending.values().map(|pending| pending.backlog).min();
         let mut index = oldest.map_or(self.moment_index, |backlog| backlog.index);
-        // A block can turn up without a new entry in the log, and whoever waits for the backup has to wait for it.
+        // A lost block can turn up without a new entry in the log. Reporting one entry less makes callers wait for the
+        // retry.
         if self.must_retry_blocks(&DatabaseName::of_tree()) {
             index = index.saturating_sub(1);
         }
@@ -530,34 +566,35 @@ impl Tenure {
         self.moments.current().is_some()
     }
 
-    /// Names the current moment, or forgets a name, and writes the catalog.
+    /// Keeps the current moment under a name, or forgets a name, and writes the catalog.
     pub fn change_name(&mut self, naming: &Naming) -> Result<(), BackupError> {
         match naming {
             Naming::Keep(name) => {
                 let moment =
                     self.moments.current().ok_or(BackupError::Busy(DatabaseName::of_tree()))?;
-                self.keeper.name(&self.route, &mut self.catalog, moment, name.as_str())?;
+                self.retention.name(&self.context, &mut self.catalog, moment, name.as_str())?;
             }
-            Naming::Forget(name) => self.keeper.forget(&mut self.catalog, name.as_str())?,
+            Naming::Forget(name) => self.retention.forget(&mut self.catalog, name.as_str())?,
         }
         self.must_write = true;
         self.commit().map(drop)
     }
 
-    /// Why a database does not get to the target, or a state is not copied.
+    /// Why a database does not get to the target, or a kept state is not copied.
     pub fn failure(&self) -> Option<&BackupError> {
         let failures = self.pending.values().filter_map(|pending| pending.failure.as_ref());
-        let now_ms = self.route.cluster.now_ms();
+        let now_ms = self.context.cluster.now_ms();
         let mut reported = failures.filter(|failure| {
             !matches!(failure.error, BackupError::Busy(_))
                 || now_ms - failure.first_ms >= BUSY_REPORTED_MS
         });
-        reported.next().map(|failure| &failure.error).or(self.keeper.failure.as_ref())
+        reported.next().map(|failure| &failure.error).or(self.retention.failure.as_ref())
     }
 
-    /// Records a drill. The databases that it could not restore are uploaded again.
+    /// Records a drill that `node` began when the target had the log entry `index`. The databases and blocks that it
+    /// could not restore are uploaded again.
     pub fn note_drill(&mut self, node: String, index: u64, findings: Findings) {
-        let ended_ms = self.route.cluster.now_ms();
+        let ended_ms = self.context.cluster.now_ms();
         for name in &findings.damaged {
             self.catalog.change_line(name, |line| line.is_damaged = true);
         }
@@ -581,7 +618,7 @@ impl Tenure {
             self.catalog.summary.proven_ms = Some(ended_ms);
         }
         self.catalog.summary.drill =
-            Some(Drill { ended_ms, index, node, failure: findings.failure });
+            Some(DrillResult { ended_ms, index, node, failure: findings.failure });
         self.must_write = true;
     }
 }
@@ -590,7 +627,8 @@ fn millis(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }
 
-fn given_up(catalog: &Catalog) -> Vec<(DatabaseName, i64)> {
+/// The databases with expired lines whose files may still be there, each with the time before which those began.
+fn expired_lines(catalog: &Catalog) -> Vec<(DatabaseName, i64)> {
     let one =
         |(name, history): (&DatabaseName, &History)| Some((name.clone(), history.given_up_ms?));
     catalog.databases().iter().filter_map(one).collect()

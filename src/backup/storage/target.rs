@@ -1,4 +1,8 @@
-//! A storage together with its key.
+//! A [`Target`] is one place to which the cluster is backed up: a directory or a bucket, with its encryption key if it
+//! has one.
+//!
+//! All readers of the backup go through it, so they get decrypted content, and a missing or undecryptable file as
+//! [`BackupError::Damaged`]. Writers *seal* (encrypt) their content here, and pass it to the [`Storage`].
 
 use std::io::{self, Read, Write};
 use std::ops::Range;
@@ -9,14 +13,16 @@ use super::cipher::{HEADER_BYTES, Key, MAGIC, Opener, Sealer, sealed_range};
 use super::directory::Directory;
 use super::interface::{ALL, LevelNames, Reader, Storage};
 use super::proxy::{Proxied, Proxy};
-use super::retry::Patience;
+use super::retry::OutageCallback;
 use crate::error::{BackupError, io_at};
 use litefs_py_config::BackupTarget;
 
+/// An open directory or bucket with a backup.
 #[derive(Clone)]
 pub struct Target {
     pub(crate) storage: Arc<dyn Storage>,
     key: Option<Key>,
+    /// How the subdirectories for Litestream's compaction levels are named.
     pub(crate) level_names: LevelNames,
 }
 
@@ -24,35 +30,37 @@ impl Target {
     /// Reads the credentials and the key. It makes no request.
     pub fn open(settings: &BackupTarget) -> Result<Self, BackupError> {
         let storage: Arc<dyn Storage> = if settings.url.starts_with("s3://") {
-            Arc::new(Bucket::of(settings)?)
+            Arc::new(Bucket::new(settings)?)
         } else {
-            Arc::new(Directory::of(&settings.url)?)
+            Arc::new(Directory::from_url(&settings.url)?)
         };
         Self::with_key(storage, settings)
     }
 
-    /// A target in a directory, for reading through the node. The key is read here.
+    /// Opens a target in a directory for a user who may not read it, so that the node reads the files. They are
+    /// decrypted here.
     pub fn through(settings: &BackupTarget, proxy: Arc<dyn Proxy>) -> Result<Self, BackupError> {
-        let directory = Directory::of(&settings.url)?;
+        let directory = Directory::from_url(&settings.url)?;
         Self::with_key(Arc::new(Proxied { directory, proxy }), settings)
     }
 
     fn with_key(storage: Arc<dyn Storage>, settings: &BackupTarget) -> Result<Self, BackupError> {
         Ok(Self {
             key: settings.key_file.as_deref().map(Key::read).transpose()?,
-            ..Self::of(storage)
+            ..Self::unencrypted(storage)
         })
     }
 
-    pub(crate) fn of(storage: Arc<dyn Storage>) -> Self {
+    pub(crate) fn unencrypted(storage: Arc<dyn Storage>) -> Self {
         Self { level_names: storage.level_names(), storage, key: None }
     }
 
-    /// The same target, for reading one line. That may have been copied here from the other kind of storage.
+    /// The same target, with the level names that this *line* uses, the directory with one full copy of a database and
+    /// its changes. A line may have been copied here from the other kind of storage.
     pub(crate) fn for_line(&self, directory: &str) -> Result<Self, BackupError> {
         let found = self.storage.list(directory, "")?;
         let is_used = |names: &LevelNames| {
-            found.iter().any(|name| names.of(9).split('/').next() == Some(name))
+            found.iter().any(|name| names.directory(9).split('/').next() == Some(name))
         };
         let all = [self.level_names, LevelNames::OfDirectory, LevelNames::OfBucket];
         Ok(Self {
@@ -61,17 +69,19 @@ impl Target {
         })
     }
 
-    /// The same target, with requests that are retried for minutes.
+    /// The same target, with requests that are retried for minutes. `on_outage` is told about lasting failures.
     #[must_use]
-    pub fn patient(self, patience: Patience) -> Self {
-        Self { storage: self.storage.patient(patience).unwrap_or(self.storage), ..self }
+    pub fn patient(self, on_outage: OutageCallback) -> Self {
+        Self { storage: self.storage.patient(on_outage).unwrap_or(self.storage), ..self }
     }
 
     /// The URL of a file or a directory.
+    // RENAME place -> url_of
     pub fn place(&self, name: &str) -> String {
         self.storage.place(name)
     }
 
+    /// The error for a file that is missing or wrong.
     pub(crate) fn damaged(&self, name: &str, why: impl std::fmt::Display) -> BackupError {
         BackupError::Damaged { place: self.place(name), why: why.to_string() }
     }
@@ -80,7 +90,7 @@ impl Target {
         self.key.is_some()
     }
 
-    /// `None`: the target has no key.
+    /// Maps a name to one that reveals nothing without the key. Returns `None` if the target has no key.
     pub(crate) fn disguise(&self, name: &str) -> Option<String> {
         self.key.as_ref().map(|key| key.disguise(name))
     }
@@ -90,6 +100,7 @@ impl Target {
         Sealer::new(file, name, self.key.as_ref())
     }
 
+    /// Returns the bytes to store under this name, which are encrypted if there is a key.
     pub(crate) fn seal(&self, name: &str, bytes: &[u8]) -> Result<Vec<u8>, BackupError> {
         let sealer = self.sealer(name, Vec::new());
         let sealed = sealer.and_then(|mut file| file.write_all(bytes).and_then(|()| file.finish()));
@@ -101,6 +112,7 @@ impl Target {
         let Some(key) = &self.key else { return self.read_stored(name, range) };
         let failed = |error| BackupError::reading(self.place(name), &error);
         let sealed = sealed_range(&range);
+        // The header has the salt. It takes a request of its own, unless the range begins in the first chunk.
         let follows_header = sealed.start == HEADER_BYTES;
         let end = if follows_header { sealed.end } else { HEADER_BYTES };
         let mut first = self.read_stored(name, 0..end)?;
@@ -111,7 +123,7 @@ impl Target {
         Ok(Box::new(opener.take(range.end - range.start)))
     }
 
-    /// A file that is larger than `bytes_max` is damaged, and is not read to its end.
+    /// Reads a whole file. One that is larger than `bytes_max` is damaged, and is not read to its end.
     pub(crate) fn read_all(&self, name: &str, bytes_max: u64) -> Result<Vec<u8>, BackupError> {
         let bytes = self.to_end(name, Box::new(self.read(name, ALL)?.take(bytes_max + 1)))?;
         if bytes.len() as u64 > bytes_max {
@@ -120,6 +132,7 @@ impl Target {
         Ok(bytes)
     }
 
+    /// Whether a file exists.
     pub(crate) fn has(&self, name: &str) -> Result<bool, BackupError> {
         // An answer that is read to its end leaves the connection open for the next request.
         let reader = self.storage.read(name, 0..1)?;
@@ -140,6 +153,7 @@ impl Target {
         Err(BackupError::Key { place: self.place(""), why })
     }
 
+    /// Reads a range of a file without decrypting it.
     fn read_stored(&self, name: &str, range: Range<u64>) -> Result<Reader, BackupError> {
         self.storage.read(name, range)?.ok_or_else(|| self.damaged(name, "it is gone"))
     }

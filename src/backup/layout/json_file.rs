@@ -1,5 +1,10 @@
-//! The JSON files of a target. Each begins with a field that has the SHA-256 of its name and of all that follows, so
-//! that a wrong bit is never read as another name or position (Rule 170).
+//! Encodes and decodes the JSON files of a backup target, such as the revisions of its catalog and its restore points.
+//!
+//! # Rules
+//!
+//! - **Each JSON file has a checksum.** Each revision of the catalog, each moment, the head and the handover begins
+//!   with a field that has the SHA-256 of its name and of all that follows. Without this, a wrong bit in a database's
+//!   name would restore that database as an empty file.
 
 use std::io::Cursor;
 
@@ -11,12 +16,12 @@ use crate::error::{BackupError, io_at};
 use crate::storage::Target;
 use litefs_py_base::hex;
 
-/// A catalog of 100,000 databases is smaller.
-pub const RECORD_BYTES_MAX: u64 = 256 << 20;
+/// The size limit for a file that is read into memory. A catalog of 100,000 databases is smaller.
+pub const JSON_BYTES_MAX: u64 = 256 << 20;
 
 const PREFIX: &[u8] = b"{\"sha256\":\"";
 
-/// The prefix, the digits, a quote and a comma.
+/// The length of the checksum's field: the prefix, the digits, a quote and a comma.
 const FIELD_BYTES: usize = PREFIX.len() + 64 + 2;
 
 fn field_for(path: &str, rest: &[u8]) -> Vec<u8> {
@@ -27,13 +32,14 @@ fn field_for(path: &str, rest: &[u8]) -> Vec<u8> {
 
 pub fn to_json(path: &str, value: &impl Serialize) -> Result<Vec<u8>, BackupError> {
     let json = serde_json::to_vec(value).map_err(std::io::Error::from).and_then(|json| {
-        let fits = (json.len() + FIELD_BYTES) as u64 <= RECORD_BYTES_MAX;
+        let fits = (json.len() + FIELD_BYTES) as u64 <= JSON_BYTES_MAX;
         if fits { Ok(json) } else { Err(std::io::ErrorKind::FileTooLarge.into()) }
     });
     json.map_err(io_at("encoding", path.as_ref()))
 }
 
-/// The bytes to store for a struct that has at least one field.
+/// The bytes to store for a struct that has at least one field: its JSON with the checksum, encrypted if the target has
+/// a key.
 pub fn encode(target: &Target, path: &str, value: &impl Serialize) -> Result<Vec<u8>, BackupError> {
     let json = to_json(path, value)?;
     let rest = json.get(1..).unwrap_or_default();
@@ -49,7 +55,7 @@ pub fn put(
     target.storage.put(path, &mut Cursor::new(encode(target, path, value)?), time_ms)
 }
 
-/// Fails unless the bytes begin with their checksum.
+/// Parses a file. Fails unless it begins with its checksum.
 pub fn decode<T: DeserializeOwned>(
     target: &Target,
     path: &str,
@@ -64,6 +70,7 @@ pub fn decode<T: DeserializeOwned>(
     }
 }
 
+/// Parses a file without checking a checksum.
 pub fn parse<T: DeserializeOwned>(
     target: &Target,
     path: &str,

@@ -1,4 +1,18 @@
-//! Decides which states are kept beyond the lines, and when the jobs for them run. One of those runs at a time.
+//! Decides which *kept states* the backup has: the daily, weekly, monthly and named restore points.
+//!
+//! The continuous backup consists of *lines*, each a full copy of a database with its later changes, and of *moments*,
+//! the restore points of about every second. Both expire after `backup.keep`. After each midnight, [`Retention`] enters
+//! the last moment before it into the *catalog*, the backup's index, as a pending state. A [`Copying`] job then copies
+//! that out of the lines, and a *sweep* job later removes the files of expired states. One of these jobs runs at a
+//! time.
+//!
+//! # Rules
+//!
+//! - **A pending state holds its source.** No line or moment expires while a kept state is still to be copied from it.
+//!   Without this, a full disk on the leader would cost a named restore point.
+//! - **Expiry advances slowly.** At each midnight, the time by which kept states expire advances by at most a day more
+//!   than the period of the states. Without this, one start with clocks that are years ahead would remove a year of
+//!   backups.
 
 use std::collections::BTreeSet;
 
@@ -6,14 +20,13 @@ use jiff::ToSpan;
 use jiff::tz::Offset;
 
 use super::copying::Copying;
-use super::file::Route;
-use super::job::Job;
+use super::job::{UploadContext, Job};
 use crate::drill::Findings;
 use crate::error::BackupError;
 use crate::layout::{
-    Catalog, HOUR_MS, KeptState, Moment, Search, Stage, find_unneeded, mark_damaged,
+    Catalog, HOUR_MS, KeptState, Moment, MomentSearch, Stage, find_unneeded, mark_damaged,
 };
-use crate::restore::{Offer, Verdict};
+use crate::restore::{Candidate, Freshness};
 use litefs_py_base::date::{clock_at, unix_ms_of};
 use litefs_py_config::BackupSettings;
 
@@ -22,8 +35,7 @@ const DAY_MS: i64 = 24 * HOUR_MS;
 /// The state of a midnight is looked for after this delay, when its uploads have ended.
 const MIDNIGHT_DELAY_MS: i64 = 60_000;
 
-/// The time by which kept states expire advances by at most this much for each midnight. So clocks that are all wrong
-/// by years do not cost a year of states (Rule 174).
+/// With daily states, the time by which they expire advances by at most this much for each midnight.
 const EXPIRY_STEP_MAX_MS: i64 = 2 * DAY_MS;
 
 /// Files that the catalog has dropped stay for this long, for the restores that are reading them.
@@ -46,20 +58,24 @@ fn midnights(settings: &BackupSettings, now_ms: i64) -> BTreeSet<i64> {
     all.map(unix_ms_of).collect()
 }
 
+/// One leader's schedule for the kept states.
 #[derive(Default)]
-pub struct Keeper {
-    /// `None` until the first plan.
+pub struct Retention {
+    /// This is `None` until the first call of [`Self::plan`].
     settings: Option<BackupSettings>,
     /// The last midnight whose state is wanted.
     midnight_ms: Option<i64>,
-    /// When the copies are next brought in line with the states, and when dropped files are next removed.
+    /// When the next [`Copying`] job is due, if one is needed.
     copying_ms: Option<i64>,
+    /// When the next sweep is due, if one is needed.
     sweep_ms: Option<i64>,
+    /// Whether one of the two jobs is running.
     is_running: bool,
+    /// Why the last [`Copying`] job has failed.
     pub failure: Option<BackupError>,
 }
 
-impl Keeper {
+impl Retention {
     /// Continues what the last leader has left.
     pub fn new(catalog: &Catalog, now_ms: i64) -> Self {
         let states = &catalog.summary.kept;
@@ -73,19 +89,21 @@ impl Keeper {
         }
     }
 
-    /// Drops the states that have expired, and returns whether there were any.
+    /// Takes the present settings and time, drops the states that have expired, and returns whether there were any.
     pub fn plan(
         &mut self,
-        route: &Route,
+        context: &UploadContext,
         catalog: &mut Catalog,
         settings: &BackupSettings,
     ) -> bool {
         self.settings = Some(settings.clone());
         self.midnight_ms =
-            midnights(settings, route.cluster.now_ms() - MIDNIGHT_DELAY_MS).pop_last();
+            midnights(settings, context.cluster.now_ms() - MIDNIGHT_DELAY_MS).pop_last();
         self.expire(catalog)
     }
 
+    /// Drops from the catalog the unnamed states that no wanted midnight needs, and returns whether there were any. A
+    /// midnight needs the last state up to it.
     fn expire(&mut self, catalog: &mut Catalog) -> bool {
         let Some(settings) = &self.settings else { return false };
         let expiry_ms = catalog.summary.expiry_ms.unwrap_or_default();
@@ -107,30 +125,33 @@ impl Keeper {
         has_dropped
     }
 
-    /// Rule 173: no line or moment of this time or later may expire, because a state is still to be copied from it.
+    /// No line or moment of this time or later may expire, because a state is still to be copied from it.
     pub fn oldest_needed_ms(&self, catalog: &Catalog) -> Option<i64> {
         let pending = catalog.summary.kept.iter().filter(|state| state.stage == Stage::Pending);
         pending.map(|state| state.time_ms).chain(self.new_midnight_ms(catalog)).min()
     }
 
+    /// The wanted midnight, unless its state has been looked for already.
     fn new_midnight_ms(&self, catalog: &Catalog) -> Option<i64> {
-        self.midnight_ms.filter(|ms| Some(*ms) > catalog.summary.midnight_ms)
+        self.midnight_ms.filter(|ms| catalog.summary.midnight_ms.is_none_or(|last| *ms > last))
     }
 
     /// Adds the state of a midnight that has passed. Returns whether the catalog has changed.
     pub fn note_midnight(
         &mut self,
-        route: &Route,
+        context: &UploadContext,
         catalog: &mut Catalog,
     ) -> Result<bool, BackupError> {
         let Some(midnight_ms) = self.new_midnight_ms(catalog) else { return Ok(false) };
-        let target = &route.target;
+        let target = &context.target;
         let is_needed = &|_: &_| true;
-        let search = Search::until(target, catalog, midnight_ms, is_needed)?;
+        let search = MomentSearch::until(target, catalog, midnight_ms, is_needed)?;
         if let Some(moment) = &search.moment {
             let Moment { time_ms, positions, .. } = moment.clone();
-            let offer = Offer { target, catalog, search: &search, is_needed, positions, time_ms };
-            let is_older = matches!(offer.judge(Some(midnight_ms))?, Verdict::Older(_));
+            let candidate = Candidate { target, catalog, search: &search, is_needed, positions, time_ms };
+            // The state counts for the time up to midnight only if the cluster is not known to have had a later one by
+            // then.
+            let is_older = matches!(candidate.check_freshness(Some(midnight_ms))?, Freshness::Older(_));
             self.add(catalog, moment, if is_older { time_ms } else { midnight_ms });
         }
         let summary = &mut catalog.summary;
@@ -147,7 +168,8 @@ impl Keeper {
         Ok(true)
     }
 
-    /// Returns the state of this moment. `None`: a later state is kept already, and copies are only added at the end.
+    /// Makes this moment a kept state that lasted until `until_ms`, or extends the one that it is. Returns `None` if a
+    /// later state is kept already, because states can only be added at the end.
     fn add<'a>(
         &mut self,
         catalog: &'a mut Catalog,
@@ -174,10 +196,10 @@ impl Keeper {
         Some(state)
     }
 
-    /// Gives a name to the newest moment.
+    /// Keeps the newest moment under a name.
     pub fn name(
         &mut self,
-        route: &Route,
+        context: &UploadContext,
         catalog: &mut Catalog,
         moment: &Moment,
         name: &str,
@@ -185,13 +207,14 @@ impl Keeper {
         if catalog.named(name).is_some() {
             return Err(BackupError::NameTaken(name.to_owned()));
         }
-        self.note_midnight(route, catalog)?;
+        self.note_midnight(context, catalog)?;
         let until_ms = moment.time_ms.max(catalog.summary.horizon_ms);
         let state = self.add(catalog, moment, until_ms).ok_or(BackupError::ClocksApart)?;
         state.names.insert(name.to_owned());
         Ok(())
     }
 
+    /// Removes a name. Its state expires unless it has another name, or a midnight needs it.
     pub fn forget(&mut self, catalog: &mut Catalog, name: &str) -> Result<(), BackupError> {
         if !catalog.summary.kept.iter_mut().any(|state| state.names.remove(name)) {
             return Err(BackupError::NoName(name.to_owned()));
@@ -200,12 +223,13 @@ impl Keeper {
         Ok(())
     }
 
+    /// Whether [`Self::next_job`] has a job.
     pub fn is_due(&self, now_ms: i64) -> bool {
         let is_due = self.copying_ms.into_iter().chain(self.sweep_ms).any(|ms| ms <= now_ms);
         is_due && !self.is_running && self.settings.is_some()
     }
 
-    /// Both jobs read the catalog from the target, so that must have all changes.
+    /// Returns the job that is due, if any. Both read the catalog from the target, so that must have been written first.
     pub fn next_job(&mut self, catalog: &Catalog, now_ms: i64) -> Option<Job> {
         if !self.is_due(now_ms) {
             return None;
