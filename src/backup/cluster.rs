@@ -11,16 +11,16 @@
 //!   never go backwards. Without this, a leader whose clock is a month ahead would remove all history, and a restore by
 //!   time would find the wrong state.
 
-use std::collections::{BTreeMap};
-use std::path::{Path};
-use std::sync::{Arc};
-use std::time::{Duration};
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
 
+use super::error::BackupError;
 use litefs_py_base::{DatabaseName, Incarnation, Position, QuorumSet};
 use litefs_py_blocks::{Block, Content, Pin};
 use litefs_py_logic::cluster::{Claim, Claims};
-use litefs_py_store::{PageSet};
-use super::error::{BackupError};
+use litefs_py_store::PageSet;
 
 /// One state of a database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -17,10 +17,10 @@ use serde::{Deserialize, Serialize};
 
 use super::error::{BackupError, Shortfall, io_at};
 use super::layout::{
-    Catalog, CopyContent, DrillCursor, BlockManifest, HOUR_MS, Moment, MomentSearch, block_name,
+    BlockManifest, Catalog, CopyContent, DrillCursor, HOUR_MS, Moment, MomentSearch, block_name,
     check_stored_block, kept_directory, missing_block, position_after, read_block, stored_blocks,
 };
-use super::restore::{Candidate, PageReader, Plan, ScratchCopy, Freshness, Wanted};
+use super::restore::{Candidate, Freshness, PageReader, Plan, ScratchCopy, Wanted};
 use super::storage::Target;
 use litefs_py_base::{DatabaseName, Position};
 use litefs_py_blocks::{Block, BlockId};
@@ -195,8 +195,9 @@ fn newest_moment(target: &Target, catalog: &Catalog, findings: &mut Findings) ->
             .moment
             .as_ref()
             .map_or_default(|moment| (moment.time_ms, moment.positions.clone()));
-        let freshness = Candidate { target, catalog, search: &search, is_needed, positions, time_ms }
-            .check_freshness(None)?;
+        let freshness =
+            Candidate { target, catalog, search: &search, is_needed, positions, time_ms }
+                .check_freshness(None)?;
         Ok((search.moment, freshness))
     });
     let (moment, failure) = match judged {
@@ -305,7 +306,8 @@ fn check_list(
     stored: &BTreeSet<BlockId>,
 ) -> Result<(), BackupError> {
     let Some(path) = content.blocks_path() else { return Ok(()) };
-    let missing = BlockManifest::read(target, &path)?.ids.into_iter().find(|id| !stored.contains(id));
+    let missing =
+        BlockManifest::read(target, &path)?.ids.into_iter().find(|id| !stored.contains(id));
     missing.map_or(Ok(()), |id| Err(target.damaged(&path, format!("its block {id:016x} is gone"))))
 }
 

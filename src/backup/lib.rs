@@ -28,7 +28,7 @@ mod storage;
 mod tests;
 mod upload;
 
-pub use cluster::{agreed_offset_ms, BlockList, Cluster, Committed, Image, Pause, Version, Watch};
+pub use cluster::{BlockList, Cluster, Committed, Image, Pause, Version, Watch, agreed_offset_ms};
 pub use drill::{BlockCheck, Findings, drill};
 pub use error::{BackupError, Shortfall};
 pub use layout::{Catalog, KeptState, Moment, read_block};

@@ -7,18 +7,18 @@
 //!
 //! [`find`] downloads the tree, and merges its entries with the databases into [`Contents`]. It downloads no other data.
 
-use std::collections::{BTreeMap};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use litefs_py_backup::{BackupError, JointPlan, Moment, Plan, Wanted};
-use litefs_py_base::{DatabaseName, SQLITE_MAGIC};
-use litefs_py_base::date::{utc};
-use litefs_py_base::patterns::{fits};
-use litefs_py_files::{Entry, FileError, Permissions, TreeCopy};
-use litefs_py_store::{beside};
 use super::error::{Damage, RestoreError, Result};
 use super::source::{Source, block_from};
 use super::workspace::{Workspace, is_staging_name};
+use litefs_py_backup::{BackupError, JointPlan, Moment, Plan, Wanted};
+use litefs_py_base::date::utc;
+use litefs_py_base::patterns::fits;
+use litefs_py_base::{DatabaseName, SQLITE_MAGIC};
+use litefs_py_files::{Entry, FileError, Permissions, TreeCopy};
+use litefs_py_store::beside;
 
 /// The files that SQLite keeps beside a database, and that have a part of its content.
 pub const JOURNALS: [&str; 2] = ["-wal", "-journal"];
@@ -385,7 +385,14 @@ pub fn find(
     match (name, deleted_ms, absence) {
         (Some(name), Some(deleted_ms), _) if at_ms.is_none() => {
             let plan = source.plan(&name, Wanted::At(deleted_ms - 1))?;
-            Contents::for_database(source, workspace, &name, plan, Some(deleted_ms - 1), needs_owner)
+            Contents::for_database(
+                source,
+                workspace,
+                &name,
+                plan,
+                Some(deleted_ms - 1),
+                needs_owner,
+            )
         }
         (_, _, Some(error @ (BackupError::Deleted { .. } | BackupError::TooEarly { .. }))) => {
             Err(error.into())
@@ -447,7 +454,7 @@ impl Contents {
 
 #[cfg(test)]
 mod tests {
-    use super::{*};
+    use super::*;
 
     #[test]
     fn a_copy_loses_the_rights_of_those_whom_a_directory_has_kept_out() {

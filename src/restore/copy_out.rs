@@ -15,8 +15,7 @@ use rustix::io::Errno;
 use super::contents::{Contents, Item, JOURNALS, journal_suffix};
 use super::downloads::{Downloads, Outcome, sync};
 use super::error::{RestoreError, Result, cannot};
-use super::progress::Progress;
-use super::source::Source;
+use super::source::{Progress, Source};
 use super::workspace::{Workspace, remove};
 use litefs_py_base::durable;
 use litefs_py_files::{Entry, set_attributes, set_permissions, set_xattrs};
@@ -90,7 +89,10 @@ impl Assembly<'_> {
         }
         for (path, item) in self.contents.items.iter().filter(|(_, item)| item.is_directory()) {
             let destination = self.destination(path);
-            DirBuilder::new().mode(0o700).create(&destination).map_err(cannot("make", &destination))?;
+            DirBuilder::new()
+                .mode(0o700)
+                .create(&destination)
+                .map_err(cannot("make", &destination))?;
             item.entry().map_or(Ok(()), |entry| self.set_xattrs(entry, &destination))?;
         }
         Ok(())
@@ -123,7 +125,8 @@ impl Assembly<'_> {
             }
             for destination in names.iter().map(|path| self.destination(path)) {
                 self.set_xattrs(entry, &destination)?;
-                set_attributes(entry, &destination).map_err(cannot("set the attributes of", &destination))?;
+                set_attributes(entry, &destination)
+                    .map_err(cannot("set the attributes of", &destination))?;
             }
         }
         Ok(())
@@ -132,7 +135,8 @@ impl Assembly<'_> {
     /// Moves the downloaded databases into the result, except the damaged ones.
     fn add_databases(&self) -> Result<()> {
         for (path, item) in &self.contents.items {
-            let (Item::Database(_, _, entry), Some(copy)) = (item, self.downloads.copy(path)) else {
+            let (Item::Database(_, _, entry), Some(copy)) = (item, self.downloads.copy(path))
+            else {
                 continue;
             };
             if self.downloads.damage.contains_key(path) {

@@ -8,6 +8,7 @@ use litefs_py_backup::BackupError;
 use litefs_py_files::FileError;
 use litefs_py_store::SqliteFileError;
 
+/// The result of a step of a restore.
 pub type Result<T, E = RestoreError> = std::result::Result<T, E>;
 
 /// The failure of a request to the node.

@@ -22,7 +22,9 @@ mod source;
 mod tests;
 mod workspace;
 
-pub use contents::{Contents, Item, as_of, database_name, is_needed_for, warn_of_time, Owner, find};
+pub use contents::{
+    Contents, Item, Owner, as_of, database_name, find, is_needed_for, warn_of_time,
+};
 pub use copy_out::copy_out;
 pub use downloads::{Outcome, UndoPoint};
 pub use error::{Damage, NodeError, RestoreError};

@@ -6,18 +6,20 @@
 //! It also decides what *damage*, a missing or corrupt object in the target, means: either the whole restore fails
 //! before it has changed anything, or only the affected paths are left out.
 
-use std::cell::{Cell};
-use std::path::{Path};
-use std::sync::{Arc};
+use std::cell::Cell;
+use std::path::Path;
+use std::sync::Arc;
 
-use parking_lot::{Mutex};
+use parking_lot::Mutex;
 
-use litefs_py_backup::{BackupError, Catalog, JointPlan, Plan, Shortfall, TOLERANCE_MS, Target, Wanted, self as backup};
-use litefs_py_base::{DatabaseName};
-use litefs_py_base::date::{utc};
-use litefs_py_blocks::{Block, BlockError, Content};
-use litefs_py_config::{BackupTarget};
 use super::error::{Damage, RestoreError, Result};
+use litefs_py_backup::{
+    self as backup, BackupError, Catalog, JointPlan, Plan, Shortfall, TOLERANCE_MS, Target, Wanted,
+};
+use litefs_py_base::DatabaseName;
+use litefs_py_base::date::utc;
+use litefs_py_blocks::{Block, BlockError, Content};
+use litefs_py_config::BackupTarget;
 
 /// One target of the backup, opened for restores.
 pub struct Source {

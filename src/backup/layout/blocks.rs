@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 use std::io::Cursor;
 
-use super::lines::{LineInfo};
 use super::json_file::JSON_BYTES_MAX;
+use super::lines::LineInfo;
 use crate::error::BackupError;
 use crate::storage::Target;
 use litefs_py_base::DatabaseName;
@@ -73,9 +73,9 @@ pub fn check_stored_block(target: &Target, name: &str) -> Result<(), BackupError
     // An upload to a directory has a longer name until it is complete.
     let is_complete = name.split_once('-').is_some_and(|(_, tag)| tag.len() == 32);
     if !is_complete {
-return Ok(());
-}
-let Some(id) = Block::id_in(name) else { return Ok(()) };
+        return Ok(());
+    }
+    let Some(id) = Block::id_in(name) else { return Ok(()) };
     let path = path_of(name);
     let content = match target.read_all(&path, JSON_BYTES_MAX) {
         // It has expired since it was listed.

@@ -12,15 +12,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::error::{BackupError};
-use crate::storage::{Target};
-use litefs_py_base::{DatabaseName, Position};
-use litefs_py_base::date::{utc};
-use litefs_py_logic::cluster::{Claim};
-use super::lines::{History, LineInfo, CATALOG_DIRECTORY};
 use super::json_file::{self, JSON_BYTES_MAX};
 use super::kept::{KeptCopy, KeptState, Stage};
-use super::{old_formats};
+use super::lines::{CATALOG_DIRECTORY, History, LineInfo};
+use super::old_formats;
+use crate::error::BackupError;
+use crate::storage::Target;
+use litefs_py_base::date::utc;
+use litefs_py_base::{DatabaseName, Position};
+use litefs_py_logic::cluster::Claim;
 
 /// The version of everything in a target. Format 3 has kept states, whose blocks a writer of format 2 would remove. Until
 /// the cluster keeps states, its catalog has nothing that format 2 lacks, and says so.
@@ -174,7 +174,8 @@ impl Catalog {
         match state.stage {
             Stage::Pending => false,
             Stage::Copied => copies.any(|copy| {
-                copy.is_of(state) && copy.intact_content().is_none_or(|content| content.lacks_blocks)
+                copy.is_of(state)
+                    && copy.intact_content().is_none_or(|content| content.lacks_blocks)
             }),
             Stage::Lost => true,
         }
@@ -201,11 +202,7 @@ impl Catalog {
     }
 
     /// Changes the newest line of a database.
-    pub(crate) fn change_line(
-        &mut self,
-        name: &DatabaseName,
-        change: impl FnOnce(&mut LineInfo),
-    ) {
+    pub(crate) fn change_line(&mut self, name: &DatabaseName, change: impl FnOnce(&mut LineInfo)) {
         if let Some(line) = self.change(name).lines.last_mut() {
             change(line);
         }

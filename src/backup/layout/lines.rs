@@ -8,17 +8,17 @@
 //! This module has the names of lines and of their files, the sums, and the entries for lines in the *catalog*, the
 //! target's index.
 
-use std::io::{Cursor};
+use std::io::Cursor;
 
 use serde::{Deserialize, Serialize};
 
-use crate::error::{BackupError};
-use crate::storage::{Target};
-use litefs_py_base::{Checksum, DatabaseName, Incarnation, Position, Txid};
+use super::kept::KeptCopy;
+use crate::error::BackupError;
+use crate::storage::Target;
 use litefs_py_base::date::{parse_utc, rfc3339};
+use litefs_py_base::{Checksum, DatabaseName, Incarnation, Position, Txid};
 use litefs_py_logic::ltx::{Header, LitestreamDecoder};
-use litefs_py_store::{PageSet};
-use super::kept::{KeptCopy};
+use litefs_py_store::PageSet;
 
 /// What the catalog says about one line.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -166,8 +166,9 @@ pub fn files_of(
     after: Txid,
 ) -> Result<Vec<FileName>, BackupError> {
     let after = format!("{:016x}", after.0.saturating_add(1));
-    let names =
-        target.storage.list(&format!("{directory}/{}", target.level_names.directory(level)), &after)?;
+    let names = target
+        .storage
+        .list(&format!("{directory}/{}", target.level_names.directory(level)), &after)?;
     Ok(names.iter().filter_map(|name| FileName::parse(level, name)).collect())
 }
 
@@ -224,7 +225,7 @@ pub fn differing_pages(before: &[u64], now: &[u64]) -> PageSet {
 
 #[cfg(test)]
 mod tests {
-    use super::{*};
+    use super::*;
 
     #[test]
     fn names_are_read_back() {

@@ -20,19 +20,25 @@
 
 mod blocks;
 mod catalog;
-mod kept;
-mod moments;
-mod lines;
-mod old_formats;
 mod json_file;
+mod kept;
+mod lines;
+mod moments;
+mod old_formats;
 
 pub use blocks::{
     BlockManifest, block_name, check_stored_block, missing_block, put_block, read_block,
     remove_blocks, stored_blocks,
 };
-pub use catalog::{Catalog, DrillResult, DrillCursor, Handover};
-pub use moments::{HEAD_PERIOD_MS, Head, HOUR_MS, Moment, MomentWriter, SkipReason, Positions, MomentSearch, newest_moment, remove_moments, time_of};
-pub use lines::{History, LineInfo, FileName, LEVELS, began_ms_of, files_of, header_of, new_line_name, position_after, differing_pages, put_sums, read_sums};
+pub use catalog::{Catalog, DrillCursor, DrillResult, Handover};
 pub use kept::{
     CopyContent, KeptCopy, KeptState, Stage, find_unneeded, kept_directory, mark_damaged,
+};
+pub use lines::{
+    FileName, History, LEVELS, LineInfo, began_ms_of, differing_pages, files_of, header_of,
+    new_line_name, position_after, put_sums, read_sums,
+};
+pub use moments::{
+    HEAD_PERIOD_MS, HOUR_MS, Head, Moment, MomentSearch, MomentWriter, Positions, SkipReason,
+    newest_moment, remove_moments, time_of,
 };

@@ -17,20 +17,20 @@
 //!   object or an outage of the target would give an older state, and the restore would report success.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{Cursor};
-use std::ops::{RangeInclusive};
+use std::io::Cursor;
+use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::error::{BackupError};
-use crate::storage::{Target};
-use litefs_py_base::{DatabaseName, Position, hex};
-use litefs_py_logic::cluster::{Claim};
-use super::catalog::{Catalog};
+use super::catalog::Catalog;
 use super::json_file::{self, JSON_BYTES_MAX};
-use super::lines::{CATALOG_DIRECTORY};
-use super::{old_formats};
+use super::lines::CATALOG_DIRECTORY;
+use super::old_formats;
+use crate::error::BackupError;
+use crate::storage::Target;
+use litefs_py_base::{DatabaseName, Position, hex};
+use litefs_py_logic::cluster::Claim;
 
 pub const HOUR_MS: i64 = 3_600_000;
 

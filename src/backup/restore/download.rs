@@ -7,8 +7,8 @@
 //! if the checksum is wrong at the end, the download begins again with an empty file.
 
 use std::fs::{self, File, TryLockError};
-use std::{io};
-use std::num::{NonZeroU64};
+use std::io;
+use std::num::NonZeroU64;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::thread::{self, JoinHandle};
@@ -16,15 +16,15 @@ use std::thread::{self, JoinHandle};
 use rustix::fs::{Advice, fadvise};
 use serde::{Deserialize, Serialize};
 
+use super::pages::PageReader;
+use super::plan::Plan;
 use crate::error::{BackupError, io_at};
-use crate::layout::{header_of};
+use crate::layout::header_of;
 use crate::scratch::{check_room, prepare_directory};
-use crate::storage::{Target};
-use litefs_py_base::{Checksum};
+use crate::storage::Target;
+use litefs_py_base::Checksum;
 use litefs_py_logic::ltx::{lock_page, page_checksum};
-use litefs_py_store::{beside};
-use super::pages::{PageReader};
-use super::plan::{Plan};
+use litefs_py_store::beside;
 
 /// How many bytes of pages are written between two bookmarks.
 const BOOKMARK_PERIOD_BYTES: usize = 8 << 20;

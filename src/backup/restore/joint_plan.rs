@@ -12,14 +12,16 @@
 //! *head* does so for the newest. A lost object or an outage of the backup thus gives an error, and never silently an
 //! older state.
 
-use std::collections::{BTreeMap};
+use std::collections::BTreeMap;
 
-use crate::error::{BackupError, Shortfall};
-use crate::layout::{Catalog, HEAD_PERIOD_MS, Head, KeptState, Moment, MomentSearch, Positions, SkipReason, time_of};
-use crate::storage::{Target};
-use litefs_py_base::{DatabaseName};
-use litefs_py_base::date::{utc};
 use super::plan::{Plan, Wanted};
+use crate::error::{BackupError, Shortfall};
+use crate::layout::{
+    Catalog, HEAD_PERIOD_MS, Head, KeptState, Moment, MomentSearch, Positions, SkipReason, time_of,
+};
+use crate::storage::Target;
+use litefs_py_base::DatabaseName;
+use litefs_py_base::date::utc;
 
 /// A moment to which nothing links counts as outdated if a line has a state that is this much later.
 const LATER_STATE_MS: i64 = 60_000;
@@ -307,7 +309,8 @@ impl Candidate<'_> {
                 return Ok(Freshness::Unlinked);
             }
             // An outage does not matter if the needed databases were still the same after it.
-            let since_ms = if next.positions == self.positions { None } else { next.previous_until_ms };
+            let since_ms =
+                if next.positions == self.positions { None } else { next.previous_until_ms };
             (next.previous, since_ms, TOLERANCE_MS)
         } else {
             let head = Head::read(target)?.filter(|head| head.claim == catalog.summary.claim);

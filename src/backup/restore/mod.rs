@@ -9,6 +9,6 @@ mod pages;
 mod plan;
 
 pub use download::{ScratchCopy, download};
-pub use joint_plan::{JointPlan, Candidate, TOLERANCE_MS, Freshness};
+pub use joint_plan::{Candidate, Freshness, JointPlan, TOLERANCE_MS};
 pub use pages::PageReader;
 pub use plan::{Plan, Wanted, chain};

@@ -20,9 +20,11 @@ use ureq::http::{Response, StatusCode};
 use ureq::{Agent, Body, SendBody};
 
 use super::address::Address;
-use super::credentials::{credentials, Request};
+use super::credentials::{Request, credentials};
 use super::interface::{ALL, Content, LevelNames, Reader, Storage};
-use super::retry::{OutageCallback, Retries, is_transient_answer, is_transient_error, ServiceError, find};
+use super::retry::{
+    OutageCallback, Retries, ServiceError, find, is_transient_answer, is_transient_error,
+};
 use crate::error::{BackupError, io_at};
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::date::{iso8601_basic, rfc3339};
@@ -180,7 +182,11 @@ impl Bucket {
         self.text_or_failure(name, answer).map_err(|refusal| refusal.error)
     }
 
-    fn text_or_failure(&self, name: &str, mut answer: Response<Body>) -> Result<String, FailedAnswer> {
+    fn text_or_failure(
+        &self,
+        name: &str,
+        mut answer: Response<Body>,
+    ) -> Result<String, FailedAnswer> {
         let status = answer.status();
         let text = match answer.body_mut().with_config().limit(ANSWER_BYTES_MAX).read_to_string() {
             Ok(text) => text,

@@ -1,17 +1,17 @@
 //! Authenticates requests to S3: finds the credentials in an AWS credentials file or in the environment, and signs each
 //! request with AWS Signature Version 4, in a header.
 
-use std::fmt::{Write as _};
-use std::fs::{File};
+use std::fmt::Write as _;
+use std::fs::File;
 use std::io::{self, Read};
-use std::path::{Path};
+use std::path::Path;
 
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::{Digest, Sha256};
 
 use crate::error::{BackupError, io_at};
 use litefs_py_base::{hex, text};
-use litefs_py_config::{BackupTarget};
+use litefs_py_config::BackupTarget;
 
 const SECRET_BYTES_MAX: u64 = 1 << 20;
 
@@ -114,7 +114,7 @@ fn mac(key: &[u8], text: &str) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use super::{*};
+    use super::*;
 
     #[test]
     fn common_variants_of_the_credentials_file_are_parsed() {

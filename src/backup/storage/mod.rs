@@ -10,12 +10,12 @@ mod cipher;
 mod credentials;
 mod directory;
 mod interface;
-mod target;
 mod proxy;
 mod retry;
+mod target;
 
 pub use interface::{ALL, Reader};
 #[cfg(test)]
 pub use interface::{Content, LevelNames, Storage};
-pub use target::Target;
 pub use proxy::{Proxy, SharedDirectory};
+pub use target::Target;

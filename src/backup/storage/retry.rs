@@ -5,8 +5,8 @@
 //! reports an error.
 
 use std::fmt::{self, Display};
-use std::{io};
-use std::sync::{Arc};
+use std::io;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use roxmltree::{Document, Node};
@@ -143,7 +143,7 @@ pub fn find<'a, 'input>(node: Node<'a, 'input>, name: &str) -> Option<Node<'a, '
 
 #[cfg(test)]
 mod tests {
-    use super::{*};
+    use super::*;
 
     #[test]
     fn the_code_of_an_error_decides_on_a_retry_whatever_the_status() {

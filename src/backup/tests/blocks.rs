@@ -121,7 +121,7 @@ fn lost_blocks_reach_the_backup_when_they_turn_up() {
         assert!(stored_blocks(&world.backup().0).unwrap().is_empty());
         leader.node.view.lock().are_blocks_lost = false;
         match occasion {
-            "request" => leader.session.as_mut().unwrap().hurry(),
+            "request" => leader.session.as_mut().unwrap().expedite(),
             "time" => _ = world.pass(60_000),
             _ => leader = world.next_leader(&leader.node),
         }

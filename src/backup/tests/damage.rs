@@ -19,7 +19,7 @@ const MINUTE_MS: i64 = 60_000;
 /// Rounds as the uploader makes them when somebody waits, until nothing is left to do.
 pub fn back_up(world: &World, leader: &mut Leader) {
     world.claim(leader).unwrap();
-    leader.session.as_mut().unwrap().hurry();
+    leader.session.as_mut().unwrap().expedite();
     let is_idle = (0..9).any(|_| {
         world.pass(1000);
         world.steps(leader).unwrap();

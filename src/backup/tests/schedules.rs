@@ -260,7 +260,8 @@ fn an_outage_of_hours_and_a_new_leader_cost_no_whole_copy() {
     let (world, mut leader) = begin(1000);
     let whole_bytes = world.storage.state.lock().sent_bytes;
     for (is_replaced, new_files_max) in [(false, 3), (true, 5)] {
-        let stored_ms = |leader: &Leader| leader.session.as_ref().unwrap().catalog.summary.stored_ms;
+        let stored_ms =
+            |leader: &Leader| leader.session.as_ref().unwrap().catalog.summary.stored_ms;
         let before = files(&world);
         let before_ms = stored_ms(&leader);
         world.storage.state.lock().is_down = true;

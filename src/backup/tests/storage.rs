@@ -64,11 +64,7 @@ impl Memory {
         &self,
         act: impl FnOnce(&mut Files) -> T + Send + 'static,
     ) -> Result<T, BackupError> {
-        assert_eq!(
-            Arc::strong_count(&self.readers),
-            1,
-            "no database is locked during a request"
-        );
+        assert_eq!(Arc::strong_count(&self.readers), 1, "no database is locked during a request");
         let mut state = self.state.lock();
         let number = state.requests;
         state.requests += 1;

@@ -203,7 +203,9 @@ impl World {
             let found = plan.as_ref().map(|plan| &plan.position);
             let is_right = possible.iter().any(|positions| positions.get(&database) == found);
             assert!(is_right, "{database}, {wanted:?}: {found:?} is none of {possible:?}");
-            if let Some(plan) = plan && downloads {
+            if let Some(plan) = plan
+                && downloads
+            {
                 let path = self.scratch.path().join("restored");
                 download(&target, &plan, &path, &|_| {}).unwrap();
                 std::fs::remove_file(path).unwrap();

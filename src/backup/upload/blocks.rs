@@ -15,11 +15,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 
-use super::job::{UploadContext};
+use super::job::UploadContext;
 use crate::cluster::BlockList;
 use crate::error::BackupError;
 use crate::layout::{
-    Catalog, BlockManifest, LineInfo, block_name, put_block, remove_blocks, stored_blocks,
+    BlockManifest, Catalog, LineInfo, block_name, put_block, remove_blocks, stored_blocks,
 };
 use litefs_py_base::DatabaseName;
 use litefs_py_blocks::{Block, BlockId};

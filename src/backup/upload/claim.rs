@@ -18,8 +18,8 @@
 //!   that is not ahead of it. Without this, a clone, or a cluster with a copied configuration, would let the real
 //!   backup expire.
 
-use super::job::{UploadContext};
-use crate::cluster::{SKEW_MAX_MS, Committed};
+use super::job::UploadContext;
+use crate::cluster::{Committed, SKEW_MAX_MS};
 use crate::error::BackupError;
 use crate::layout::{Catalog, DrillCursor, LineInfo, files_of, header_of, position_after};
 use crate::storage::Target;
@@ -55,7 +55,10 @@ pub struct Claimed {
 }
 
 /// Claims the catalog, or creates one. It changes nothing in the target unless the claim is allowed.
-pub fn claim(context: &UploadContext, claim_state: &mut ClaimState) -> Result<Claimed, BackupError> {
+pub fn claim(
+    context: &UploadContext,
+    claim_state: &mut ClaimState,
+) -> Result<Claimed, BackupError> {
     let UploadContext { cluster, target, .. } = context;
     let (mut catalog, is_new) = match Catalog::read(target) {
         Err(BackupError::NoCatalog { .. }) => (Catalog::default(), true),
@@ -66,7 +69,8 @@ pub fn claim(context: &UploadContext, claim_state: &mut ClaimState) -> Result<Cl
     let is_own = claims.knows(found.claim);
     let takes_back = !is_own && claim_state.lineage == Some(found.lineage);
     // A claim is abandoned if it is from before `litefs-py recover`, whose operator has given up later transactions.
-    let by_force = is_new || takes_back || claim_state.takes_over || claims.is_abandoned(found.claim);
+    let by_force =
+        is_new || takes_back || claim_state.takes_over || claims.is_abandoned(found.claim);
     if !by_force && !is_own {
         return Err(BackupError::OtherCluster { place: target.place(""), name: found.cluster });
     }
@@ -183,11 +187,11 @@ fn is_ahead(catalog: &Catalog, committed: &Committed) -> bool {
 fn close_lines(target: &Target, catalog: &mut Catalog) -> Result<(), BackupError> {
     let open: Vec<_> = catalog.live().filter(|(_, line)| line.is_open).collect();
     let look = |lines: &[(&DatabaseName, &LineInfo)]| -> Result<Vec<_>, BackupError> {
-        let one =
-            |(name, line): &(&DatabaseName, &LineInfo)| match last_header(target, name, line) {
-                Err(error) if !error.is_damage() => Err(error),
-                header => Ok(((*name).clone(), header)),
-            };
+        let one = |(name, line): &(&DatabaseName, &LineInfo)| match last_header(target, name, line)
+        {
+            Err(error) if !error.is_damage() => Err(error),
+            header => Ok(((*name).clone(), header)),
+        };
         lines.iter().map(one).collect()
     };
     let shares = open.chunks(open.len().div_ceil(THREADS_MAX).max(LINES_PER_THREAD_MIN));

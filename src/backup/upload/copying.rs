@@ -21,8 +21,9 @@ use super::job::{LocalFile, UploadContext};
 use crate::drill::Findings;
 use crate::error::{BackupError, io_at};
 use crate::layout::{
-    Catalog, CopyContent, BlockManifest, KeptCopy, MomentSearch, Stage, block_name, differing_pages,
-    find_unneeded, kept_directory, mark_damaged, new_line_name, put_sums, read_sums, stored_blocks,
+    BlockManifest, Catalog, CopyContent, KeptCopy, MomentSearch, Stage, block_name,
+    differing_pages, find_unneeded, kept_directory, mark_damaged, new_line_name, put_sums,
+    read_sums, stored_blocks,
 };
 use crate::restore::{PageReader, Plan, ScratchCopy};
 use litefs_py_base::date::utc;
@@ -191,7 +192,8 @@ fn write_copy(
     };
     let header = header_for(&content, position, time_ms);
     let count = changed.iter().count() as u64;
-    LocalFile::encode(context, content.pages_path(), header, count, &mut next_page)?.send(target)?;
+    LocalFile::encode(context, content.pages_path(), header, count, &mut next_page)?
+        .send(target)?;
     put_sums(target, &content.sums_path(), &sums, time_ms)?;
     Ok(content)
 }
@@ -223,7 +225,11 @@ fn header_for(content: &CopyContent, position: Position, time_ms: i64) -> Header
 
 /// Takes a copy out of its chain, after merging it into the next one if that builds on it. If either is damaged, both
 /// stay, and the next one is marked.
-fn drop_copy(context: &UploadContext, chain: &mut Vec<KeptCopy>, at: usize) -> Result<(), BackupError> {
+fn drop_copy(
+    context: &UploadContext,
+    chain: &mut Vec<KeptCopy>,
+    at: usize,
+) -> Result<(), BackupError> {
     if let Some([KeptCopy { content: Some(older), .. }, KeptCopy { position, content: next, .. }]) =
         chain.get_mut(at..at + 2)
         && let Some(newer) = next.as_mut().filter(|newer| !newer.is_whole)

@@ -10,25 +10,25 @@
 //! - **Files go to the local disk first.** A backup file is written locally, and uploaded after the read transaction
 //!   has ended. Without this, a slow target would hold back checkpoints, and the WAL would grow for as long.
 
-use std::collections::{BTreeSet};
-use std::fs::{File};
+use std::collections::BTreeSet;
+use std::fs::File;
 use std::io::{self, Seek};
-use std::path::{PathBuf};
-use std::sync::{Arc};
+use std::path::PathBuf;
+use std::sync::Arc;
 
+use super::blocks::remove_unneeded;
+use super::copying::{Copying, sweep};
+use super::line::Line;
 use crate::cluster::{Cluster, Image, Pause, Version};
 use crate::error::{BackupError, io_at};
 use crate::layout::{FileName, LineInfo, began_ms_of, remove_moments};
-use crate::scratch::{unnamed_file};
-use crate::storage::{Target};
+use crate::scratch::unnamed_file;
+use crate::storage::Target;
 use litefs_py_base::{Checksum, DatabaseName};
-use litefs_py_blocks::{BlockId};
-use litefs_py_logic::cluster::{Claim};
+use litefs_py_blocks::BlockId;
+use litefs_py_logic::cluster::Claim;
 use litefs_py_logic::ltx::{Header, LitestreamEncoder, WalSpan, lock_page};
-use litefs_py_store::{PageSet};
-use super::blocks::{remove_unneeded};
-use super::copying::{Copying, sweep};
-use super::line::{Line};
+use litefs_py_store::PageSet;
 
 /// One piece of work for one thread.
 pub enum Job {

@@ -15,20 +15,23 @@
 //!   or from other files, so after hours without the target one file has all that was missed. Without this, an outage
 //!   or a new leader would cost a full copy of every database.
 
-use std::collections::{BTreeSet};
+use std::collections::BTreeSet;
 
-use crate::cluster::{Pause, Version, Watch};
-use crate::error::{BackupError};
-use crate::layout::{FileName, LEVELS, LineInfo, differing_pages, header_of, new_line_name, position_after, put_sums, read_sums};
-use crate::restore::{PageReader, Wanted, chain};
-use crate::storage::{Target};
-use litefs_py_base::{Checksum, DatabaseName, Txid};
-use litefs_py_base::clock::{since_boot};
-use litefs_py_blocks::{BlockId};
-use litefs_py_logic::ltx::{Header, page_checksum};
-use litefs_py_store::{PageSet};
 use super::blocks::{self, Skipped};
 use super::job::{LocalFile, UploadContext};
+use crate::cluster::{Pause, Version, Watch};
+use crate::error::BackupError;
+use crate::layout::{
+    FileName, LEVELS, LineInfo, differing_pages, header_of, new_line_name, position_after,
+    put_sums, read_sums,
+};
+use crate::restore::{PageReader, Wanted, chain};
+use crate::storage::Target;
+use litefs_py_base::clock::since_boot;
+use litefs_py_base::{Checksum, DatabaseName, Txid};
+use litefs_py_blocks::BlockId;
+use litefs_py_logic::ltx::{Header, page_checksum};
+use litefs_py_store::PageSet;
 
 /// The interval between the files of each level. Those of level 0 are created whenever there is something new.
 const PERIODS_MS: [i64; LEVELS as usize] = [1, 30_000, 5 * 60_000, 3_600_000];
@@ -95,7 +98,8 @@ impl LineEnd {
         database: &DatabaseName,
         info: &LineInfo,
     ) -> Result<Option<Self>, BackupError> {
-        let Some(BaseCopy { mut header, mut sums, .. }) = BaseCopy::read(target, database, info)? else {
+        let Some(BaseCopy { mut header, mut sums, .. }) = BaseCopy::read(target, database, info)?
+        else {
             return Ok(None);
         };
         let directory = info.directory(database);
@@ -329,7 +333,11 @@ impl Line {
 
     /// Uploads what has changed. `pause` holds back new commits until the read transaction has begun. Returns false if
     /// the database needs a new line, because it was replaced or has changed its format.
-    pub fn extend(&mut self, context: &UploadContext, pause: Option<Pause>) -> Result<bool, BackupError> {
+    pub fn extend(
+        &mut self,
+        context: &UploadContext,
+        pause: Option<Pause>,
+    ) -> Result<bool, BackupError> {
         let mut changed = PageSet::default();
         let read_at = since_boot();
         let image = self.watch.read(&mut changed, None);
@@ -467,7 +475,7 @@ impl BaseCopy {
 
 #[cfg(test)]
 mod tests {
-    use super::{*};
+    use super::*;
 
     #[test]
     fn a_large_file_of_a_higher_level_waits_until_it_spares_a_restore_enough() {

@@ -10,9 +10,9 @@ mod blocks;
 pub mod claim;
 mod copying;
 pub mod job;
-mod retention;
 mod line;
 mod pending_moments;
+mod retention;
 pub mod session;
 mod uploader;
 

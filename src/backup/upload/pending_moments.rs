@@ -151,7 +151,8 @@ impl PendingMoments {
     pub fn note_stored(&mut self, name: &DatabaseName, stored: Option<Position>) {
         for Waiting { moment, uploads, .. } in &mut self.waiting {
             let wanted = moment.positions.get(name).copied();
-            let is_earlier = matches!((stored, wanted), (Some(has), Some(needs)) if has.txid < needs.txid);
+            let is_earlier =
+                matches!((stored, wanted), (Some(has), Some(needs)) if has.txid < needs.txid);
             if !is_earlier && uploads.remove(name) && stored != wanted {
                 moment.missing.insert(name.clone());
                 self.last.take_if(|last| last.time_ms == moment.time_ms);

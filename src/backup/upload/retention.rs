@@ -20,7 +20,7 @@ use jiff::ToSpan;
 use jiff::tz::Offset;
 
 use super::copying::Copying;
-use super::job::{UploadContext, Job};
+use super::job::{Job, UploadContext};
 use crate::drill::Findings;
 use crate::error::BackupError;
 use crate::layout::{
@@ -148,10 +148,12 @@ impl Retention {
         let search = MomentSearch::until(target, catalog, midnight_ms, is_needed)?;
         if let Some(moment) = &search.moment {
             let Moment { time_ms, positions, .. } = moment.clone();
-            let candidate = Candidate { target, catalog, search: &search, is_needed, positions, time_ms };
+            let candidate =
+                Candidate { target, catalog, search: &search, is_needed, positions, time_ms };
             // The state counts for the time up to midnight only if the cluster is not known to have had a later one by
             // then.
-            let is_older = matches!(candidate.check_freshness(Some(midnight_ms))?, Freshness::Older(_));
+            let is_older =
+                matches!(candidate.check_freshness(Some(midnight_ms))?, Freshness::Older(_));
             self.add(catalog, moment, if is_older { time_ms } else { midnight_ms });
         }
         let summary = &mut catalog.summary;

@@ -26,10 +26,10 @@ use std::mem::{Discriminant, discriminant};
 use std::time::{Duration, Instant};
 
 use super::claim::{ClaimState, Claimed, check_clock, claim};
-use super::job::{UploadContext, Job, Upload};
-use super::retention::Retention;
+use super::job::{Job, Upload, UploadContext};
 use super::line::Line;
 use super::pending_moments::PendingMoments;
+use super::retention::Retention;
 use crate::cluster::{Committed, Pause, Version};
 use crate::drill::Findings;
 use crate::error::BackupError;
@@ -134,7 +134,10 @@ pub struct UploadSession {
 
 impl UploadSession {
     /// Claims the target's catalog.
-    pub fn begin(context: UploadContext, claim_state: &mut ClaimState) -> Result<Self, BackupError> {
+    pub fn begin(
+        context: UploadContext,
+        claim_state: &mut ClaimState,
+    ) -> Result<Self, BackupError> {
         let moments = PendingMoments::new(&context.target)?;
         let Claimed { catalog, predecessor } = claim(&context, claim_state)?;
         Ok(Self {
@@ -479,8 +482,7 @@ impl UploadSession {
             self.handed_over.remove(&database);
             self.catalog.change_line(&database, |info| {
                 self.must_write |= info.lacks_blocks != line.lacks_blocks();
-                (info.position, info.lacks_blocks) =
-                    (line.stored.position, line.lacks_blocks());
+                (info.position, info.lacks_blocks) = (line.stored.position, line.lacks_blocks());
             });
             self.catalog.summary.time_ms = self.catalog.summary.time_ms.max(line.time_ms);
             let arrived_ms = outcome.is_ok().then_some(line.time_ms);

@@ -309,8 +309,8 @@ impl Worker {
     fn begin_round(&mut self, had_jobs: bool) -> Result<(), BackupError> {
         let now = Instant::now();
         self.due = now + self.settings.interval;
-        let is_idle =
-            self.failing_since.is_none() && self.session.as_ref().is_some_and(UploadSession::is_idle);
+        let is_idle = self.failing_since.is_none()
+            && self.session.as_ref().is_some_and(UploadSession::is_idle);
         if is_idle && !had_jobs && !self.is_requested && now - self.began < IDLE_PERIOD {
             self.session.iter_mut().for_each(UploadSession::skip_round);
             return Ok(());

@@ -10,23 +10,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Metadata};
-use std::{io};
-use std::os::unix::fs::{MetadataExt};
+use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Advice, fadvise};
 
+use super::mount::Mount;
 use crate::contents::{Contents, Item, JOURNALS};
-use crate::downloads::{has_data};
+use crate::downloads::has_data;
 use crate::error::{Damage, Result, cannot};
 use crate::source::{Progress, Source, unless_damaged};
-use crate::workspace::{remove};
-use litefs_py_backup::{read_block};
-use litefs_py_base::applications::{DEFINITIONS_DIRECTORY};
-use litefs_py_blocks::{Content};
-use litefs_py_files::{Entry};
-use litefs_py_store::{beside};
-use super::mount::{Mount};
+use crate::workspace::remove;
+use litefs_py_backup::read_block;
+use litefs_py_base::applications::DEFINITIONS_DIRECTORY;
+use litefs_py_blocks::Content;
+use litefs_py_files::Entry;
+use litefs_py_store::beside;
 
 /// Finds the paths of the backup's state that are missing or different on the mount. A restore asks it several times.
 pub struct Comparison<'a> {
@@ -114,7 +114,8 @@ impl<'a> Comparison<'a> {
         let has_right_names = found.nlink() == names.len() as u64
             || (found.nlink() == u64::from(entry.hard_links) + 1
                 && ctime_ns(&found) == entry.ctime_ns);
-        let has_same_kind_and_size = found.mode() & libc::S_IFMT == entry.kind() && found.len() == entry.size;
+        let has_same_kind_and_size =
+            found.mode() & libc::S_IFMT == entry.kind() && found.len() == entry.size;
         if !(has_same_kind_and_size && has_right_names && names[1..].iter().all(is_same)) {
             return Ok(false);
         }

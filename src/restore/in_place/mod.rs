@@ -14,4 +14,4 @@ mod switch;
 
 pub use mount::{Mount, Undo};
 pub use run::InPlace;
-pub use switch::{Options};
+pub use switch::Options;

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 use super::compare::{Comparison, ExtraFileAction, ExtraFiles};
 use super::mount::{Mount, Undo};
-use super::switch::{Staging, Options, StagedFile, Switch, ChangeSet};
+use super::switch::{ChangeSet, Options, StagedFile, Staging, Switch};
 use crate::contents::{Contents, Item, JOURNALS};
 use crate::downloads::{Downloads, Outcome};
 use crate::error::{RestoreError, Result, cannot};
@@ -79,7 +79,8 @@ impl<'a> InPlace<'a> {
         let mut staging = Staging::new(mount, &contents.root, contents.is_directory())?;
         check_room(&mount.path, changes.file_bytes + changes.database_bytes)?;
         let skipped = &self.downloads.damage;
-        let switch = Switch { contents, mount, undo, options, observer, changes: &changes, skipped };
+        let switch =
+            Switch { contents, mount, undo, options, observer, changes: &changes, skipped };
         let mut outcome = Outcome {
             resumed_bytes: self.downloads.resumed_bytes,
             skipped: skipped.clone(),
@@ -130,7 +131,8 @@ impl<'a> InPlace<'a> {
         }
         if removes && mount.place(&contents.root).is_dir() {
             differences.extend(
-                ExtraFiles { contents, mount, skipped }.visit(&contents.root, ExtraFileAction::Keep)?,
+                ExtraFiles { contents, mount, skipped }
+                    .visit(&contents.root, ExtraFileAction::Keep)?,
             );
         }
         Ok(differences)

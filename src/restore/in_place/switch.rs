@@ -11,13 +11,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File};
-use std::{io};
-use std::os::unix::fs::{DirBuilderExt};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use rustix::fs::{Access, access};
 
+use super::compare::{ExtraFileAction, ExtraFiles};
+use super::mount::{Mount, Undo};
 use crate::contents::{Contents, Item, JOURNALS, database_name};
 use crate::downloads::{Outcome, UndoPoint};
 use crate::error::{Damage, NodeError, RestoreError, Result, cannot};
@@ -25,8 +27,6 @@ use crate::source::{Observer, Progress};
 use crate::workspace::{remove, staging_name};
 use litefs_py_files::{Entry, remove_other_xattrs, set_attributes, set_permissions, set_xattrs};
 use litefs_py_store::{beside, replace};
-use super::compare::{ExtraFileAction, ExtraFiles};
-use super::mount::{Mount, Undo};
 
 /// How long a restore waits for programs to release a database's lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -129,7 +129,8 @@ impl Switch<'_> {
         }
         staging.finish()?;
         let backs_up = self.is_one_database() || outcome.undo.is_some();
-        let progress = Progress::new(self.observer, "writing databases", self.changes.database_bytes);
+        let progress =
+            Progress::new(self.observer, "writing databases", self.changes.database_bytes);
         for (path, item) in self.contents.items.iter().filter(|(path, _)| self.is_restored(path)) {
             let undo = match (self.changes.databases.get(path.as_path()), item) {
                 (Some(copy), _) => {
@@ -144,7 +145,8 @@ impl Switch<'_> {
         }
         outcome.written = files.len() + self.changes.databases.len();
         if self.contents.is_directory() {
-            let later = if self.options.removes { ExtraFileAction::Remove } else { ExtraFileAction::Keep };
+            let later =
+                if self.options.removes { ExtraFileAction::Remove } else { ExtraFileAction::Keep };
             outcome.later = self.visit_extra_files(later)?.len();
         }
         self.set_all_attributes()
@@ -295,7 +297,8 @@ impl Switch<'_> {
     /// Restores the owners, modes, times and extended attributes. Directories come after their content, because
     /// changing the content updates their times.
     fn set_all_attributes(&self) -> Result<()> {
-        let is_written = |path: &Path| !self.changes.absorbed.contains(path) && self.is_restored(path);
+        let is_written =
+            |path: &Path| !self.changes.absorbed.contains(path) && self.is_restored(path);
         for (path, item) in self.contents.items.iter().rev().filter(|(path, _)| is_written(path)) {
             let place = self.mount.place(path);
             if let Some(entry) = item.entry()
