@@ -45,8 +45,14 @@ pub fn note_on_code(name: &str, history: &ReleaseHistory, restored_ms: i64) -> O
 
 /// The operations of the applications that a restore affects.
 pub struct Affected<'a> {
-    /// Each operation, with its application's directory relative to the mount.
-    operations: Vec<(Operation<'a>, String)>,
+    operations: Vec<Participant<'a>>,
+}
+
+/// One application's part in a restore.
+struct Participant<'a> {
+    operation: Operation<'a>,
+    /// The application's directory, relative to the mount.
+    directory: String,
 }
 
 impl<'a> Affected<'a> {
@@ -70,15 +76,16 @@ impl<'a> Affected<'a> {
                 checked => checked?,
             }
             let operation = Operation::begin(cluster, ReleaseKind::Restore, None, "")?;
-            operations.push((operation, application.options.directory.clone()));
+            operations
+                .push(Participant { operation, directory: application.options.directory.clone() });
         }
         Ok(Self { operations })
     }
 
     /// Brings the backup up to date while the applications still run.
     pub fn back_up(&self) -> Result<(), Error> {
-        self.operations.iter().try_for_each(|(it, directory)| {
-            it.cluster.node.back_up_moment(directory.as_ref()).map(drop)
+        self.operations.iter().try_for_each(|Participant { operation, directory }| {
+            operation.cluster.node.back_up_moment(directory.as_ref()).map(drop)
         })
     }
 
@@ -87,18 +94,18 @@ impl<'a> Affected<'a> {
         let note = |cluster: &Cluster<'_>| {
             note_on_code(cluster.name, &cluster.history().ok()?, restored_ms)
         };
-        self.operations.iter().filter_map(|(it, _)| note(it.cluster)).collect()
+        self.operations.iter().filter_map(|it| note(it.operation.cluster)).collect()
     }
 
     /// Stops the applications and saves their data, for a restore to the time `from_ms`. `has_backup` says whether
     /// [`Self::back_up`] has worked.
     pub fn pause(&self, from_ms: i64, has_backup: bool) -> Result<(), Error> {
-        for (operation, _) in &self.operations {
+        for Participant { operation, .. } in &self.operations {
             let Cluster { observer, name, .. } = operation.cluster;
             observer.tell(&format!("stopping {name} for the restore"));
             operation.pause()?;
         }
-        for (operation, directory) in &self.operations {
+        for Participant { operation, directory } in &self.operations {
             // Without a backup, the restore itself decides whether it may go on.
             if has_backup && let Ok((before, state)) = backup::save(operation.cluster, directory) {
                 operation.act(Action::SaveState { before, state })?;
@@ -111,23 +118,22 @@ impl<'a> Affected<'a> {
     /// After the restore, fails if the applications' directories differ from the backup. `removes` says whether the
     /// restore was to remove what the backup lacks.
     pub fn compare(&self, restore: &mut InPlace<'_>, removes: bool) -> Result<(), Error> {
-        let Some((first, _)) = self.operations.first() else { return Ok(()) };
-        let mut differences = restore.differences(&first.cluster.node.mount()?, removes)?;
-        differences.retain(|path| {
-            self.operations.iter().any(|(_, directory)| path.starts_with(directory))
-        });
+        let Some(first) = self.operations.first() else { return Ok(()) };
+        let mut differences =
+            restore.differences(&first.operation.cluster.node.mount()?, removes)?;
+        differences.retain(|path| self.operations.iter().any(|it| path.starts_with(&it.directory)));
         if differences.is_empty() { Ok(()) } else { Err(backup::differs(differences.iter())) }
     }
 
     /// Runs `work` under the leases of all operations. The process exits if one of them runs out meanwhile.
     pub fn while_writing<T>(&self, work: impl FnOnce() -> T) -> Result<T, Error> {
         fn under<T>(
-            operations: &[(Operation<'_>, String)],
+            operations: &[Participant<'_>],
             work: Box<dyn FnOnce() -> T + '_>,
         ) -> Result<T, Error> {
             match operations {
                 [] => Ok(work()),
-                [(first, _), rest @ ..] => first.while_writing(|| under(rest, work))?,
+                [first, rest @ ..] => first.operation.while_writing(|| under(rest, work))?,
             }
         }
         under(&self.operations, Box::new(work))
@@ -135,9 +141,10 @@ impl<'a> Affected<'a> {
 
     /// Starts each application on the restored data, and returns the first failure.
     pub fn start_all(&self) -> Result<(), Error> {
-        let tried: Vec<_> = self.operations.iter().map(|(it, _)| it.act(Action::Try)).collect();
+        let tried: Vec<_> =
+            self.operations.iter().map(|it| it.operation.act(Action::Try)).collect();
         let mut outcome = Ok(());
-        for ((operation, _), tried) in self.operations.iter().zip(tried) {
+        for (Participant { operation, .. }, tried) in self.operations.iter().zip(tried) {
             outcome = outcome.and(tried.and_then(|_| report_start(operation)));
         }
         outcome
@@ -147,12 +154,14 @@ impl<'a> Affected<'a> {
     pub fn cancel(&self, why: &str) {
         self.operations
             .iter()
-            .for_each(|(it, _)| it.give_up(Action::Cancel { why: one_line(why) }));
+            .for_each(|it| it.operation.give_up(Action::Cancel { why: one_line(why) }));
     }
 
     /// After a restore that has stopped halfway, brings the applications' earlier data back.
     pub fn take_back(&self, why: &str) {
-        self.operations.iter().for_each(|(it, _)| it.give_up(Action::Fail { why: one_line(why) }));
+        self.operations
+            .iter()
+            .for_each(|it| it.operation.give_up(Action::Fail { why: one_line(why) }));
     }
 }
 

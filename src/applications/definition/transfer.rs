@@ -35,8 +35,14 @@ const EARLY_PASSES_MAX: usize = 5;
 pub struct Transfer {
     /// The application's directory on the mount.
     data: PathBuf,
-    /// The mirror of each place, with the final path of its copy.
-    mirrors: Vec<(Mirror, PathBuf)>,
+    mirrors: Vec<PlaceCopy>,
+}
+
+/// The copy of one place.
+struct PlaceCopy {
+    mirror: Mirror,
+    /// The final path of the copy.
+    target: PathBuf,
 }
 
 /// Fails if a process other than those in `except` has one of these files open for writing. The copy could be damaged,
@@ -87,12 +93,10 @@ impl Transfer {
             let Some(original) = &place.original else { continue };
             let target = data.join(&place.directory);
             remove_all(&target).map_err(failed("remove", &target))?;
-            mirrors.push((
-                Mirror::new(&place.label, original, &partial.join(number.to_string())),
-                target,
-            ));
+            let mirror = Mirror::new(&place.label, original, &partial.join(number.to_string()));
+            mirrors.push(PlaceCopy { mirror, target });
         }
-        catch_up(mirrors.iter_mut().map(|(mirror, _)| mirror), progress)?;
+        catch_up(mirrors.iter_mut().map(|place| &mut place.mirror), progress)?;
         let mut transfer = Self { data: data.to_owned(), mirrors };
         if marker.is_some() {
             transfer.convert_databases(progress)?;
@@ -104,20 +108,20 @@ impl Transfer {
     /// start.
     fn convert_databases(&mut self, progress: Progress<'_>) -> Result<(), GuardError> {
         let mut is_behind = false;
-        for (mirror, target) in &mut self.mirrors {
+        for PlaceCopy { mirror, target } in &mut self.mirrors {
             for database in mirror.large_databases() {
                 mirror.move_to(target).map_err(failed("create", target))?;
                 mirror.convert(&database, progress)?;
                 is_behind = true;
             }
         }
-        let mirrors = self.mirrors.iter_mut().map(|(mirror, _)| mirror);
+        let mirrors = self.mirrors.iter_mut().map(|place| &mut place.mirror);
         if is_behind { catch_up(mirrors, progress) } else { Ok(()) }
     }
 
     /// Where the copies are now, within the application's directory.
     pub(super) fn copies(&self) -> Vec<&Path> {
-        let copies = self.mirrors.iter().map(|(mirror, _)| mirror.destination());
+        let copies = self.mirrors.iter().map(|place| place.mirror.destination());
         copies.filter_map(|copy| copy.strip_prefix(&self.data).ok()).collect()
     }
 
@@ -125,18 +129,18 @@ impl Transfer {
     pub(super) fn owners(&self) -> impl Iterator<Item = (u32, u32)> {
         self.mirrors
             .iter()
-            .flat_map(|(mirror, _)| mirror.entries())
+            .flat_map(|place| place.mirror.entries())
             .map(|metadata| (metadata.uid(), metadata.gid()))
     }
 
     /// Copies what has changed, and gives the places their names. The application has to be stopped.
     pub(super) fn complete(&mut self, progress: Progress<'_>) -> Result<(), GuardError> {
-        self.mirrors.iter_mut().try_for_each(|(mirror, _)| mirror.last_pass(progress))?;
+        self.mirrors.iter_mut().try_for_each(|place| place.mirror.last_pass(progress))?;
         check_unwritten(
-            &self.mirrors.iter().flat_map(|(mirror, _)| mirror.entries()).map(FileId::of).collect(),
+            &self.mirrors.iter().flat_map(|place| place.mirror.entries()).map(FileId::of).collect(),
             &[],
         )?;
-        for (mirror, target) in &mut self.mirrors {
+        for PlaceCopy { mirror, target } in &mut self.mirrors {
             mirror.move_to(target).map_err(failed("create", target))?;
         }
         let partial = self.data.join(PARTIAL_DIRECTORY);

@@ -88,6 +88,12 @@ struct BlockRetries {
     due_ms: i64,
 }
 
+/// The lines of a database that began before a time, and that the catalog has dropped.
+struct ExpiredLines {
+    database: DatabaseName,
+    before_ms: i64,
+}
+
 /// The state of one leader's backup to one target.
 pub struct UploadSession {
     pub context: UploadContext,
@@ -112,8 +118,8 @@ pub struct UploadSession {
     pending: BTreeMap<DatabaseName, Pending>,
     /// The pending databases whose upload can begin, in order.
     queue: VecDeque<DatabaseName>,
-    /// The databases whose expired lines the written catalog has dropped, each with the time before which those began.
-    removals: Vec<(DatabaseName, i64)>,
+    /// The lines that the written catalog has dropped, and whose files are still to be removed.
+    removals: Vec<ExpiredLines>,
     /// When the next of those removals may begin. It is `None` while one runs.
     removal_ms: Option<i64>,
     /// The outcomes of the jobs that remove something, by their kind.
@@ -380,7 +386,7 @@ impl UploadSession {
     pub fn next_job(&mut self, pause: Option<&Pause>) -> Option<Job> {
         let now_ms = self.context.cluster.now_ms();
         if self.removal_ms.is_some_and(|ms| ms <= now_ms)
-            && let Some((database, before_ms)) = self.removals.pop()
+            && let Some(ExpiredLines { database, before_ms }) = self.removals.pop()
         {
             self.removal_ms = None;
             return Some(Job::Removal { database, before_ms, claim: self.catalog.summary.claim });
@@ -458,7 +464,7 @@ impl UploadSession {
             }
             (Job::Removal { database, before_ms, .. }, Err(error)) => {
                 tracing::warn!(%database, %error, "cannot remove old lines from the backup; retrying later");
-                self.removals.insert(0, (database, before_ms));
+                self.removals.insert(0, ExpiredLines { database, before_ms });
                 self.removal_ms = Some(now_ms + REMOVAL_DELAY_MS);
             }
         }
@@ -629,9 +635,10 @@ fn millis(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }
 
-/// The databases with expired lines whose files may still be there, each with the time before which those began.
-fn expired_lines(catalog: &Catalog) -> Vec<(DatabaseName, i64)> {
-    let one =
-        |(name, history): (&DatabaseName, &History)| Some((name.clone(), history.given_up_ms?));
+/// The expired lines whose files may still be in the target.
+fn expired_lines(catalog: &Catalog) -> Vec<ExpiredLines> {
+    let one = |(name, history): (&DatabaseName, &History)| {
+        Some(ExpiredLines { database: name.clone(), before_ms: history.given_up_ms? })
+    };
     catalog.databases().iter().filter_map(one).collect()
 }

@@ -191,7 +191,7 @@ pub struct ExtraFiles<'a> {
 impl ExtraFiles<'_> {
     /// Returns the extra files and databases in this directory and below it. If it removes them, it also removes the
     /// extra directories that become empty.
-    pub fn visit(&self, directory: &Path, later: ExtraFileAction) -> Result<Vec<PathBuf>> {
+    pub fn visit(&self, directory: &Path, action: ExtraFileAction) -> Result<Vec<PathBuf>> {
         let failed = |error: io::Error| cannot("read", &self.mount.place(directory))(error);
         let listed: io::Result<Vec<_>> =
             fs::read_dir(self.mount.place(directory)).map_err(failed)?.collect();
@@ -208,7 +208,7 @@ impl ExtraFiles<'_> {
                 continue;
             }
             if kind.is_dir() {
-                paths.extend(self.visit(&path, later)?);
+                paths.extend(self.visit(&path, action)?);
             }
             // The backup has no sockets and pipes, and may have no ordinary files at all.
             let has_backup = if self.mount.databases.contains_key(&path) {
@@ -226,7 +226,7 @@ impl ExtraFiles<'_> {
             if !kind.is_dir() {
                 paths.push(path);
             }
-            if later == ExtraFileAction::Remove {
+            if action == ExtraFileAction::Remove {
                 let place = found.path();
                 match if kind.is_dir() { fs::remove_dir(&place) } else { remove(&place) } {
                     Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {}

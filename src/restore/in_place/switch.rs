@@ -145,9 +145,9 @@ impl Switch<'_> {
         }
         outcome.written = files.len() + self.changes.databases.len();
         if self.contents.is_directory() {
-            let later =
+            let action =
                 if self.options.removes { ExtraFileAction::Remove } else { ExtraFileAction::Keep };
-            outcome.later = self.visit_extra_files(later)?.len();
+            outcome.later = self.visit_extra_files(action)?.len();
         }
         self.set_all_attributes()
     }
@@ -289,9 +289,9 @@ impl Switch<'_> {
     }
 
     /// Lists or removes what was created after the restored state.
-    fn visit_extra_files(&self, later: ExtraFileAction) -> Result<Vec<PathBuf>> {
+    fn visit_extra_files(&self, action: ExtraFileAction) -> Result<Vec<PathBuf>> {
         let Self { contents, mount, skipped, .. } = *self;
-        ExtraFiles { contents, mount, skipped }.visit(&contents.root, later)
+        ExtraFiles { contents, mount, skipped }.visit(&contents.root, action)
     }
 
     /// Restores the owners, modes, times and extended attributes. Directories come after their content, because
