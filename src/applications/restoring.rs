@@ -1,12 +1,19 @@
-//! Makes a restore an operation of each application whose directory it changes. The cluster then starts those again
-//! whatever becomes of the command, and never on a mixture of two states.
+//! Coordinates a restore from the backup with the applications whose directories it changes.
+//!
+//! The restore becomes an [`Operation`] of each such application: a series of steps in the Raft log, which this process
+//! drives under a lease. The cluster then starts the applications again whatever becomes of the command, and never on a
+//! mixture of two states.
+//!
+//! The command calls [`Affected::begin`], [`Affected::back_up`] and [`Affected::pause`], restores within
+//! [`Affected::while_writing`], and calls [`Affected::start_all`]. After a failure, it calls [`Affected::cancel`] or
+//! [`Affected::take_back`] instead.
 
 use std::path::Path;
 
 use crate::backup;
 use crate::cluster::Cluster;
 use crate::error::Error;
-use crate::operation::{Operation, Start};
+use crate::operation::{Operation, StartOutcome};
 use litefs_py_base::ClusterVersion;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::engine::Status;
@@ -25,7 +32,7 @@ pub fn affected_by<'a>(
     })
 }
 
-/// What to tell the user if an application ran other code at the time that is restored.
+/// A warning for the user if the application ran another definition at the time that is restored, and `None` otherwise.
 pub fn note_on_code(name: &str, history: &ReleaseHistory, restored_ms: i64) -> Option<String> {
     let (then, present) = (history.release_at(restored_ms)?, history.effective().next_back()?);
     (then.definition != present.definition).then(|| {
@@ -38,12 +45,18 @@ pub fn note_on_code(name: &str, history: &ReleaseHistory, restored_ms: i64) -> O
 
 /// The operations of the applications that a restore affects.
 pub struct Affected<'a> {
-    /// Each with its application's directory.
-    operations: Vec<(Operation<'a>, String)>,
+    operations: Vec<Participant<'a>>,
+}
+
+/// One application's part in a restore.
+struct Participant<'a> {
+    operation: Operation<'a>,
+    /// The application's directory, relative to the mount.
+    directory: String,
 }
 
 impl<'a> Affected<'a> {
-    /// Each of `clusters` has the name of an application. Nothing is stopped yet.
+    /// Begins an operation for the application of each of `clusters`. Nothing is stopped yet.
     pub fn begin(clusters: &'a [Cluster<'a>], status: &Status) -> Result<Self, Error> {
         let mut operations = Vec::new();
         for cluster in clusters {
@@ -63,15 +76,16 @@ impl<'a> Affected<'a> {
                 checked => checked?,
             }
             let operation = Operation::begin(cluster, ReleaseKind::Restore, None, "")?;
-            operations.push((operation, application.options.directory.clone()));
+            operations
+                .push(Participant { operation, directory: application.options.directory.clone() });
         }
         Ok(Self { operations })
     }
 
     /// Brings the backup up to date while the applications still run.
     pub fn back_up(&self) -> Result<(), Error> {
-        self.operations.iter().try_for_each(|(it, directory)| {
-            it.cluster.node.back_up_moment(directory.as_ref()).map(drop)
+        self.operations.iter().try_for_each(|Participant { operation, directory }| {
+            operation.cluster.node.back_up_moment(directory.as_ref()).map(drop)
         })
     }
 
@@ -80,17 +94,18 @@ impl<'a> Affected<'a> {
         let note = |cluster: &Cluster<'_>| {
             note_on_code(cluster.name, &cluster.history().ok()?, restored_ms)
         };
-        self.operations.iter().filter_map(|(it, _)| note(it.cluster)).collect()
+        self.operations.iter().filter_map(|it| note(it.operation.cluster)).collect()
     }
 
-    /// Stops the applications, for a restore to the time `from_ms`. `has_backup` says whether [`Self::back_up`] has worked.
+    /// Stops the applications and saves their data, for a restore to the time `from_ms`. `has_backup` says whether
+    /// [`Self::back_up`] has worked.
     pub fn pause(&self, from_ms: i64, has_backup: bool) -> Result<(), Error> {
-        for (operation, _) in &self.operations {
+        for Participant { operation, .. } in &self.operations {
             let Cluster { observer, name, .. } = operation.cluster;
             observer.tell(&format!("stopping {name} for the restore"));
             operation.pause()?;
         }
-        for (operation, directory) in &self.operations {
+        for Participant { operation, directory } in &self.operations {
             // Without a backup, the restore itself decides whether it may go on.
             if has_backup && let Ok((before, state)) = backup::save(operation.cluster, directory) {
                 operation.act(Action::SaveState { before, state })?;
@@ -100,25 +115,25 @@ impl<'a> Affected<'a> {
         Ok(())
     }
 
-    /// Fails unless the applications' directories have what a restore that has run should have given them.
+    /// After the restore, fails if the applications' directories differ from the backup. `removes` says whether the
+    /// restore was to remove what the backup lacks.
     pub fn compare(&self, restore: &mut InPlace<'_>, removes: bool) -> Result<(), Error> {
-        let Some((first, _)) = self.operations.first() else { return Ok(()) };
-        let mut differences = restore.differences(&first.cluster.node.mount()?, removes)?;
-        differences.retain(|path| {
-            self.operations.iter().any(|(_, directory)| path.starts_with(directory))
-        });
+        let Some(first) = self.operations.first() else { return Ok(()) };
+        let mut differences =
+            restore.differences(&first.operation.cluster.node.mount()?, removes)?;
+        differences.retain(|path| self.operations.iter().any(|it| path.starts_with(&it.directory)));
         if differences.is_empty() { Ok(()) } else { Err(backup::differs(differences.iter())) }
     }
 
-    /// Runs `work` under the leases of all operations.
+    /// Runs `work` under the leases of all operations. The process exits if one of them runs out meanwhile.
     pub fn while_writing<T>(&self, work: impl FnOnce() -> T) -> Result<T, Error> {
         fn under<T>(
-            operations: &[(Operation<'_>, String)],
+            operations: &[Participant<'_>],
             work: Box<dyn FnOnce() -> T + '_>,
         ) -> Result<T, Error> {
             match operations {
                 [] => Ok(work()),
-                [(first, _), rest @ ..] => first.while_writing(|| under(rest, work))?,
+                [first, rest @ ..] => first.operation.while_writing(|| under(rest, work))?,
             }
         }
         under(&self.operations, Box::new(work))
@@ -126,9 +141,10 @@ impl<'a> Affected<'a> {
 
     /// Starts each application on the restored data, and returns the first failure.
     pub fn start_all(&self) -> Result<(), Error> {
-        let tried: Vec<_> = self.operations.iter().map(|(it, _)| it.act(Action::Try)).collect();
+        let tried: Vec<_> =
+            self.operations.iter().map(|it| it.operation.act(Action::Try)).collect();
         let mut outcome = Ok(());
-        for ((operation, _), tried) in self.operations.iter().zip(tried) {
+        for (Participant { operation, .. }, tried) in self.operations.iter().zip(tried) {
             outcome = outcome.and(tried.and_then(|_| report_start(operation)));
         }
         outcome
@@ -138,28 +154,31 @@ impl<'a> Affected<'a> {
     pub fn cancel(&self, why: &str) {
         self.operations
             .iter()
-            .for_each(|(it, _)| it.give_up(Action::Cancel { why: one_line(why) }));
+            .for_each(|it| it.operation.give_up(Action::Cancel { why: one_line(why) }));
     }
 
     /// After a restore that has stopped halfway, brings the applications' earlier data back.
     pub fn take_back(&self, why: &str) {
-        self.operations.iter().for_each(|(it, _)| it.give_up(Action::Fail { why: one_line(why) }));
+        self.operations
+            .iter()
+            .for_each(|it| it.operation.give_up(Action::Fail { why: one_line(why) }));
     }
 }
 
+/// Waits for the application to start on the restored data, and prints or returns the outcome.
 fn report_start(operation: &Operation<'_>) -> Result<(), Error> {
     let cluster = operation.cluster;
     let name = cluster.name;
     let why = match operation.await_start(&mut |_| Ok(None))? {
-        Start::Untested => return Ok(()),
-        Start::Passed => {
+        StartOutcome::Untested => return Ok(()),
+        StartOutcome::Passed => {
             cluster.observer.tell(&format!("{name} is {}", operation.await_settled()?.word()));
             return Ok(());
         }
-        Start::Failed { why } => format!(
+        StartOutcome::Failed { why } => format!(
             "{name} has the restored data, but does not work: {why}; see litefs-py app logs {name}"
         ),
-        Start::TakenBack { why } | Start::Halted { why, .. } => format!(
+        StartOutcome::TakenBack { why } | StartOutcome::Halted { why, .. } => format!(
             "the restore of {name} was taken back, because it does not work with those data: {why}; to keep them, stop {name} first"
         ),
     };
