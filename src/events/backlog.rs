@@ -1,18 +1,33 @@
-//! The newest events of a node, without gaps. This module does no I/O.
+//! The backlog: a node's newest events, without gaps, from which event streams and webhooks are served.
+//!
+//! An *event* is what one entry of the Raft log did: a commit, the deletion of a database, or a change of the leader,
+//! the members or an application. Its id is the index of that entry. All nodes apply the same entries, so a client can
+//! resume at any node after the last id that it got, as long as that node's [`Backlog`] reaches back that far.
+//!
+//! The node calls [`Backlog::apply`] for each entry. [`write_backlog`] and [`read_backlog`] keep the backlog in a file
+//! across restarts, and later events are replayed from the Raft log. Only those two functions do I/O.
+//!
+//! Events are stored and sent with postcard, so the order of fields and variants in this file is part of both formats.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
+use std::io;
+use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::record::{Fact, Record};
-use litefs_py_base::{DatabaseName, EntryId, Position};
+use litefs_py_base::{DatabaseName, EntryId, Position, Incarnation, NodeId, durable};
+use litefs_py_base::applications::ApplicationState;
+use litefs_py_base::console::{EventMember, EventType};
+use litefs_py_logic::cluster::applications::{Application, Applications};
+use litefs_py_logic::cluster::{Command, Commit, Effect};
 
-/// How many events a node keeps: 5 MB of memory.
+/// How many events a node keeps. They take 5 MB of memory.
 const RECORDS_MAX: usize = 100_000;
 
-/// All events of the entries after the index `after`, up to the index `until`.
+/// A gapless run of events: all those of the log entries after the index `after`, up to and including `until`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+// RENAME Records -> EventBatch
 pub struct Records {
     pub after: u64,
     pub until: u64,
@@ -27,21 +42,22 @@ impl Records {
     }
 }
 
+/// A bounded queue of the newest events, in the order of the log. The oldest are evicted first.
 #[derive(Debug, Default)]
 pub struct Backlog {
     /// The backlog has all events of the entries after this index, up to `until`.
     after: u64,
     until: EntryId,
     records: VecDeque<Record>,
-    /// The records of a database share its name.
+    /// The interned names of databases, so that all events of one database share one allocation.
     names: HashSet<Arc<DatabaseName>>,
 }
 
 impl Backlog {
-    /// Creates the backlog of a node whose log continues after `entry`. Earlier records are used only if they reach
-    /// that entry.
+    /// Creates the backlog of a node whose log continues after `entry`. The `earlier` events, such as those from the
+    /// file, are used only if they reach that entry, because there would be a gap otherwise.
     pub fn begin(entry: EntryId, earlier: Option<Records>) -> Self {
-        // Pages that are not written to take no memory, and the queue never has to be copied.
+        // Untouched capacity takes no physical memory, and the queue never has to be reallocated.
         let records = VecDeque::with_capacity(RECORDS_MAX);
         let mut backlog = Self { after: entry.index, until: entry, records, ..Self::default() };
         let reaches = |earlier: &Records| (earlier.after..=earlier.until).contains(&entry.index);
@@ -53,8 +69,8 @@ impl Backlog {
         backlog
     }
 
-    /// Takes note of the next entry of the log. A leader's first entry has no command (Raft paper §8), so it can be the
-    /// event of its term.
+    /// Adds the events of the next log entry. An entry with a new term and no other event becomes the event of a new
+    /// leader: a leader's first entry has no command (Raft paper §8).
     pub fn apply(&mut self, entry: EntryId, facts: impl IntoIterator<Item = Fact>) {
         let leader = (entry.term > self.until.term).then_some(Fact::Leader { term: entry.term });
         self.until = entry;
@@ -67,6 +83,7 @@ impl Backlog {
         }
     }
 
+    /// Appends an event, interns its database's name, and evicts the oldest event if the queue is full.
     fn push(&mut self, mut record: Record) {
         match &mut record.fact {
             Fact::Position { database, .. } => match self.names.get(database) {
@@ -89,8 +106,8 @@ impl Backlog {
         self.until.index
     }
 
-    /// Returns up to `count` events after an index, and the further events of the last one's entry. Returns `None` if the
-    /// backlog does not reach back that far.
+    /// Returns up to `count` events after an index, and more if needed to complete the last one's log entry. Returns
+    /// `None` if the backlog does not reach back that far.
     pub fn records_after(&self, after: u64, count: usize) -> Option<Records> {
         if after < self.after {
             return None;
@@ -103,12 +120,13 @@ impl Backlog {
         Some(Records { after, until, records })
     }
 
+    /// Returns a copy of all events.
     pub fn all(&self) -> Records {
         let records = self.records.iter().cloned().collect();
         Records { after: self.after, until: self.until.index, records }
     }
 
-    /// The index of the last entry that brought a database to this position.
+    /// Finds the index of the last entry that brought a database to this position (transaction id and checksum).
     pub fn index_of(&self, name: &DatabaseName, at: Position) -> Option<u64> {
         let is_it = |record: &&Record| match &record.fact {
             Fact::Position { database, position, .. } => *position == at && **database == *name,
@@ -118,9 +136,120 @@ impl Backlog {
     }
 }
 
+/// One event, as a node stores it and sends it to other nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+// RENAME Record -> EventRecord
+pub struct Record {
+    /// The index of the event's log entry.
+    pub index: u64,
+    pub fact: Fact,
+}
+
+/// What an entry of the log did. An *incarnation* tells apart databases that had the same name at different times.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+// RENAME Fact -> EventPayload
+pub enum Fact {
+    /// A commit has brought a database to this transaction id and checksum.
+    Position { database: Arc<DatabaseName>, incarnation: Incarnation, position: Position },
+    /// A database was deleted.
+    Deleted { database: Arc<DatabaseName>, incarnation: Incarnation },
+    /// A new leader has begun its term.
+    Leader { term: u64 },
+    /// The membership has changed to this list.
+    Members(Vec<EventMember>),
+    /// An application has changed its state or its machine.
+    Application(Placement),
+}
+
+/// The state of a supervised application, and the machine on which it is active.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Placement {
+    pub name: String,
+    /// `None` if the application was removed from the cluster.
+    pub state: Option<ApplicationState>,
+    /// The node that has the right to run the application (its *grant*), and the serial number (*epoch*) of that grant.
+    pub grant: Option<(NodeId, u64)>,
+}
+
+impl Placement {
+    /// Looks up the placement of the application with this name.
+    // RENAME of -> for_application
+    pub fn of(name: &str, all: &Applications) -> Self {
+        let application = all.get(name);
+        let grant =
+            application.and_then(Application::active_grant).map(|grant| (grant.node, grant.epoch));
+        Self { name: name.to_owned(), state: application.map(Application::state), grant }
+    }
+
+    /// Returns the new placement of the application that a log entry has changed, if any. An entry changes at most one.
+    pub fn changed(before: &Applications, after: &Applications) -> Option<Self> {
+        let mut names = after.all().chain(before.all()).map(|(name, _)| name);
+        let name = names.find(|name| Self::of(name, before) != Self::of(name, after))?;
+        Some(Self::of(name, after))
+    }
+}
+
+impl Fact {
+    /// Returns one event for each database that the command has changed, and none if the state machine has refused it.
+    // RENAME of -> from_command
+    pub fn of(command: &Command, effect: Effect) -> Vec<Self> {
+        let Effect::Accepted { incarnation, .. } = effect else { return Vec::new() };
+        if let Command::Delete { database, .. } | Command::DeleteAt { database, .. } = command {
+            return vec![Self::Deleted { database: Arc::new(database.clone()), incarnation }];
+        }
+        let position = |commit: &Commit| Self::Position {
+            database: Arc::new(commit.database.clone()),
+            incarnation: commit.incarnation.unwrap_or(incarnation),
+            position: commit.new,
+        };
+        command.commits().iter().map(position).collect()
+    }
+
+    /// The database that the event is about, if it is about one.
+    pub fn database(&self) -> Option<&DatabaseName> {
+        match self {
+            Self::Position { database, .. } | Self::Deleted { database, .. } => Some(database),
+            Self::Leader { .. } | Self::Members(_) | Self::Application(_) => None,
+        }
+    }
+
+    pub fn event_type(&self) -> EventType {
+        match self {
+            Self::Position { .. } => EventType::Position,
+            Self::Deleted { .. } => EventType::Deleted,
+            Self::Leader { .. } => EventType::Leader,
+            Self::Members(_) => EventType::Members,
+            Self::Application(_) => EventType::Application,
+        }
+    }
+}
+
+/// The first bytes of the backlog's file. The last of them is the version of the format.
+const MAGIC: &[u8; 8] = b"LFSPYEV1";
+
+/// Stores events durably. The file has [`MAGIC`], the big-endian CRC-32C of the rest, and the events in postcard.
+pub fn write_backlog(path: &Path, records: &Records) -> io::Result<()> {
+    let body = postcard::to_vec(records).map_err(io::Error::other)?;
+    let crc = crc_fast::crc32_iscsi(&body).to_be_bytes();
+    durable::write(path, &[MAGIC.as_slice(), &crc, &body].concat())
+}
+
+/// Reads the stored events. Returns `None` if the file is missing or damaged, which is harmless, because the other nodes
+/// have the same events.
+pub fn read_backlog(path: &Path) -> Option<Records> {
+    let bytes = std::fs::read(path).ok()?;
+    let (crc, body) = bytes.strip_prefix(MAGIC)?.split_first_chunk()?;
+    let is_whole = u32::from_be_bytes(*crc) == crc_fast::crc32_iscsi(body);
+    is_whole.then(|| postcard::from_bytes(body).ok())?
+}
+
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
+    use litefs_py_base::{Checksum, Incarnation, Txid, DatabaseName, Position, hex};
+    use litefs_py_base::console::EventMember;
 
     #[test]
     fn the_events_of_one_entry_are_returned_together() {
@@ -131,7 +260,7 @@ mod tests {
         let first = backlog.records_after(0, 2).unwrap();
         assert_eq!((first.until, first.records.len()), (1, 3));
     }
-    use litefs_py_base::{Checksum, Incarnation, Txid};
+
 
     fn entry(term: u64, index: u64) -> EntryId {
         EntryId { term, index }
@@ -191,5 +320,33 @@ mod tests {
         assert_eq!(indexes(&begin(6).all()), [1, 2, 4, 5]);
         assert_eq!(indexes(&begin(4).all()), [1, 2, 4], "the log replays the rest");
         assert_eq!(begin(7).records_after(6, 1), None);
+    }
+
+    #[test]
+    fn the_format_is_stable_and_damage_is_detected() {
+        let database = Arc::new(DatabaseName::new("a").unwrap());
+        let incarnation = Incarnation(2);
+        let position = Position { txid: Txid(1), checksum: Checksum(7) };
+        let member = EventMember { name: "n".into(), address: "h:1".into(), voter: true };
+        let facts = [
+            Fact::Leader { term: 1 },
+            Fact::Position { database: Arc::clone(&database), incarnation, position },
+            Fact::Deleted { database, incarnation },
+            Fact::Members(vec![member]),
+        ];
+        let records = (1..).zip(facts).map(|(index, fact)| Record { index, fact }).collect();
+        let records = Records { after: 0, until: 5, records };
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("events");
+        write_backlog(&path, &records).unwrap();
+        assert_eq!(read_backlog(&path), Some(records));
+        let good = std::fs::read(&path).unwrap();
+        assert_eq!(hex(&good[12..]), "000504010201020001610201070301016102040301016e03683a3101");
+        for at in 0..good.len() {
+            let mut bad = good.clone();
+            bad[at] ^= 1;
+            std::fs::write(&path, bad).unwrap();
+            assert_eq!(read_backlog(&path), None, "byte {at}");
+        }
     }
 }

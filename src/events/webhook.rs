@@ -1,4 +1,4 @@
-//! Posts events to a webhook.
+//! Posts the cluster's events, such as commits and changes of the leader, to a webhook, in signed batches of JSON.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -46,6 +46,7 @@ pub enum SecretError {
     Key(#[from] hmac::digest::InvalidLength),
 }
 
+/// A blocking HTTP client for one configured webhook.
 #[derive(Clone)]
 pub struct Webhook {
     agent: Agent,
@@ -62,7 +63,8 @@ impl Webhook {
         Self { agent, cluster: cluster.to_owned(), settings: settings.clone() }
     }
 
-    /// Posts the first events, and returns how many the webhook has acknowledged. Blocks until it has answered.
+    /// Posts as many of the first events as fit into one request, and returns how many the webhook has acknowledged. A
+    /// batch that is refused as too large is halved.
     pub fn post(&self, events: &[Event]) -> Result<usize, WebhookError> {
         let mut bytes = 0;
         let fits = |event: &&Event| {
@@ -92,8 +94,8 @@ impl Webhook {
     }
 }
 
-/// Our own header, and those of Standard Webhooks 1.0. The file is read each time, so that the secret can change without a
-/// restart.
+/// Returns the headers that sign a body: our own, and those of Standard Webhooks 1.0. The file is read each time, so that
+/// the secret can change without a restart.
 fn signatures(secret_file: &Path, body: &str) -> Result<[(&'static str, String); 4], SecretError> {
     let bytes = std::fs::read(secret_file)?;
     let secret = text::token(&bytes)?;

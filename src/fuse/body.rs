@@ -1,4 +1,4 @@
-//! Reads and writes the fields of the protocol's structures. They are in the byte order of the machine.
+//! Reads and writes the fields of FUSE's C structures, one by one and in the byte order of the machine.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -36,7 +36,7 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// The body of an answer.
+/// A builder for the bytes of an answer or a notification. Each method appends one field.
 pub(super) struct Body(pub Vec<u8>);
 
 impl Body {
@@ -69,26 +69,26 @@ impl Body {
         self
     }
 
-    /// `struct fuse_attr`.
+    /// Appends a `struct fuse_attr`.
     #[must_use]
-    pub fn attributes(self, of: &FileAttr) -> Self {
-        let [atime, mtime, ctime] = [of.atime, of.mtime, of.ctime].map(since_1970);
-        self.inode(of.ino)
-            .u64(of.size)
-            .u64(of.blocks)
+    pub fn attributes(self, attr: &FileAttr) -> Self {
+        let [atime, mtime, ctime] = [attr.atime, attr.mtime, attr.ctime].map(since_1970);
+        self.inode(attr.ino)
+            .u64(attr.size)
+            .u64(attr.blocks)
             .u64(atime.0.cast_unsigned())
             .u64(mtime.0.cast_unsigned())
             .u64(ctime.0.cast_unsigned())
             .u32(atime.1)
             .u32(mtime.1)
             .u32(ctime.1)
-            .u32(of.kind.mode() | u32::from(of.perm))
-            .u32(of.nlink)
-            .u32(of.uid)
-            .u32(of.gid)
+            .u32(attr.kind.mode() | u32::from(attr.perm))
+            .u32(attr.nlink)
+            .u32(attr.uid)
+            .u32(attr.gid)
             // No device, and no flags.
             .u32(0)
-            .u32(of.blksize)
+            .u32(attr.blksize)
             .u32(0)
     }
 
@@ -98,7 +98,7 @@ impl Body {
     }
 }
 
-/// Seconds, which are negative before 1970, and the nanoseconds that follow them.
+/// Splits a time into seconds, which are negative before 1970, and the nanoseconds that follow them.
 fn since_1970(time: SystemTime) -> (i64, u32) {
     let nanos = match time.duration_since(UNIX_EPOCH) {
         Ok(after) => after.as_nanos().cast_signed(),
@@ -107,9 +107,11 @@ fn since_1970(time: SystemTime) -> (i64, u32) {
     (nanos.div_euclid(1_000_000_000) as i64, nanos.rem_euclid(1_000_000_000) as u32)
 }
 
-/// `struct fuse_out_header`.
+/// The size of `struct fuse_out_header`.
 const HEADER_LEN: usize = 16;
 
+/// Builds the header of the answer to the request `unique`. `error` is 0 or a negative errno. A notification has `unique`
+/// 0, and its code in place of the error.
 pub(super) fn header(unique: u64, error: i32, body_len: usize) -> Body {
     Body(Vec::with_capacity(HEADER_LEN))
         .u32((HEADER_LEN + body_len) as u32)

@@ -1,4 +1,13 @@
-//! The connection between a mount and this process.
+//! The FUSE connection of one mount: the descriptors over which the kernel sends its requests to this daemon.
+//!
+//! A connection can outlive the daemon. Its descriptors are kept in systemd's fd store, a daemon that stops *leaves*
+//! the connection ([`Connection::leave`]), and the next one adopts it ([`Connection::inherit`]). Programs with open
+//! files only notice a pause.
+//!
+//! Requests arrive either by reads of `/dev/fuse` (the *devices*), or over `io_uring` with one queue for each core (the
+//! *rings*). The connection also registers *backing files* for FUSE passthrough, and owns the *helper*: a child process
+//! that makes the daemon's own system calls on the mount. A daemon that made them itself could not be killed while it
+//! waited for its own answer.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -17,14 +26,16 @@ use super::ring::Rings;
 /// process that is.
 #[derive(Debug)]
 pub struct Connection {
+    /// The descriptors of `/dev/fuse`, one for each worker thread that reads them.
     pub(super) devices: Vec<Device>,
-    /// With these, only FORGET and INTERRUPT come from the devices.
+    /// The `io_uring` queues, if they are used. Only FORGET and INTERRUPT come from the devices then.
     pub(super) rings: Option<Rings>,
     /// The largest WRITE that was agreed on, in bytes.
     pub(super) max_write: u32,
-    /// The connection is left to the next daemon, together with its unanswered requests and its backing files.
+    /// Whether the connection is left to the next daemon, together with its unanswered requests and its backing files.
     left: AtomicBool,
     helper: OnceLock<Helper>,
+    /// How many requests the workers have read from the devices.
     pub(super) requests_read: AtomicU64,
 }
 
@@ -35,18 +46,19 @@ impl Connection {
         Arc::new(Self { devices, rings, max_write, left, helper: OnceLock::new(), requests_read })
     }
 
-    /// Adopts the previous daemon's connection. `max_write` is the value that this daemon had negotiated.
+    /// Adopts the previous daemon's connection from its descriptors. `max_write` is the value that daemon had negotiated.
     ///
     /// # Errors
-    /// It uses `io_uring`, which this process cannot.
+    /// The connection uses `io_uring`, and this process cannot.
     pub fn inherit(descriptors: Vec<OwnedFd>, max_write: u32) -> io::Result<Arc<Self>> {
         let mut devices = Vec::new();
         let mut rings = None;
         for descriptor in descriptors {
+            // The only regular file among them is the shared memory of the rings.
             if FileType::from_raw_mode(fstat(&descriptor)?.st_mode).is_file() {
                 rings = Some(Rings::inherit(descriptor, max_write)?);
             } else {
-                devices.push(Device::of(descriptor));
+                devices.push(Device::from_fd(descriptor));
             }
         }
         Ok(Self::new(devices, rings, max_write))
@@ -66,7 +78,9 @@ impl Connection {
         self.devices.first().is_none_or(Device::has_ended)
     }
 
-    /// The number of the request that is waiting for a worker, if one is. With rings, that is a ping of the last call.
+    /// Lets a watchdog see whether the workers are stuck. Returns `None` if nothing waits for a worker. Otherwise it
+    /// returns a number that stays the same until the workers make progress: the count of requests read, or with rings
+    /// the number of the oldest ping that a thread has not seen. Each call sends a new ping.
     pub fn waiting_request(&self) -> Option<u64> {
         if let Some(rings) = &self.rings {
             return rings.ping();
@@ -82,6 +96,7 @@ impl Connection {
         self.rings.iter().for_each(Rings::stop);
     }
 
+    /// Whether [`Self::leave`] was called.
     pub fn is_left(&self) -> bool {
         self.left.load(Ordering::Acquire)
     }
@@ -96,11 +111,11 @@ impl Connection {
     /// # Errors
     /// The kernel has no passthrough, or not for this process or this file system.
     pub fn open_backing(self: &Arc<Self>, file: impl AsFd) -> io::Result<BackingId> {
-        let id = self.first()?.open_backing(file.as_fd())?;
+        let id = self.first_device()?.open_backing(file.as_fd())?;
         Ok(BackingId { connection: Arc::clone(self), id })
     }
 
-    /// A backing file that the previous daemon registered.
+    /// Takes ownership of a backing file that the previous daemon registered under this id.
     pub fn known_backing(self: &Arc<Self>, id: u32) -> BackingId {
         BackingId { connection: Arc::clone(self), id }
     }
@@ -124,12 +139,12 @@ impl Connection {
         Ok(())
     }
 
-    /// Whether this process makes the daemon's own calls on the mount.
+    /// Whether `pid` is this daemon or its helper, so that a request from it is one of the daemon's own.
     pub fn is_own_process(&self, pid: u32) -> bool {
         pid == std::process::id() || self.helper.get().is_some_and(|helper| helper.pid == pid)
     }
 
-    /// Has the kernel write the changed pages of the mount at `path`. They stay in its cache.
+    /// Makes the kernel write back the dirty pages of the mount at `path`. They stay in its cache.
     pub fn write_back(&self, path: &Path) -> io::Result<()> {
         self.call(&Call::WriteBack(path.into()))
     }
@@ -139,25 +154,26 @@ impl Connection {
         self.call(&Call::Stat(path.into()))
     }
 
-    /// Rule 75: the helper makes each call that may wait for the mount, so that a killed daemon never waits for its own
-    /// answer. If it cannot, serving goes first.
+    /// Makes a system call that may wait for the mount. The helper makes it, so that a killed daemon never waits for
+    /// its own answer. If there is no working helper, this process takes that risk rather than fail the call.
     pub(super) fn call(&self, call: &Call) -> io::Result<()> {
-        let helped = self.helper.get().and_then(|helper| helper.call(call, &self.devices));
-        helped.unwrap_or_else(|| call.make(&self.devices)).map_err(|error| self.explain(error))
+        let result = self.helper.get().and_then(|helper| helper.call(call, &self.devices));
+        result.unwrap_or_else(|| call.make(&self.devices)).map_err(|error| self.normalize_error(error))
     }
 
-    /// Sends a notification that never waits for a request.
+    /// Sends a notification directly, which is safe only for one that never makes the kernel wait for a request.
     pub(super) fn notify(&self, message: &[u8]) -> io::Result<()> {
-        self.first()?.notify(message).map_err(|error| self.explain(error))
+        self.first_device()?.notify(message).map_err(|error| self.normalize_error(error))
     }
 
-    /// After the end of a connection, newer kernels refuse a notification with EINVAL (`fuse_notify`, fs/fuse/dev.c).
-    fn explain(&self, error: io::Error) -> io::Error {
+    /// Turns EINVAL into ENODEV if the connection has ended. Newer kernels refuse a notification with EINVAL then
+    /// (`fuse_notify`, fs/fuse/dev.c).
+    fn normalize_error(&self, error: io::Error) -> io::Error {
         let is_late = error.raw_os_error() == Some(libc::EINVAL) && self.has_ended();
         if is_late { io::Error::from_raw_os_error(libc::ENODEV) } else { error }
     }
 
-    fn first(&self) -> io::Result<&Device> {
+    fn first_device(&self) -> io::Result<&Device> {
         self.devices.first().ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected))
     }
 }
@@ -174,7 +190,7 @@ impl Drop for BackingId {
         if self.connection.is_left() {
             return;
         }
-        if let Ok(device) = self.connection.first()
+        if let Ok(device) = self.connection.first_device()
             && let Err(error) = device.close_backing(self.id)
         {
             tracing::debug!(%error, id = self.id, "cannot unregister a backing file");

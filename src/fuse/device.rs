@@ -1,4 +1,5 @@
-//! One descriptor of `/dev/fuse`.
+//! A descriptor of `/dev/fuse`, with the system calls that the daemon and its helper process make on it: reading
+//! requests, writing answers and notifications, polling, and the ioctls for cloning and for passthrough.
 //!
 //! `unsafe` is needed for three ioctl(2) calls that take a pointer, and for owning inherited descriptors.
 #![allow(unsafe_code)]
@@ -13,7 +14,8 @@ use rustix::fs::{OFlags, fcntl_setfl};
 
 pub(super) const PATH: &str = "/dev/fuse";
 
-/// `_IOR(229, 0, uint32_t)`, `_IOW(229, 1, struct fuse_backing_map)`, `_IOW(229, 2, uint32_t)`.
+/// `FUSE_DEV_IOC_CLONE`, `_BACKING_OPEN` and `_BACKING_CLOSE`: `_IOR(229, 0, uint32_t)`,
+/// `_IOW(229, 1, struct fuse_backing_map)` and `_IOW(229, 2, uint32_t)`.
 const CLONE: libc::Ioctl = 0x8004_e500_u32 as libc::Ioctl;
 const BACKING_OPEN: libc::Ioctl = 0x4010_e501_u32 as libc::Ioctl;
 const BACKING_CLOSE: libc::Ioctl = 0x4004_e502_u32 as libc::Ioctl;
@@ -26,7 +28,7 @@ struct BackingMap {
     padding: u64,
 }
 
-/// Each read returns one request. Its answer must be written to the same descriptor.
+/// An open `/dev/fuse`. Each read returns one request, whose answer must be written to the same descriptor.
 #[derive(Debug)]
 pub(super) struct Device(File);
 
@@ -35,16 +37,16 @@ impl Device {
         File::options().read(true).write(true).open(PATH).map(Self)
     }
 
-    pub fn of(descriptor: OwnedFd) -> Self {
+    pub fn from_fd(descriptor: OwnedFd) -> Self {
         Self(File::from(descriptor))
     }
 
-    /// Another descriptor of the same connection, so that another thread can read requests.
+    /// Opens another descriptor of the same connection, so that another thread can read requests.
     pub fn clone_connection(&self) -> io::Result<Self> {
         let new = Self::open()?;
         let source = self.0.as_raw_fd().cast_unsigned();
         // SAFETY: the kernel reads one u32 from the pointer.
-        done(unsafe { libc::ioctl(new.0.as_raw_fd(), CLONE, &raw const source) })?;
+        ioctl_result(unsafe { libc::ioctl(new.0.as_raw_fd(), CLONE, &raw const source) })?;
         Ok(new)
     }
 
@@ -91,16 +93,17 @@ impl Device {
         wait_for_input(self, Some(Duration::ZERO)).contains(PollFlags::IN)
     }
 
-    /// Registers a file for passthrough; returns its number.
+    /// Registers a file for passthrough, in which the kernel accesses it without asking the daemon. Returns its id.
     pub fn open_backing(&self, file: BorrowedFd<'_>) -> io::Result<u32> {
         let map = BackingMap { fd: file.as_raw_fd(), flags: 0, padding: 0 };
         // SAFETY: the kernel reads one `fuse_backing_map` from the pointer.
-        done(unsafe { libc::ioctl(self.0.as_raw_fd(), BACKING_OPEN, &raw const map) })
+        ioctl_result(unsafe { libc::ioctl(self.0.as_raw_fd(), BACKING_OPEN, &raw const map) })
     }
 
+    /// Unregisters a file that [`Self::open_backing`] has registered.
     pub fn close_backing(&self, id: u32) -> io::Result<()> {
         // SAFETY: the kernel reads one u32 from the pointer.
-        done(unsafe { libc::ioctl(self.0.as_raw_fd(), BACKING_CLOSE, &raw const id) }).map(drop)
+        ioctl_result(unsafe { libc::ioctl(self.0.as_raw_fd(), BACKING_CLOSE, &raw const id) }).map(drop)
     }
 }
 
@@ -110,7 +113,8 @@ impl AsFd for Device {
     }
 }
 
-/// poll(2) for one descriptor. There are no events after a timeout or a signal.
+/// Waits with poll(2) until one descriptor is readable, and returns its events. There are none after a timeout or a
+/// signal.
 pub(super) fn wait_for_input(file: impl AsFd, timeout: Option<Duration>) -> PollFlags {
     let mut polled = [PollFd::new(&file, PollFlags::IN)];
     let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
@@ -126,6 +130,6 @@ pub fn inherited_descriptors(numbers: &[RawFd]) -> Vec<OwnedFd> {
 }
 
 /// Converts the return value of ioctl(2), which is -1 after an error.
-fn done(returned: i32) -> io::Result<u32> {
+fn ioctl_result(returned: i32) -> io::Result<u32> {
     u32::try_from(returned).map_err(|_| io::Error::last_os_error())
 }

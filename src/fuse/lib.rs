@@ -8,8 +8,8 @@
 //! ([`Connection::inherit`]). The kernel does not negotiate again, and is asked to resend the requests that the
 //! previous daemon had read but not answered.
 //!
-//! All numbers and structures are from `include/uapi/linux/fuse.h` of Linux 6.18. `docs/internals/decisions/own-fuse-session.md`
-//! explains why no library is used.
+//! All numbers and structures are from `include/uapi/linux/fuse.h` of Linux 6.18.
+//! `docs/internals/decisions/own-fuse-session.md` explains why no library is used.
 //!
 //! This crate knows nothing of databases.
 
@@ -17,7 +17,6 @@ mod body;
 mod connection;
 mod device;
 mod helper;
-mod init;
 mod mounting;
 mod notifier;
 mod reply;
@@ -29,8 +28,7 @@ mod types;
 pub use connection::{BackingId, Connection};
 pub use device::inherited_descriptors;
 pub use helper::run_helper;
-pub use init::Limits;
-pub use mounting::{MountOptions, mount, set_exec};
+pub use mounting::{Limits, MountOptions, mount, set_exec};
 pub use notifier::Notifier;
 pub use reply::{DirectoryListing, Opened, Reply};
 pub use request::{Attributes, Lock, Operation, Request, parse};

@@ -1,4 +1,5 @@
-//! Notifications to the kernel.
+//! FUSE notifications, with which the daemon updates the kernel's caches when files change without a request, such as
+//! through another node. Those that can make the kernel wait for a request are sent by the mount's helper process.
 
 use std::ffi::OsStr;
 use std::io;
@@ -19,6 +20,7 @@ const RESEND: i32 = 7;
 /// How many notifications the helper gets at a time.
 const BATCH_MAX: usize = 256;
 
+/// Sends notifications on one connection.
 #[derive(Debug, Clone)]
 pub struct Notifier(Arc<Connection>);
 

@@ -1,4 +1,10 @@
-//! Answers to requests.
+//! Encodes the answers to FUSE requests, and sends them to the kernel.
+//!
+//! The file system gets one [`Reply`] with each request, and consumes it with the method that fits the operation. The
+//! answer goes back the way the request came: to a descriptor of `/dev/fuse`, or to a slot of a core's `io_uring` queue.
+//! [`DirectoryListing`] builds the body of an answer to READDIR or READDIRPLUS.
+//!
+//! A daemon that stops can *leave* its connection to the next one, which gets the unanswered requests again.
 
 use std::ffi::OsStr;
 use std::io::{self, IoSlice};
@@ -11,31 +17,35 @@ use super::connection::{BackingId, Connection};
 use super::ring::Answer;
 use super::types::{Errno, FileAttr, FileHandle, FileType, FopenFlags, Generation, INodeNo};
 
-/// `struct fuse_entry_out`, and `struct fuse_dirent` without its name.
+/// The sizes of `struct fuse_entry_out`, and of `struct fuse_dirent` without its name.
 const ENTRY_LEN: usize = 128;
 const DIRENT_LEN: usize = 24;
 
 /// Where a request came from. The kernel accepts its answer only there.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Origin {
+    /// The descriptor of `/dev/fuse` with this index in the connection.
     Device(usize),
+    /// A slot, the buffer for one request, in the `io_uring` queue of one core.
     Ring { queue: usize, slot: usize },
 }
 
-/// Answers one request, from any thread. If it is dropped without an answer, the kernel gets EIO.
+/// The handle for answering one request, from any thread. If it is dropped without an answer, the kernel gets EIO, unless
+/// the connection is left to the next daemon.
 #[derive(Debug)]
 pub struct Reply {
     connection: Arc<Connection>,
     origin: Origin,
+    /// The kernel's number for the request.
     unique: u64,
-    is_given: bool,
+    is_answered: bool,
 }
 
-/// How a file was opened.
+/// The result of OPEN, OPENDIR or CREATE.
 pub struct Opened<'a> {
     pub handle: FileHandle,
     pub flags: FopenFlags,
-    /// The backing file for passthrough.
+    /// The backing file for passthrough, which the kernel then reads and writes without asking the daemon.
     pub backing: Option<&'a BackingId>,
 }
 
@@ -44,7 +54,7 @@ impl Opened<'_> {
         Self { handle, flags, backing: None }
     }
 
-    /// `struct fuse_open_out`.
+    /// Appends a `struct fuse_open_out`.
     fn write(&self, body: Body) -> Body {
         let passthrough = if self.backing.is_some() {
             FopenFlags::FOPEN_PASSTHROUGH
@@ -59,16 +69,16 @@ impl Opened<'_> {
 
 impl Reply {
     pub(super) fn new(connection: &Arc<Connection>, origin: Origin, unique: u64) -> Self {
-        Self { connection: Arc::clone(connection), origin, unique, is_given: false }
+        Self { connection: Arc::clone(connection), origin, unique, is_answered: false }
     }
 
     pub fn error(self, error: Errno) {
-        self.give(-error.code(), &[]);
+        self.finish(-error.code(), &[]);
     }
 
     /// Sends no answer, as INTERRUPT requires.
     pub fn none(mut self) {
-        self.is_given = true;
+        self.is_answered = true;
     }
 
     /// Whether the next daemon gets the request if this is dropped.
@@ -78,29 +88,32 @@ impl Reply {
 
     /// Reports success with an empty answer.
     pub fn ok(self) {
-        self.give(0, &[]);
+        self.finish(0, &[]);
     }
 
+    /// Answers with raw bytes, as READ, READDIR and READLINK require.
     pub fn data(self, bytes: &[u8]) {
-        self.give(0, bytes);
+        self.finish(0, bytes);
     }
 
+    /// Answers WRITE with the number of bytes written.
     pub fn written(self, bytes: u32) {
-        self.give(0, &Body::new().u32(bytes).u32(0).0);
+        self.finish(0, &Body::new().u32(bytes).u32(0).0);
     }
 
-    /// `struct fuse_lseek_out`.
+    /// Answers LSEEK with the offset that was found (`struct fuse_lseek_out`).
     pub fn offset(self, offset: u64) {
-        self.give(0, &Body::new().u64(offset).0);
+        self.finish(0, &Body::new().u64(offset).0);
     }
 
-    /// `ttl` is how long the kernel may cache the attributes.
+    /// Answers GETATTR or SETATTR. `ttl` is how long the kernel may cache the attributes.
     pub fn attr(self, ttl: &Duration, attributes: &FileAttr) {
         let body = Body::new().u64(ttl.as_secs()).u32(ttl.subsec_nanos()).u32(0);
-        self.give(0, &body.attributes(attributes).0);
+        self.finish(0, &body.attributes(attributes).0);
     }
 
-    /// `ttl` is how long the kernel may cache the name and the attributes.
+    /// Answers LOOKUP, or a request that creates a name. `ttl` is how long the kernel may cache the name and the
+    /// attributes.
     pub fn entry(self, ttl: &Duration, attributes: &FileAttr, generation: Generation) {
         self.entry_for(ttl, ttl, attributes, generation);
     }
@@ -113,29 +126,32 @@ impl Reply {
         attributes: &FileAttr,
         generation: Generation,
     ) {
-        self.give(0, &entry(name_ttl, ttl, attributes, generation).0);
+        self.finish(0, &entry(name_ttl, ttl, attributes, generation).0);
     }
 
     /// Answers a lookup with ENOENT, which the kernel may remember for this time. That is an entry with the inode 0
     /// (`fuse_lookup_name`, fs/fuse/dir.c).
     pub fn absent(self, ttl: &Duration) {
         let times = Body::new().u64(0).u64(0).u64(ttl.as_secs()).u64(0).u32(ttl.subsec_nanos());
-        self.give(0, &times.u32(0).bytes(&[0; ATTRIBUTES_BYTES]).0);
+        self.finish(0, &times.u32(0).bytes(&[0; ATTRIBUTES_BYTES]).0);
     }
 
-    /// Sends the value of an extended attribute, or the list of names. `len_max` is the size of the caller's buffer.
+    /// Sends the value of an extended attribute, or the list of names. `len_max` is the size of the caller's buffer. If
+    /// it is 0, the caller only asks for the length.
     pub fn xattr(self, bytes: &[u8], len_max: u32) {
         match len_max {
-            0 => self.give(0, &Body::new().u32(bytes.len() as u32).u32(0).0),
-            _ if bytes.len() > len_max as usize => self.give(-libc::ERANGE, &[]),
-            _ => self.give(0, bytes),
+            0 => self.finish(0, &Body::new().u32(bytes.len() as u32).u32(0).0),
+            _ if bytes.len() > len_max as usize => self.finish(-libc::ERANGE, &[]),
+            _ => self.finish(0, bytes),
         }
     }
 
+    /// Answers OPEN or OPENDIR.
     pub fn opened(self, opened: &Opened<'_>) {
-        self.give(0, &opened.write(Body::new()).0);
+        self.finish(0, &opened.write(Body::new()).0);
     }
 
+    /// Answers CREATE with the new entry and the open file.
     pub fn created(
         self,
         ttl: &Duration,
@@ -143,29 +159,29 @@ impl Reply {
         generation: Generation,
         opened: &Opened<'_>,
     ) {
-        self.give(0, &opened.write(entry(ttl, ttl, attributes, generation)).0);
+        self.finish(0, &opened.write(entry(ttl, ttl, attributes, generation)).0);
     }
 
-    /// Reports the conflicting lock. The kind is `F_UNLCK` if there is none.
+    /// Answers GETLK with the conflicting lock. The kind is `F_UNLCK` if there is none.
     pub fn locked(self, start: u64, end: u64, kind: i32, pid: u32) {
         let body = Body::new().u64(start).u64(end).u32(kind.cast_unsigned()).u32(pid);
-        self.give(0, &body.0);
+        self.finish(0, &body.0);
     }
 
-    /// Sends a `struct fuse_kstatfs` with the values of statvfs(3). `name_max` is the longest name in bytes.
-    pub fn file_system(self, of: &rustix::fs::StatVfs, name_max: u32) {
-        let small = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
+    /// Answers STATFS with the values of statvfs(3) (`struct fuse_kstatfs`). `name_max` is the longest name in bytes.
+    pub fn file_system(self, stats: &rustix::fs::StatVfs, name_max: u32) {
+        let clamp = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
         let body = Body::new()
-            .u64(of.f_blocks)
-            .u64(of.f_bfree)
-            .u64(of.f_bavail)
-            .u64(of.f_files)
-            .u64(of.f_ffree)
-            .u32(small(of.f_bsize))
+            .u64(stats.f_blocks)
+            .u64(stats.f_bfree)
+            .u64(stats.f_bavail)
+            .u64(stats.f_files)
+            .u64(stats.f_ffree)
+            .u32(clamp(stats.f_bsize))
             .u32(name_max)
-            .u32(small(of.f_frsize))
+            .u32(clamp(stats.f_frsize))
             .bytes(&[0; 28]);
-        self.give(0, &body.0);
+        self.finish(0, &body.0);
     }
 
     /// Registers a backing file for passthrough, whose id then goes into the answer.
@@ -176,8 +192,9 @@ impl Reply {
         self.connection.open_backing(file)
     }
 
-    fn give(mut self, error: i32, body: &[u8]) {
-        self.is_given = true;
+    /// Sends the answer, and consumes the reply. `error` is 0 or a negative errno.
+    fn finish(mut self, error: i32, body: &[u8]) {
+        self.is_answered = true;
         self.send(error, body);
     }
 
@@ -205,7 +222,7 @@ impl Reply {
 
 impl Drop for Reply {
     fn drop(&mut self) {
-        if !self.is_given && !self.connection.is_left() {
+        if !self.is_answered && !self.connection.is_left() {
             self.send(-libc::EIO, &[]);
         }
     }
@@ -214,7 +231,7 @@ impl Drop for Reply {
 /// The size of `struct fuse_attr`.
 const ATTRIBUTES_BYTES: usize = 88;
 
-/// `struct fuse_entry_out`.
+/// Encodes a `struct fuse_entry_out`.
 fn entry(
     name_ttl: &Duration,
     ttl: &Duration,
@@ -243,7 +260,8 @@ impl DirectoryListing {
         Self { body: Body(Vec::new()), len_max: len_max as usize }
     }
 
-    /// Adds a name (`struct fuse_dirent`) if it fits. `next` is the offset of the entry that follows it.
+    /// Adds a name (`struct fuse_dirent`), or returns false if it does not fit. `next` is the offset of the entry after
+    /// it.
     pub fn add(
         &mut self,
         inode: INodeNo,
@@ -262,6 +280,7 @@ impl DirectoryListing {
             .inode(inode)
             .u64(next)
             .u32(name.len() as u32)
+            // The `DT_` type of readdir(3) is the type bits of the mode, shifted.
             .u32(kind.mode() >> 12)
             .bytes(name.as_bytes());
         self.body.0.resize(self.body.0.len() + padded - len, 0);

@@ -1,14 +1,67 @@
-//! Parses the kernel's requests.
+//! Parses the kernel's FUSE requests.
+//!
+//! A worker thread passes each message to [`parse`], and gets a [`Request`] that borrows names and data from the
+//! buffer. A message is a `struct fuse_in_header`, followed by the arguments of its opcode. The layouts are those of
+//! `include/uapi/linux/fuse.h`. Fields that the daemon does not need are skipped, and similar opcodes share an
+//! [`Operation`].
+//!
+//! A mount can outlive its daemon. The kernel then *resends* the requests that the previous daemon had read but not
+//! answered.
 
 use std::ffi::OsStr;
 
 use super::body::Fields;
 use super::types::{Features, FileHandle, INodeNo, LockOwner, OpenFlags};
 
+/// The values of `enum fuse_opcode` that this crate handles.
+mod opcode {
+    pub const LOOKUP: u32 = 1;
+    pub const FORGET: u32 = 2;
+    pub const GETATTR: u32 = 3;
+    pub const SETATTR: u32 = 4;
+    pub const READLINK: u32 = 5;
+    pub const SYMLINK: u32 = 6;
+    pub const MKNOD: u32 = 8;
+    pub const MKDIR: u32 = 9;
+    pub const UNLINK: u32 = 10;
+    pub const RMDIR: u32 = 11;
+    pub const RENAME: u32 = 12;
+    pub const LINK: u32 = 13;
+    pub const OPEN: u32 = 14;
+    pub const READ: u32 = 15;
+    pub const WRITE: u32 = 16;
+    pub const STATFS: u32 = 17;
+    pub const RELEASE: u32 = 18;
+    pub const FSYNC: u32 = 20;
+    pub const SETXATTR: u32 = 21;
+    pub const GETXATTR: u32 = 22;
+    pub const LISTXATTR: u32 = 23;
+    pub const REMOVEXATTR: u32 = 24;
+    pub const FLUSH: u32 = 25;
+    pub const INIT: u32 = 26;
+    pub const OPENDIR: u32 = 27;
+    pub const READDIR: u32 = 28;
+    pub const RELEASEDIR: u32 = 29;
+    pub const FSYNCDIR: u32 = 30;
+    pub const GETLK: u32 = 31;
+    pub const SETLK: u32 = 32;
+    pub const SETLKW: u32 = 33;
+    pub const CREATE: u32 = 35;
+    pub const INTERRUPT: u32 = 36;
+    pub const DESTROY: u32 = 38;
+    pub const BATCH_FORGET: u32 = 42;
+    pub const FALLOCATE: u32 = 43;
+    pub const READDIRPLUS: u32 = 44;
+    pub const RENAME2: u32 = 45;
+    pub const LSEEK: u32 = 46;
+    pub const SYNCFS: u32 = 50;
+    pub const TMPFILE: u32 = 51;
+}
+
 /// The smallest buffer that the kernel accepts for reading a request (`FUSE_MIN_READ_BUFFER`).
 pub(super) const BUFFER_MIN: usize = 8192;
 
-/// The request was read before, by a process that did not answer it (`FUSE_UNIQUE_RESEND`).
+/// The bit in a request's number that says that another process has read it, and did not answer (`FUSE_UNIQUE_RESEND`).
 pub(super) const RESENT: u64 = 1 << 63;
 
 /// `FUSE_WRITE_LOCKOWNER`, `FUSE_RELEASE_FLOCK_UNLOCK`: the owner field is valid.
@@ -36,19 +89,21 @@ const IS_FLOCK: u32 = 1;
 /// One request, with its caller.
 #[derive(Debug)]
 pub struct Request<'a> {
+    /// The kernel's number for the request, which the answer has to repeat.
     pub(super) unique: u64,
+    /// The inode that the request is about. For an operation on a name, it is the directory.
     pub node: INodeNo,
     /// The calling thread's id in the daemon's PID namespace, or 0 if it is not visible there.
     pub thread: u32,
     pub uid: u32,
     pub gid: u32,
-    /// The whole message, which a task copies if it outlives the buffer.
+    /// The raw message. A handler that answers later, when the buffer is reused, copies it and parses it again.
     pub message: &'a [u8],
     pub operation: Operation<'a>,
 }
 
 impl Request<'_> {
-    /// It stays the same when the request is sent again.
+    /// Returns the number of the request, which stays the same when the request is resent.
     pub fn number(&self) -> u64 {
         self.unique & !RESENT
     }
@@ -59,6 +114,7 @@ impl Request<'_> {
     }
 }
 
+/// What a request asks for, with its arguments.
 #[derive(Debug)]
 pub enum Operation<'a> {
     Lookup {
@@ -68,7 +124,7 @@ pub enum Operation<'a> {
     Forget(Vec<(INodeNo, u64)>),
     GetAttributes,
     SetAttributes(Attributes),
-    /// MKNOD, MKDIR and SYMLINK. `mode` has the kind of file.
+    /// MKNOD, MKDIR and SYMLINK. `mode` includes the type of the file. `target` is empty unless it is a symbolic link.
     Make {
         name: &'a OsStr,
         mode: u32,
@@ -91,13 +147,14 @@ pub enum Operation<'a> {
     ListXattrs {
         len: u32,
     },
-    /// Without a value it removes the attribute. `flags`: those of setxattr(2).
+    /// SETXATTR, or REMOVEXATTR if there is no value. `flags` are those of setxattr(2).
     SetXattr {
         name: &'a OsStr,
         value: Option<&'a [u8]>,
         flags: u32,
     },
     ReadLink,
+    /// RENAME and RENAME2. `directory` is the new parent, and `flags` are those of renameat2(2).
     Rename {
         from: &'a OsStr,
         directory: INodeNo,
@@ -176,6 +233,7 @@ pub enum Operation<'a> {
     ReleaseDirectory {
         handle: FileHandle,
     },
+    /// STATFS.
     FileSystem,
     /// The connection ends.
     Destroy,
@@ -222,18 +280,18 @@ pub struct Attributes {
     pub clears_set_id: bool,
 }
 
-/// A lock as fcntl(2) has it.
+/// The arguments of GETLK, SETLK and SETLKW: a byte-range lock of fcntl(2), or a lock of flock(2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lock {
     pub handle: FileHandle,
     pub owner: LockOwner,
-    /// Both ends are included.
+    /// The first byte of the range. `end` is the last one, and is included.
     pub start: u64,
     pub end: u64,
     /// `F_RDLCK`, `F_WRLCK` or `F_UNLCK`.
     pub kind: i32,
     pub pid: u32,
-    /// `F_SETLKW`.
+    /// Whether the caller waits for a conflicting lock (`F_SETLKW`).
     pub wait: bool,
     pub is_flock: bool,
 }
@@ -263,7 +321,7 @@ impl Header {
     }
 }
 
-/// Returns `None` if the message is truncated, or a name in it is not terminated.
+/// Parses one message. Returns `None` if it is truncated, or a name in it is not terminated.
 pub fn parse(message: &[u8]) -> Option<Request<'_>> {
     let mut fields = Fields(message);
     let Header { opcode, unique, node, uid, gid, thread } = Header::read(&mut fields)?;
@@ -271,12 +329,12 @@ pub fn parse(message: &[u8]) -> Option<Request<'_>> {
     Some(Request { unique, node, thread, uid, gid, message, operation })
 }
 
-/// The request number with which to answer a message that cannot be parsed.
+/// Reads only the request's number, with which even a message that cannot be parsed can be answered.
 pub(super) fn unique_of(message: &[u8]) -> Option<u64> {
     Header::read(&mut Fields(message)).map(|header| header.unique)
 }
 
-/// What the kernel says in INIT.
+/// The arguments of INIT (`struct fuse_init_in`), with the number of the request.
 pub(super) struct Init {
     pub unique: u64,
     pub major: u32,
@@ -291,113 +349,127 @@ impl Init {
         let minor = fields.u32()?;
         let max_readahead = fields.u32()?;
         let low = u64::from(fields.u32()?);
-        // Kernels before 5.17 have no second word.
+        // Kernels before 5.17 have no second word of flags.
         let high = u64::from(fields.u32().unwrap_or(0));
         let more = if Features(low).contains(Features::INIT_EXT) { high << 32 } else { 0 };
         Some(Self { unique, major, minor, max_readahead, features: Features(low | more) })
     }
 }
 
+/// Parses the first message of a connection. Returns `None` if it is not INIT.
 pub(super) fn init(message: &[u8]) -> Option<Init> {
     let mut fields = Fields(message);
     let Header { opcode, unique, .. } = Header::read(&mut fields)?;
-    if opcode == 26 { Init::read(unique, fields) } else { None }
+    if opcode == opcode::INIT { Init::read(unique, fields) } else { None }
 }
 
+/// Parses the arguments that follow the header.
 fn operation<'a>(opcode: u32, node: INodeNo, fields: &mut Fields<'a>) -> Option<Operation<'a>> {
     Some(match opcode {
-        1 => Operation::Lookup { name: fields.name()? },
-        2 => Operation::Forget(vec![(node, fields.u64()?)]),
-        3 => Operation::GetAttributes,
-        4 => Operation::SetAttributes(attributes(fields)?),
-        5 => Operation::ReadLink,
-        6 => Operation::Make {
+        opcode::LOOKUP => Operation::Lookup { name: fields.name()? },
+        opcode::FORGET => Operation::Forget(vec![(node, fields.u64()?)]),
+        opcode::GETATTR => Operation::GetAttributes,
+        opcode::SETATTR => Operation::SetAttributes(attributes(fields)?),
+        opcode::READLINK => Operation::ReadLink,
+        opcode::SYMLINK => Operation::Make {
             name: fields.name()?,
             mode: libc::S_IFLNK | 0o777,
             target: fields.name()?,
         },
-        8 => make(0, 12, fields)?,
-        9 => make(libc::S_IFDIR, 4, fields)?,
-        10 => Operation::Unlink { name: fields.name()? },
-        11 => Operation::RemoveDirectory { name: fields.name()? },
-        12 => rename(fields, |_| Some(0))?,
-        13 => Operation::Link { file: INodeNo(fields.u64()?), name: fields.name()? },
-        14 => Operation::Open { flags: OpenFlags(fields.u32()?) },
-        15 => {
-            let (handle, offset, len) = reading(fields)?;
+        // After the mode, MKNOD has `rdev`, `umask` and padding, and MKDIR has `umask`.
+        opcode::MKNOD => make(0, 12, fields)?,
+        opcode::MKDIR => make(libc::S_IFDIR, 4, fields)?,
+        opcode::UNLINK => Operation::Unlink { name: fields.name()? },
+        opcode::RMDIR => Operation::RemoveDirectory { name: fields.name()? },
+        opcode::RENAME => rename(fields, |_| Some(0))?,
+        opcode::LINK => Operation::Link { file: INodeNo(fields.u64()?), name: fields.name()? },
+        opcode::OPEN => Operation::Open { flags: OpenFlags(fields.u32()?) },
+        opcode::READ => {
+            let (handle, offset, len) = io_arguments(fields)?;
             Operation::Read { handle, offset, len }
         }
-        16 => write(fields)?,
-        17 => Operation::FileSystem,
-        18 => release(fields)?,
-        20 => Operation::Sync { handle: FileHandle(fields.u64()?) },
-        30 => Operation::SyncDirectory,
-        21..=24 => xattr(opcode, fields)?,
-        25 => {
+        opcode::WRITE => write(fields)?,
+        opcode::STATFS => Operation::FileSystem,
+        opcode::RELEASE => release(fields)?,
+        opcode::FSYNC => Operation::Sync { handle: FileHandle(fields.u64()?) },
+        opcode::FSYNCDIR => Operation::SyncDirectory,
+        opcode::SETXATTR..=opcode::REMOVEXATTR => xattr(opcode, fields)?,
+        opcode::FLUSH => {
             let handle = FileHandle(fields.u64()?);
             fields.skip(8)?;
             Operation::Flush { handle, owner: LockOwner(fields.u64()?) }
         }
-        27 => Operation::OpenDirectory,
-        28 | 44 => {
-            let (handle, offset, len) = reading(fields)?;
-            Operation::ReadDirectory { handle, offset, len, is_plus: opcode == 44 }
+        opcode::OPENDIR => Operation::OpenDirectory,
+        opcode::READDIR | opcode::READDIRPLUS => {
+            let (handle, offset, len) = io_arguments(fields)?;
+            Operation::ReadDirectory { handle, offset, len, is_plus: opcode == opcode::READDIRPLUS }
         }
-        29 => Operation::ReleaseDirectory { handle: FileHandle(fields.u64()?) },
-        31 => Operation::GetLock(lock(fields)?),
-        32 => Operation::SetLock(lock(fields)?),
-        33 => Operation::SetLock(Lock { wait: true, ..lock(fields)? }),
-        35 => {
+        opcode::RELEASEDIR => Operation::ReleaseDirectory { handle: FileHandle(fields.u64()?) },
+        opcode::GETLK => Operation::GetLock(lock(fields)?),
+        opcode::SETLK => Operation::SetLock(lock(fields)?),
+        opcode::SETLKW => Operation::SetLock(Lock { wait: true, ..lock(fields)? }),
+        opcode::CREATE => {
             let flags = OpenFlags(fields.u32()?);
             let mode = fields.u32()?;
             // The kernel has applied the umask.
             fields.skip(8)?;
             Operation::Create { name: fields.name()?, flags, mode }
         }
-        36 => Operation::Interrupt(fields.u64()? & !RESENT),
-        38 => Operation::Destroy,
-        42 => forget_many(fields)?,
-        43 => {
+        opcode::INTERRUPT => Operation::Interrupt(fields.u64()? & !RESENT),
+        opcode::DESTROY => Operation::Destroy,
+        opcode::BATCH_FORGET => forget_many(fields)?,
+        opcode::FALLOCATE => {
+            // Skip the file handle.
             fields.skip(8)?;
             Operation::Allocate { offset: fields.u64()?, len: fields.u64()?, mode: fields.u32()? }
         }
-        45 => {
-            rename(fields, |fields| fields.u32().zip(fields.u32()).map(|(flags, _padding)| flags))?
+        opcode::RENAME2 => {
+            // Unlike RENAME, it has flags and padding before the names.
+            let flags = |fields: &mut Fields<'a>| {
+                let flags = fields.u32()?;
+                fields.skip(4)?;
+                Some(flags)
+            };
+            rename(fields, flags)?
         }
-        46 => {
+        opcode::LSEEK => {
+            // Skip the file handle.
             fields.skip(8)?;
             Operation::Seek {
                 offset: fields.u64()?,
                 wants_hole: fields.u32()?.cast_signed() == libc::SEEK_HOLE,
             }
         }
-        50 => Operation::SyncAll,
-        51 => Operation::CreateUnnamed { flags: OpenFlags(fields.u32()?), mode: fields.u32()? },
+        opcode::SYNCFS => Operation::SyncAll,
+        opcode::TMPFILE => Operation::CreateUnnamed { flags: OpenFlags(fields.u32()?), mode: fields.u32()? },
         other => Operation::Other(other),
     })
 }
 
-/// SETXATTR, GETXATTR, LISTXATTR and REMOVEXATTR. Without `FUSE_SETXATTR_EXT`, the first three begin with two numbers.
+/// Parses SETXATTR, GETXATTR, LISTXATTR and REMOVEXATTR. Without `FUSE_SETXATTR_EXT`, the first three begin with two
+/// numbers.
 fn xattr<'a>(opcode: u32, fields: &mut Fields<'a>) -> Option<Operation<'a>> {
-    let (len, flags) = if opcode == 24 { (0, 0) } else { (fields.u32()?, fields.u32()?) };
+    let (len, flags) = if opcode == opcode::REMOVEXATTR { (0, 0) } else { (fields.u32()?, fields.u32()?) };
     Some(match opcode {
-        21 => {
+        opcode::SETXATTR => {
             let name = fields.name()?;
             Operation::SetXattr { name, value: Some(fields.0.get(..len as usize)?), flags }
         }
-        22 => Operation::GetXattr { name: fields.name()?, len },
-        23 => Operation::ListXattrs { len },
+        opcode::GETXATTR => Operation::GetXattr { name: fields.name()?, len },
+        opcode::LISTXATTR => Operation::ListXattrs { len },
         _ => Operation::SetXattr { name: fields.name()?, value: None, flags },
     })
 }
 
-/// `between` is the number of bytes between the mode and the name.
+/// Parses MKNOD or MKDIR. `kind` is added to the mode, and `between` is the number of bytes between the mode and the
+/// name.
 fn make<'a>(kind: u32, between: usize, fields: &mut Fields<'a>) -> Option<Operation<'a>> {
     let mode = kind | fields.u32()?;
     fields.skip(between)?;
     Some(Operation::Make { name: fields.name()?, mode, target: "".as_ref() })
 }
 
+/// Parses a rename. `flags` reads what lies between the new directory and the two names.
 fn rename<'a>(
     fields: &mut Fields<'a>,
     flags: fn(&mut Fields<'a>) -> Option<u32>,
@@ -407,12 +479,14 @@ fn rename<'a>(
     Some(Operation::Rename { from: fields.name()?, directory, to: fields.name()?, flags })
 }
 
-fn reading(fields: &mut Fields<'_>) -> Option<(FileHandle, u64, u32)> {
+/// Parses the file handle, the offset and the length with which `struct fuse_read_in` and `fuse_write_in` begin.
+fn io_arguments(fields: &mut Fields<'_>) -> Option<(FileHandle, u64, u32)> {
     Some((FileHandle(fields.u64()?), fields.u64()?, fields.u32()?))
 }
 
+/// Parses `struct fuse_write_in` and the data.
 fn write<'a>(fields: &mut Fields<'a>) -> Option<Operation<'a>> {
-    let (handle, offset, len) = reading(fields)?;
+    let (handle, offset, len) = io_arguments(fields)?;
     let kind = fields.u32()?;
     let has_owner = kind & WRITE_HAS_OWNER != 0;
     let is_mapped = kind & WRITE_IS_CACHED != 0;
@@ -431,6 +505,7 @@ fn write<'a>(fields: &mut Fields<'a>) -> Option<Operation<'a>> {
     })
 }
 
+/// Parses `struct fuse_release_in`.
 fn release<'a>(fields: &mut Fields<'a>) -> Option<Operation<'a>> {
     let handle = FileHandle(fields.u64()?);
     fields.skip(4)?;
@@ -439,6 +514,7 @@ fn release<'a>(fields: &mut Fields<'a>) -> Option<Operation<'a>> {
     Some(Operation::Release { handle, owner: has_owner.then_some(owner) })
 }
 
+/// Parses `BATCH_FORGET`.
 fn forget_many<'a>(fields: &mut Fields<'a>) -> Option<Operation<'a>> {
     let count = fields.u32()?;
     fields.skip(4)?;
@@ -446,6 +522,7 @@ fn forget_many<'a>(fields: &mut Fields<'a>) -> Option<Operation<'a>> {
     each.collect::<Option<_>>().map(Operation::Forget)
 }
 
+/// Parses `struct fuse_setattr_in`, whose first field says which of the others are valid.
 fn attributes(fields: &mut Fields<'_>) -> Option<Attributes> {
     let sets = fields.u32()?;
     fields.skip(4)?;
@@ -473,6 +550,7 @@ fn attributes(fields: &mut Fields<'_>) -> Option<Attributes> {
     })
 }
 
+/// Parses `struct fuse_lk_in`.
 fn lock(fields: &mut Fields<'_>) -> Option<Lock> {
     Some(Lock {
         handle: FileHandle(fields.u64()?),

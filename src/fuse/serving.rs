@@ -1,4 +1,9 @@
-//! Threads that read requests.
+//! The worker threads that receive a mount's FUSE requests, and pass them to a [`Filesystem`].
+//!
+//! [`serve`] starts one thread for each descriptor of `/dev/fuse`. If the connection uses `io_uring` (its *rings*), it
+//! also starts one for each core, which serves the kernel's queue for that core. The descriptor then delivers only
+//! FORGET and INTERRUPT. The workers run until the mount ends, or until the daemon *leaves* the connection to its
+//! successor.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -12,22 +17,24 @@ use super::connection::Connection;
 use super::helper::Call;
 use super::reply::{Origin, Reply};
 use super::request::{self, Operation, Request};
-use super::ring::{Queue, Rings, Uring, stay_on};
+use super::ring::{Queue, Rings, Uring, pin_to_core};
 use super::types::{Errno, INodeNo};
 
 /// The space for the headers that precede the data of a WRITE.
 const BEFORE_DATA: usize = 4096;
 
+/// The file system that handles the requests of a mount. Several workers call it at the same time.
 pub trait Filesystem: Send + Sync + 'static {
-    /// May give the answer later, on another thread.
+    /// Handles one request. It may keep `reply`, and answer later from another thread.
     fn answer(&self, request: &Request<'_>, reply: Reply);
 
     /// The kernel drops `count` references to an inode.
     fn forget(&self, inode: INodeNo, count: u64);
 }
 
-/// The threads: one for each descriptor of the connection, and one for each queue of its rings.
+/// The running workers of a mount.
 pub struct Workers {
+    /// The thread of a queue returns its `io_uring`, which must not be closed before the thread has exited.
     threads: Vec<JoinHandle<(io::Result<()>, Option<Uring>)>>,
 }
 
@@ -46,14 +53,14 @@ pub fn serve(
     let mut threads = Vec::new();
     for device in 0..connection.devices.len() {
         let worker = new_worker();
-        let run = move || (worker.end_with(worker.read_device(device)), None);
+        let run = move || (worker.stop_others(worker.read_device(device)), None);
         threads.push(Builder::new().name(format!("fuse-{device}")).spawn(run)?);
     }
     for (core, mut uring) in connection.rings.iter().flat_map(Rings::take_urings).enumerate() {
         let worker = new_worker();
         let path = path.to_owned();
         let run =
-            move || (worker.end_with(worker.serve_queue(core, &mut uring, &path)), Some(uring));
+            move || (worker.stop_others(worker.serve_queue(core, &mut uring, &path)), Some(uring));
         threads.push(Builder::new().name(format!("fuse-core-{core}")).spawn(run)?);
     }
     Ok(Workers { threads })
@@ -74,18 +81,21 @@ impl Workers {
     }
 }
 
+/// What one worker thread needs.
 struct Worker<F> {
     connection: Arc<Connection>,
     filesystem: Arc<F>,
 }
 
 impl<F: Filesystem> Worker<F> {
-    /// With rings, no thread can do the work of another one, so they all end together.
-    fn end_with(&self, outcome: io::Result<()>) -> io::Result<()> {
+    /// Stops the other workers of a connection with rings, and passes the outcome on. No thread can serve the queue of
+    /// another, so they all end together.
+    fn stop_others(&self, outcome: io::Result<()>) -> io::Result<()> {
         self.connection.rings.iter().for_each(Rings::stop);
         outcome
     }
 
+    /// Reads and dispatches the requests from the descriptor with this index.
     fn read_device(&self, number: usize) -> io::Result<()> {
         let Some(device) = self.connection.devices.get(number) else { return Ok(()) };
         let rings = self.connection.rings.as_ref();
@@ -108,32 +118,36 @@ impl<F: Filesystem> Worker<F> {
             };
             self.connection.requests_read.fetch_add(1, Ordering::Relaxed);
             let message = buffer.get(..len).unwrap_or_default();
-            if !self.take(message, Origin::Device(number)) {
+            if !self.dispatch(message, Origin::Device(number)) {
                 return Ok(());
             }
         }
         Ok(())
     }
 
+    /// Pins this thread to a core, and dispatches the requests of that core's queue.
     fn serve_queue(&self, core: usize, uring: &mut Uring, path: &Path) -> io::Result<()> {
         let Connection { devices, rings, .. } = &*self.connection;
         let Some((device, rings)) = devices.first().zip(rings.as_ref()) else { return Ok(()) };
-        if let Err(error) = stay_on(core) {
+        if let Err(error) = pin_to_core(core) {
             tracing::debug!(core, %error, "the core is offline");
         }
-        uring.claim()?;
+        uring.enable()?;
         let handle =
-            |slot, message: &[u8]| _ = self.take(message, Origin::Ring { queue: core, slot });
+            |slot, message: &[u8]| _ = self.dispatch(message, Origin::Ring { queue: core, slot });
         Queue::new(rings, core, device.as_fd(), uring)
             .run(handle, |is_prodding| self.prod(core, path, is_prodding))
     }
 
-    /// Causes a request on a core, unless one is on its way. The helper makes it, so that a killed daemon never waits
-    /// for its own answer (Rule 75).
+    /// Causes a harmless request (statfs) on a core in the background, unless `is_prodding` says that one is under way.
+    /// The kernel delivers requests that found no free buffer only when another one is answered, so the queue needs
+    /// this after it has added buffers. The call goes through the helper process, so that a killed daemon never waits
+    /// for its own answer.
     ///
-    /// Nothing can run on a core that is offline. When it is back, a ping wakes its thread, which then gets here again.
+    /// Nothing can run on a core that is offline. When it is back, the periodic ping wakes its thread, which gets here
+    /// again.
     fn prod(&self, core: usize, path: &Path, is_prodding: &Arc<AtomicBool>) {
-        if stay_on(core).is_err() || is_prodding.swap(true, Ordering::SeqCst) {
+        if pin_to_core(core).is_err() || is_prodding.swap(true, Ordering::SeqCst) {
             return;
         }
         let connection = Arc::clone(&self.connection);
@@ -151,8 +165,8 @@ impl<F: Filesystem> Worker<F> {
         }
     }
 
-    /// Returns whether more requests follow.
-    fn take(&self, message: &[u8], origin: Origin) -> bool {
+    /// Parses a request and hands it to the file system. Returns false after DESTROY, the last request.
+    fn dispatch(&self, message: &[u8], origin: Origin) -> bool {
         let reply = |unique| Reply::new(&self.connection, origin, unique);
         let Some(request) = request::parse(message) else {
             tracing::error!(bytes = message.len(), "a request of the kernel cannot be read");
@@ -164,22 +178,22 @@ impl<F: Filesystem> Worker<F> {
         match &request.operation {
             Operation::Forget(nodes) => {
                 for (node, count) in nodes {
-                    guarded(|| self.filesystem.forget(*node, *count));
+                    catch_panic(|| self.filesystem.forget(*node, *count));
                 }
             }
             Operation::Destroy => {
                 reply(request.unique).ok();
                 return false;
             }
-            _ => guarded(|| self.filesystem.answer(&request, reply(request.unique))),
+            _ => catch_panic(|| self.filesystem.answer(&request, reply(request.unique))),
         }
         true
     }
 }
 
-/// A panic in one request does not end the worker. The dropped reply answers EIO, and the panic is already on
+/// Runs a handler so that a panic does not end the worker. The dropped reply answers EIO, and the panic is already on
 /// stderr.
-fn guarded(handle: impl FnOnce()) {
+fn catch_panic(handle: impl FnOnce()) {
     if catch_unwind(AssertUnwindSafe(handle)).is_err() {
         tracing::error!("a FUSE handler panicked; its request was answered EIO");
     }

@@ -1,4 +1,7 @@
-//! The types of the fields in requests and answers.
+//! The plain values in FUSE requests and answers: error numbers, ids, flags and file attributes.
+//!
+//! Their numbers are those of `include/uapi/linux/fuse.h` and of libc. The parser of requests produces them, and the file
+//! system passes them to the methods of `Reply`.
 
 use std::io;
 use std::ops::BitOr;
@@ -42,6 +45,7 @@ impl From<io::Error> for Errno {
     }
 }
 
+/// An inode number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct INodeNo(pub u64);
 
@@ -53,10 +57,11 @@ impl INodeNo {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct FileHandle(pub u64);
 
-/// Identifies a process or an open file description for as long as that exists.
+/// The kernel's id for the owner of a lock: a process or an open file description. It is unique while that exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct LockOwner(pub u64);
 
+/// The generation of an inode, which tells apart files that have had the same inode number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Generation(pub u64);
 
@@ -65,25 +70,27 @@ pub struct Generation(pub u64);
 pub struct OpenFlags(pub u32);
 
 impl OpenFlags {
+    /// Whether the file is opened for writing.
     pub fn writes(self) -> bool {
         self.0 & libc::O_ACCMODE.cast_unsigned() != libc::O_RDONLY.cast_unsigned()
     }
 
-    /// `O_RDWR`: only such a file can be changed through a mapping (mmap(2), EACCES).
+    /// Whether it has `O_RDWR`. Only such a file can be changed through a mapping (mmap(2), EACCES).
     pub fn reads_and_writes(self) -> bool {
         self.0 & libc::O_ACCMODE.cast_unsigned() == libc::O_RDWR.cast_unsigned()
     }
 
+    /// Whether this `O_` flag of libc is set.
     pub fn has(self, flag: i32) -> bool {
         self.0 & flag.cast_unsigned() != 0
     }
 
-    /// `O_TRUNC`. The kernel passes it on with [`Features::ATOMIC_O_TRUNC`].
+    /// Whether it has `O_TRUNC`, which the kernel passes on only with [`Features::ATOMIC_O_TRUNC`].
     pub fn truncates(self) -> bool {
         self.0 & libc::O_TRUNC.cast_unsigned() != 0
     }
 
-    /// `execve` has opened it (`__FMODE_EXEC` in `do_open_execat`, fs/exec.c).
+    /// Whether `execve` has opened the file (`__FMODE_EXEC` in `do_open_execat`, fs/exec.c).
     pub fn executes(self) -> bool {
         self.0 & 0x20 != 0
     }
@@ -92,13 +99,13 @@ impl OpenFlags {
         self.0 & libc::O_APPEND.cast_unsigned() != 0
     }
 
-    /// `O_EXCL`.
+    /// Whether it has `O_EXCL`.
     pub fn is_exclusive(self) -> bool {
         self.0 & libc::O_EXCL.cast_unsigned() != 0
     }
 }
 
-/// How the kernel is to treat an open file.
+/// The flags in the answer to OPEN, which tell the kernel how to treat the open file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FopenFlags(pub u32);
 
@@ -133,6 +140,7 @@ impl BitOr for FopenFlags {
     }
 }
 
+/// The types of file that the mount can have. Devices are not among them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileType {
     Directory,
@@ -143,7 +151,8 @@ pub enum FileType {
 }
 
 impl FileType {
-    /// Returns `None` for a device.
+    /// Reads the type from an `st_mode`. Returns `None` for a device.
+    // RENAME of -> from_mode
     pub fn of(mode: u32) -> Option<Self> {
         let all = [Self::Directory, Self::RegularFile, Self::Symlink, Self::Socket, Self::Pipe];
         all.into_iter().find(|kind| kind.mode() == mode & libc::S_IFMT)
@@ -164,8 +173,9 @@ impl FileType {
 /// What stat(2) shows of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FileAttr {
-    /// `node` is the inode number in the kernel's requests, and `ino` is the one that programs see.
+    /// The inode number by which the kernel's requests refer to the file.
     pub node: INodeNo,
+    /// The inode number that programs see in `st_ino`.
     pub ino: INodeNo,
     /// The size in bytes.
     pub size: u64,
@@ -189,12 +199,12 @@ pub struct FileAttr {
 pub struct Features(pub u64);
 
 impl Features {
-    /// Several reads of one file at a time.
+    /// The kernel may send several reads of one file at a time.
     pub const ASYNC_READ: Self = Self(1);
     pub const POSIX_LOCKS: Self = Self(1 << 1);
     pub const ATOMIC_O_TRUNC: Self = Self(1 << 3);
     pub const FLOCK_LOCKS: Self = Self(1 << 10);
-    /// Writes of more than a page.
+    /// A write may have more than a page.
     pub const BIG_WRITES: Self = Self(1 << 5);
     /// READDIRPLUS, which the kernel uses only as long as programs look the listed names up.
     pub const READDIRPLUS: Self = Self(1 << 13 | 1 << 14);

@@ -1,10 +1,18 @@
-//! Compares this node's databases with a new primary's, before LiteFS may attach to it
-//! (nothing-discarded).
+//! Compares this node's databases with those of a new primary before LiteFS may *attach* to it, that is, replicate from
+//! it.
 //!
-//! When LiteFS attaches to a primary, it overwrites every database that differs, without a warning.
-//! So the Consul server tells it who is primary only after the databases were compared, and those
-//! with other transactions were copied aside. Until then LiteFS is attached to nobody: its
-//! connections to the previous primary are cut.
+//! When LiteFS attaches to a primary, it overwrites every database that differs, without a warning. After a failover,
+//! that would destroy transactions that only this node has, which we promise never to do (nothing-discarded). So the
+//! daemon's Consul stand-in, which LiteFS asks for the primary, names one only when `Litefs::attachment.allowed` says so.
+//! [`keep_attached`] runs on every node, and does this for each new primary:
+//!
+//! 1. It closes LiteFS's connections to the previous primary, so that the databases stop changing.
+//! 2. It sends the *position* (last transaction id and checksum) of each database to the new primary for comparison.
+//! 3. It *sets aside* each database that may have other transactions: it stores a copy that the operator can export.
+//! 4. It allows the attachment.
+//!
+//! The primary is the *holder* of the lease in the Raft log. A *tenure* is one node's time as primary, and is identified
+//! by a number that rises with each new primary.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,9 +23,9 @@ use std::time::Duration;
 use tokio::task::JoinError;
 use tokio::time::{Instant, sleep};
 
+use super::calls::CompareCall;
 use super::data::set_litefs_aside;
 use super::error::SetAsideError;
-use super::messages::CompareCall;
 use super::node::Litefs;
 use super::positions::{Comparison, Positions};
 use litefs_py_base::clock::unix_seconds;
@@ -35,7 +43,8 @@ const COMPARE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval between log lines while the databases cannot be compared.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The file with the last tenure in which LiteFS here was attached or primary.
+/// The file that stores the last tenure in which this node's LiteFS was the primary, or followed it. Elections compare
+/// it.
 const LAST_TENURE_FILE: &str = "last-tenure";
 
 /// Why the databases were not compared with the primary's. The comparison is retried.
@@ -53,37 +62,37 @@ enum CompareError {
     Task(#[from] JoinError),
 }
 
-/// Lets LiteFS attach to each new primary. Runs until LiteFS has stopped.
+/// Lets LiteFS attach to each new primary, and records the tenures that it takes part in. Runs until LiteFS has stopped.
 pub async fn keep_attached(litefs: Arc<Litefs>) {
     let mut applied = litefs.raft.applied();
-    let mut last = litefs.last_tenure();
-    *litefs.attachment.last_tenure.lock() = last;
-    // Databases that LiteFS must overwrite before it has everything that the primary has.
+    let mut last_tenure = litefs.read_last_tenure();
+    *litefs.attachment.last_tenure.lock() = last_tenure;
+    // The diverged databases, with their old positions. LiteFS follows the primary only when it has overwritten them.
     let mut stale = Positions::new();
     loop {
         applied.mark_unchanged();
         let holder = litefs.raft.state().lease().holder().cloned();
         if let Some(holder) = holder {
             let is_allowed = || *litefs.attachment.allowed.lock() == Some(holder.tenure);
-            if !is_allowed() && holder.node != litefs.me {
+            if !is_allowed() && holder.node != litefs.node_id {
                 *litefs.attachment.allowed.lock() = None;
-                litefs.tunnels.cut();
-                stale = litefs.allow_attachment(&holder, last).await;
+                litefs.tunnels.close_all();
+                stale = litefs.allow_attachment(&holder, last_tenure).await;
             }
-            let seen = litefs.seen();
-            let attached = seen.attached_to.is_some() && is_allowed();
+            let status = litefs.seen();
+            let attached = status.attached_to.is_some() && is_allowed();
             let overwritten =
-                || stale.iter().all(|(name, at)| seen.positions.get(name) != Some(at));
+                || stale.iter().all(|(name, at)| status.positions.get(name) != Some(at));
             let follows = attached && overwritten();
-            let takes_part = (holder.node == litefs.me && seen.primary) || follows;
-            if takes_part && last != Some(holder.tenure) {
-                last = Some(holder.tenure);
+            let takes_part = (holder.node == litefs.node_id && status.primary) || follows;
+            if takes_part && last_tenure != Some(holder.tenure) {
+                last_tenure = Some(holder.tenure);
                 litefs.remember_tenure(holder.tenure).await;
             }
         } else if litefs.attachment.allowed.lock().take().is_some() {
-            // LiteFS may still wait for a node that does not answer any more. Then it could not
-            // acquire the lease.
-            litefs.tunnels.cut();
+            // There is no primary. LiteFS may still wait for the old one, which does not answer any more, and could not
+            // acquire the lease while it waits.
+            litefs.tunnels.close_all();
         }
         tokio::select! {
             changed = applied.changed() => if changed.is_err() { return },
@@ -93,7 +102,8 @@ pub async fn keep_attached(litefs: Arc<Litefs>) {
 }
 
 impl Litefs {
-    fn last_tenure(&self) -> Option<u64> {
+    /// Reads [`LAST_TENURE_FILE`]. Returns `None` if it is missing or unreadable.
+    fn read_last_tenure(&self) -> Option<u64> {
         std::fs::read_to_string(self.settings.own.join(LAST_TENURE_FILE)).ok()?.trim().parse().ok()
     }
 
@@ -108,14 +118,19 @@ impl Litefs {
         }
     }
 
-    /// Compares the databases, and then lets LiteFS attach. Retries until another tenure
-    /// begins. Returns the databases that LiteFS will overwrite.
-    async fn allow_attachment(self: &Arc<Self>, holder: &Holder, last: Option<u64>) -> Positions {
+    /// Compares the databases, and then lets LiteFS attach to `holder`. Retries until that succeeds or the tenure ends.
+    /// Returns the databases that LiteFS will overwrite. `last_tenure` is the last tenure that this node took part in.
+    async fn allow_attachment(
+        self: &Arc<Self>,
+        holder: &Holder,
+        last_tenure: Option<u64>,
+    ) -> Positions {
         let mut logged: Option<Instant> = None;
         loop {
+            // The positions are final only once the commits that a killed LiteFS left in its WALs are recovered.
             let is_recovered = self.attachment.is_recovered.lock().await;
             if *is_recovered {
-                match self.compare_and_set_aside(holder, last).await {
+                match self.compare_and_set_aside(holder, last_tenure).await {
                     Ok(stale) => {
                         *self.attachment.allowed.lock() = Some(holder.tenure);
                         return stale;
@@ -141,10 +156,11 @@ impl Litefs {
         }
     }
 
+    /// Makes one attempt at steps 2 and 3. Returns the databases that LiteFS will overwrite.
     async fn compare_and_set_aside(
         self: &Arc<Self>,
         holder: &Holder,
-        last: Option<u64>,
+        last_tenure: Option<u64>,
     ) -> Result<Positions, CompareError> {
         let ours = self.current_status(COMPARE_TIMEOUT).await;
         if ours.primary || ours.attached_to.is_some() {
@@ -156,8 +172,8 @@ impl Litefs {
         let compared: BTreeMap<String, Comparison> =
             CompareCall::call(&self.mesh, holder.node, &ours.positions, COMPARE_TIMEOUT).await?;
         let primary = self.name_of(holder.node);
-        // If LiteFS was attached to this primary before, nobody else has written since.
-        let same = last == Some(holder.tenure);
+        // If LiteFS has followed this primary before, nobody else has written since, so the history cannot have diverged.
+        let followed_before = last_tenure == Some(holder.tenure);
         // LiteFS does not touch a database that the primary does not have.
         let overwritten = |name: &String| {
             matches!(compared.get(name), Some(Comparison::Diverged | Comparison::Unknown))
@@ -167,7 +183,7 @@ impl Litefs {
         let kept = ours.positions.into_iter().filter_map(|(name, at)| {
             let why = match compared.get(&name) {
                 Some(Comparison::Follows) => return None,
-                Some(Comparison::Unknown) if same => return None,
+                Some(Comparison::Unknown) if followed_before => return None,
                 Some(Comparison::Unknown) => {
                     format!("{primary} became primary, and no longer knows its checksum at {at}")
                 }
@@ -176,7 +192,7 @@ impl Litefs {
                 }
                 Some(Comparison::Lacking) | None => format!("{primary} became primary without it"),
             };
-            Some((name, at, why))
+            Some(Diverged { name, position: at, why })
         });
         let kept: Vec<_> = kept.collect();
         if kept.is_empty() {
@@ -197,16 +213,22 @@ impl Litefs {
     }
 }
 
-/// A database, its position, and why it is set aside.
-type Diverged = (String, Position, String);
+/// A database that has to be set aside.
+struct Diverged {
+    name: String,
+    position: Position,
+    /// The reason, as the operator will read it.
+    why: String,
+}
 
+/// Copies the databases from LiteFS's data `directory` to `aside`. Returns how many new copies it has made.
 fn set_all_aside(
     directory: &Path,
     aside: &Path,
     diverged: Vec<Diverged>,
 ) -> Result<u64, SetAsideError> {
     let mut number = 0;
-    for (name, at, why) in diverged {
+    for Diverged { name, position: at, why } in diverged {
         let database = DatabaseName::new(name.clone())?;
         let copied = set_litefs_aside(directory, &database, at, aside, &why, unix_seconds());
         let copied = copied.map_err(|source| SetAsideError::Io { name: name.clone(), source })?;

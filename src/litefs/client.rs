@@ -1,5 +1,11 @@
-//! An HTTP client for the LiteFS of this node. Every request has a time limit and its own
-//! connection.
+//! A client for the HTTP API of a LiteFS process, over a Unix socket.
+//!
+//! The daemon uses it to poll the status of the LiteFS that it supervises, to block writes and hand the primary's lease
+//! over during a switchover, and to import and export databases. The socket is that of the local LiteFS, or a tunnel to
+//! the primary's. LiteFS can hang, so every method opens its own connection and takes a time limit, `within`.
+//!
+//! A *position* is the last transaction id and the checksum of a database. A replica is *attached* to the primary from
+//! which it streams changes.
 
 use std::time::Duration;
 
@@ -21,8 +27,8 @@ use litefs_py_mesh::http::{self, RequestBody, percent_encode};
 /// The header with the id of the LiteFS that sends a request or an answer: 16 hexadecimal digits.
 const ID_HEADER: &str = "Litefs-Id";
 
-/// The body of a request in pieces. An error aborts the request.
-pub type Pieces = mpsc::Receiver<std::io::Result<Bytes>>;
+/// A streamed request body, as a channel of chunks. An error in the channel aborts the request.
+pub type BodyChunks = mpsc::Receiver<std::io::Result<Bytes>>;
 
 /// Why a request failed.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -30,14 +36,14 @@ pub enum ClientError {
     #[error("LiteFS does not answer at {socket}: {why}")]
     Unreachable { socket: String, why: String },
     #[error("LiteFS did not answer {what} within {within:?}")]
-    Late { what: String, within: Duration },
+    TimedOut { what: String, within: Duration },
     #[error("LiteFS refused {what}: {code}, {said}")]
     Refused { what: String, code: u16, said: String },
     #[error("LiteFS gave an unexpected answer to {what}: {why}")]
-    Odd { what: String, why: String },
+    Unexpected { what: String, why: String },
 }
 
-/// A LiteFS on this machine.
+/// A client for the LiteFS behind one Unix socket.
 #[derive(Debug, Clone)]
 pub struct Client {
     socket: Socket,
@@ -48,42 +54,44 @@ impl Client {
         Self { socket }
     }
 
-    /// The present status.
+    /// Fetches the role of LiteFS and the positions of its databases.
     ///
     /// # Errors
     /// LiteFS does not answer, or gives an unexpected answer.
     pub async fn status(&self, within: Duration) -> Result<LitefsStatus, ClientError> {
-        let asked = async {
+        let exchange = async {
             // This runs several times a second, so both requests share a connection.
             let mut requests = self.connect().await?;
             // Without `own`, LiteFS would ask the daemon whether it is a candidate.
-            let info = self.ask(&mut requests, self.request(Method::GET, "/info?own")?).await?;
+            let info = self.send_on(&mut requests, self.request(Method::GET, "/info?own")?).await?;
             let (head, info) = info.into_parts();
             let info = self.body(info).await?;
             let variables = self.request(Method::GET, "/debug/vars")?;
-            let variables = self.ask(&mut requests, variables).await?;
+            let variables = self.send_on(&mut requests, variables).await?;
             let variables = self.body(variables.into_body()).await?;
-            read(&head.headers, &info, &variables)
+            parse_status(&head.headers, &info, &variables)
         };
-        within_time("a request for its status", within, asked).await
+        with_timeout("a request for its status", within, exchange).await
     }
 
-    /// How far it was behind its primary when it last heard from it.
+    /// Fetches how far LiteFS was behind its primary when the last message from that primary arrived.
     ///
     /// # Errors
     /// As for [`Self::status`].
     pub async fn lag(&self, within: Duration) -> Result<Duration, ClientError> {
-        let asked = async {
-            let metrics = self.whole(self.request(Method::GET, "/metrics")?).await?;
-            let odd =
-                || ClientError::Odd { what: "/metrics".into(), why: "it has no lag metric".into() };
-            lag(&String::from_utf8_lossy(&metrics)).ok_or_else(odd)
+        let exchange = async {
+            let metrics = self.send_and_read(self.request(Method::GET, "/metrics")?).await?;
+            let unexpected = || ClientError::Unexpected {
+                what: "/metrics".into(),
+                why: "it has no lag metric".into(),
+            };
+            parse_lag(&String::from_utf8_lossy(&metrics)).ok_or_else(unexpected)
         };
-        within_time("a request for its lag", within, asked).await
+        with_timeout("a request for its lag", within, exchange).await
     }
 
-    /// Takes a HALT lock: until it is released, nobody can write to the database. Returns the
-    /// position of the database.
+    /// Takes LiteFS's HALT lock on a database, which blocks all writers until it is released. `lock` is an id that the
+    /// caller chooses, and passes to [`Self::unhalt`] again. Returns the position of the database.
     ///
     /// # Errors
     /// LiteFS is not primary, or a writer did not finish in time.
@@ -106,15 +114,15 @@ impl Client {
         }
         let path = format!("/halt?name={}&id={lock}", percent_encode(database));
         let what = format!("HALT of {database}");
-        let asked = async {
-            let body = self.whole(self.foreign(Method::POST, &path)?).await?;
-            let odd = |why: String| ClientError::Odd { what: what.clone(), why };
+        let exchange = async {
+            let body = self.send_and_read(self.peer_request(Method::POST, &path)?).await?;
+            let unexpected = |why: String| ClientError::Unexpected { what: what.clone(), why };
             let halted: Halted =
-                serde_json::from_slice(&body).map_err(|error| odd(error.to_string()))?;
+                serde_json::from_slice(&body).map_err(|error| unexpected(error.to_string()))?;
             position(&halted.pos.txid, &halted.pos.checksum)
-                .ok_or_else(|| odd("no position".into()))
+                .ok_or_else(|| unexpected("no position".into()))
         };
-        within_time(&what, within, asked).await
+        with_timeout(&what, within, exchange).await
     }
 
     /// Releases a HALT lock.
@@ -128,31 +136,32 @@ impl Client {
         within: Duration,
     ) -> Result<(), ClientError> {
         let path = format!("/halt?name={}&id={lock}", percent_encode(database));
-        let asked = async { self.whole(self.foreign(Method::DELETE, &path)?).await };
-        within_time("the release of a HALT lock", within, asked).await.map(|_| ())
+        let exchange =
+            async { self.send_and_read(self.peer_request(Method::DELETE, &path)?).await };
+        with_timeout("the release of a HALT lock", within, exchange).await.map(|_| ())
     }
 
-    /// Hands the lease over to another LiteFS that is attached to this one.
+    /// Asks this LiteFS to hand the primary's lease over to the replica with this id, which must be attached to it.
     ///
     /// # Errors
     /// LiteFS is not primary, or the other one is not attached.
     pub async fn hand_over(&self, litefs_id: &str, within: Duration) -> Result<(), ClientError> {
         let path = format!("/handoff?nodeID={litefs_id}");
-        let asked = async { self.whole(self.request(Method::POST, &path)?).await };
-        within_time("the handoff", within, asked).await.map(|_| ())
+        let exchange = async { self.send_and_read(self.request(Method::POST, &path)?).await };
+        with_timeout("the handoff", within, exchange).await.map(|_| ())
     }
 
-    /// Begins to read the present state of a database.
+    /// Starts an export of a database, and returns the response body with the file. `within` covers only the start.
     ///
     /// # Errors
     /// The database does not exist, or LiteFS does not answer.
     pub async fn export(&self, database: &str, within: Duration) -> Result<Incoming, ClientError> {
         let path = format!("/export?name={}", percent_encode(database));
-        let asked = async {
+        let exchange = async {
             let response = self.send(self.request(Method::GET, &path)?).await?;
             Ok(response.into_body())
         };
-        within_time("an export", within, asked).await
+        with_timeout("an export", within, exchange).await
     }
 
     /// Imports a database, and overwrites one of the same name. Only the primary can do this.
@@ -163,29 +172,33 @@ impl Client {
     pub async fn import(
         &self,
         database: &str,
-        pieces: Pieces,
+        chunks: BodyChunks,
         within: Duration,
     ) -> Result<(), ClientError> {
         let path = format!("/import?name={}", percent_encode(database));
-        let next = |mut pieces: Pieces| async move {
-            pieces.recv().await.map(|piece| (piece.map(Frame::data), pieces))
+        let next = |mut chunks: BodyChunks| async move {
+            chunks.recv().await.map(|chunk| (chunk.map(Frame::data), chunks))
         };
-        let body = StreamBody::new(futures::stream::unfold(pieces, next));
-        let asked = async {
+        let body = StreamBody::new(futures::stream::unfold(chunks, next));
+        let exchange = async {
             let request = self.request_with(Method::POST, &path, Box::pin(body))?;
-            self.whole(request).await
+            self.send_and_read(request).await
         };
-        within_time("an import", within, asked).await.map(|_| ())
+        with_timeout("an import", within, exchange).await.map(|_| ())
     }
 
     fn request(&self, method: Method, path: &str) -> Result<Request<Full<Bytes>>, ClientError> {
         self.request_with(method, path, Full::default())
     }
 
-    /// A request that seems to come from another LiteFS.
-    fn foreign(&self, method: Method, path: &str) -> Result<Request<Full<Bytes>>, ClientError> {
+    /// Builds a request that seems to come from another LiteFS, as the requests for HALT locks must.
+    fn peer_request(
+        &self,
+        method: Method,
+        path: &str,
+    ) -> Result<Request<Full<Bytes>>, ClientError> {
         let mut request = self.request(method, path)?;
-        request.headers_mut().insert(ID_HEADER, HeaderValue::from_static(FOREIGN_ID));
+        request.headers_mut().insert(ID_HEADER, HeaderValue::from_static(PEER_ID));
         Ok(request)
     }
 
@@ -200,7 +213,10 @@ impl Client {
     }
 
     /// Sends a request and reads the body of the answer.
-    async fn whole<B: RequestBody>(&self, request: Request<B>) -> Result<Bytes, ClientError> {
+    async fn send_and_read<B: RequestBody>(
+        &self,
+        request: Request<B>,
+    ) -> Result<Bytes, ClientError> {
         self.body(self.send(request).await?.into_body()).await
     }
 
@@ -220,7 +236,7 @@ impl Client {
         &self,
         request: Request<B>,
     ) -> Result<Response<Incoming>, ClientError> {
-        self.ask(&mut self.connect().await?, request).await
+        self.send_on(&mut self.connect().await?, request).await
     }
 
     async fn connect<B: RequestBody>(&self) -> Result<SendRequest<B>, ClientError> {
@@ -228,7 +244,8 @@ impl Client {
         http::handshake(stream).await.map_err(|error| self.unreachable(&error))
     }
 
-    async fn ask<B: RequestBody>(
+    /// Sends a request on an open connection. Any status other than 200 is an error.
+    async fn send_on<B: RequestBody>(
         &self,
         requests: &mut SendRequest<B>,
         request: Request<B>,
@@ -247,19 +264,20 @@ impl Client {
     }
 }
 
-async fn within_time<T>(
+async fn with_timeout<T>(
     what: &str,
     within: Duration,
-    asked: impl Future<Output = Result<T, ClientError>>,
+    exchange: impl Future<Output = Result<T, ClientError>>,
 ) -> Result<T, ClientError> {
-    let late = |_| ClientError::Late { what: what.to_owned(), within };
-    timeout(within, asked).await.map_err(late)?
+    let timed_out = |_| ClientError::TimedOut { what: what.to_owned(), within };
+    timeout(within, exchange).await.map_err(timed_out)?
 }
 
 /// An id that no LiteFS has. With it, the daemon can send requests that LiteFS accepts only from
 /// others.
-const FOREIGN_ID: &str = "00000000006C6670";
+const PEER_ID: &str = "00000000006C6670";
 
+/// LiteFS's answer to `GET /info`.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Info {
@@ -269,15 +287,16 @@ struct Info {
     #[serde(default)]
     is_primary: bool,
     #[serde(default)]
-    primary: Named,
+    primary: PrimaryInfo,
 }
 
 #[derive(Default, Deserialize)]
-struct Named {
+struct PrimaryInfo {
     #[serde(default)]
     hostname: String,
 }
 
+/// LiteFS's answer to `GET /debug/vars` (Go's expvar), which has the positions.
 #[derive(Deserialize)]
 struct Variables {
     store: Store,
@@ -297,19 +316,24 @@ struct Database {
 }
 
 /// Combines the answers to `/info` and `/debug/vars`.
-fn read(headers: &HeaderMap, info: &[u8], variables: &[u8]) -> Result<LitefsStatus, ClientError> {
-    let odd = |what: &str, why: String| ClientError::Odd { what: what.into(), why };
+fn parse_status(
+    headers: &HeaderMap,
+    info: &[u8],
+    variables: &[u8],
+) -> Result<LitefsStatus, ClientError> {
+    let unexpected = |what: &str, why: String| ClientError::Unexpected { what: what.into(), why };
     let info: Info =
-        serde_json::from_slice(info).map_err(|error| odd("/info", error.to_string()))?;
-    let store: Variables =
-        serde_json::from_slice(variables).map_err(|error| odd("/debug/vars", error.to_string()))?;
+        serde_json::from_slice(info).map_err(|error| unexpected("/info", error.to_string()))?;
+    let store: Variables = serde_json::from_slice(variables)
+        .map_err(|error| unexpected("/debug/vars", error.to_string()))?;
     let litefs_id = headers.get(ID_HEADER).and_then(|id| id.to_str().ok());
-    let litefs_id =
-        litefs_id.ok_or_else(|| odd("/info", format!("there is no {ID_HEADER}")))?.to_owned();
+    let litefs_id = litefs_id
+        .ok_or_else(|| unexpected("/info", format!("there is no {ID_HEADER}")))?
+        .to_owned();
     let mut positions = Positions::new();
     for (name, database) in store.store.dbs {
         let at = position(&database.txid, &database.checksum)
-            .ok_or_else(|| odd("/debug/vars", format!("{name} has no valid position")))?;
+            .ok_or_else(|| unexpected("/debug/vars", format!("{name} has no valid position")))?;
         if at.txid.0 > 0 {
             positions.insert(name, at);
         }
@@ -327,8 +351,8 @@ fn read(headers: &HeaderMap, info: &[u8], variables: &[u8]) -> Result<LitefsStat
     })
 }
 
-/// The gauge `litefs_lag_seconds`.
-fn lag(metrics: &str) -> Option<Duration> {
+/// Finds the gauge `litefs_lag_seconds` in Prometheus's text format.
+fn parse_lag(metrics: &str) -> Option<Duration> {
     let line = metrics.lines().find_map(|line| line.strip_prefix("litefs_lag_seconds "))?;
     Duration::try_from_secs_f64(line.trim().parse::<f64>().ok()?.max(0.0)).ok()
 }
@@ -346,7 +370,7 @@ mod tests {
         let variables = br#"{"cmdline": [], "store": {"isPrimary": false, "dbs": {
             "a.db": {"name": "a.db", "txid": "000000000000001f", "checksum": "8000000000000007"},
             "new": {"name": "new", "txid": "0000000000000000", "checksum": "0000000000000000"}}}}"#;
-        let seen = read(&headers, info, variables).unwrap();
+        let seen = parse_status(&headers, info, variables).unwrap();
         assert_eq!(seen.attached_to.as_deref(), Some("n2"));
         assert_eq!(
             (seen.litefs_id.as_str(), seen.cluster_id.as_str()),
@@ -354,16 +378,16 @@ mod tests {
         );
         assert_eq!(seen.positions.len(), 1);
         assert_eq!(seen.positions["a.db"].to_string(), "000000000000001f/8000000000000007");
-        assert!(read(&HeaderMap::new(), info, variables).is_err());
-        assert!(read(&headers, b"<html>", variables).is_err());
-        assert!(read(&headers, info, b"{}").is_err());
+        assert!(parse_status(&HeaderMap::new(), info, variables).is_err());
+        assert!(parse_status(&headers, b"<html>", variables).is_err());
+        assert!(parse_status(&headers, info, b"{}").is_err());
     }
 
     #[test]
     fn the_lag_is_found_among_the_metrics() {
         let metrics = "# HELP litefs_lag_seconds Lag\nlitefs_lag_seconds 1.25\nlitefs_db_count 1\n";
-        assert_eq!(lag(metrics), Some(Duration::from_millis(1250)));
-        assert_eq!(lag("litefs_lag_seconds -0.001\n"), Some(Duration::ZERO));
-        assert_eq!(lag(""), None);
+        assert_eq!(parse_lag(metrics), Some(Duration::from_millis(1250)));
+        assert_eq!(parse_lag("litefs_lag_seconds -0.001\n"), Some(Duration::ZERO));
+        assert_eq!(parse_lag(""), None);
     }
 }

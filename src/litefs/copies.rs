@@ -1,5 +1,9 @@
-//! Reads the databases of LiteFS byte by byte: to compare the copies of all nodes, and to export
-//! one.
+//! Reads whole databases out of LiteFS, to verify the copy on each node, or to export one for a user.
+//!
+//! LiteFS tracks a *position* for each database: the id of its last transaction, and the checksum that all its pages
+//! should have then. To verify a copy, its node exports the database to a temporary file, computes the checksum of that
+//! file, and compares the two. The result is a [`Copy`](enum@Copy): sound, damaged, missing or unread. The node's API
+//! calls the public methods.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -9,8 +13,8 @@ use http_body_util::BodyExt;
 use tokio::io::AsyncWriteExt;
 use tokio::time::timeout;
 
+use super::calls::{Check, CheckCall, StatusCall};
 use super::client::ClientError;
-use super::messages::{Check, CheckCall, StatusCall};
 use super::node::Litefs;
 use super::positions::{LitefsStatus, Positions};
 use litefs_py_base::engine::{Copy, Unavailable};
@@ -33,12 +37,12 @@ enum ExportError {
     Body(#[from] hyper::Error),
 }
 
-/// A temporary file. Dropping this removes it.
-pub struct Spooled {
+/// The temporary file with an exported database. Dropping this value removes the file.
+pub struct ExportedFile {
     pub path: PathBuf,
 }
 
-impl Drop for Spooled {
+impl Drop for ExportedFile {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_file(&self.path) {
             tracing::debug!(path = %self.path.display(), %error, "cannot remove a temporary file");
@@ -47,7 +51,7 @@ impl Drop for Spooled {
 }
 
 impl Litefs {
-    /// The present positions of a node's databases.
+    /// Fetches the present positions of the databases on `node`, which may be this one.
     ///
     /// # Errors
     /// The node has not answered in time.
@@ -56,7 +60,7 @@ impl Litefs {
         node: NodeId,
         within: Duration,
     ) -> Result<Positions, Unavailable> {
-        let status: LitefsStatus = if node == self.me {
+        let status: LitefsStatus = if node == self.node_id {
             self.client.status(within).await.map_err(|error| Unavailable(error.to_string()))?
         } else {
             let answer = StatusCall::call(&self.mesh, node, &(), within).await;
@@ -65,14 +69,14 @@ impl Litefs {
         Ok(status.positions)
     }
 
-    /// Lets every node read and check its copy of a database.
+    /// Asks every member to verify its copy of a database, concurrently, and returns the result of each.
     pub async fn copies_of(&self, database: &str, within: Duration) -> BTreeMap<NodeId, Copy> {
         let members = self.raft.membership().borrow().members.clone();
         let asked = members.keys().map(async |node| {
-            let copy = if *node == self.me {
+            let copy = if *node == self.node_id {
                 self.check_here(database, within).await
             } else if self.mesh.peer_state(*node) != Some(PeerEventKind::Up) {
-                // Do not wait for it. Checking many databases would take too long.
+                // Waiting for an unreachable node would make a check of many databases take too long.
                 Copy::Unread { why: "the node cannot be reached".to_owned() }
             } else {
                 let within_ms = u64::try_from(within.as_millis() / 2).unwrap_or(u64::MAX);
@@ -85,8 +89,8 @@ impl Litefs {
         futures::future::join_all(asked).await.into_iter().collect()
     }
 
-    /// Reads this node's copy of a database, as LiteFS exports it, and compares its checksum with
-    /// its position.
+    /// Verifies this node's copy of a database. The position is read before and after the export. If a commit came in
+    /// between, the checksum cannot be compared, so the export is repeated until `within` has passed.
     pub(super) async fn check_here(&self, database: &str, within: Duration) -> Copy {
         let begun = Instant::now();
         let unread = |why: String| Copy::Unread { why };
@@ -110,10 +114,12 @@ impl Litefs {
                 continue;
             }
             let summed = tokio::task::spawn_blocking(move || {
-                let none = spooled.path.with_extension("none");
-                let file = SqliteFile::open_parts(&spooled.path, &none, &none)?;
+                // An export has no WAL and no journal.
+                let absent = spooled.path.with_extension("none");
+                let file = SqliteFile::open_parts(&spooled.path, &absent, &absent)?;
                 Ok::<_, SqliteFileError>((file.checksum()?, file.pages()))
             });
+            // The built-in engine counts how often a name was deleted and created again. LiteFS does not.
             let incarnation = Incarnation::default();
             return match summed.await {
                 Ok(Ok((found, pages))) if found == position.checksum => {
@@ -136,14 +142,14 @@ impl Litefs {
     ///
     /// # Errors
     /// LiteFS does not export it, or the disk is full.
-    pub async fn spool(&self, database: &str) -> Result<(Spooled, u64), TransferError> {
+    pub async fn spool(&self, database: &str) -> Result<(ExportedFile, u64), TransferError> {
         let spooled = self.export_to_file(database).await;
         spooled.map_err(|error| TransferError::Unavailable(error.to_string()))
     }
 
-    async fn export_to_file(&self, database: &str) -> Result<(Spooled, u64), ExportError> {
+    async fn export_to_file(&self, database: &str) -> Result<(ExportedFile, u64), ExportError> {
         let name = format!("export-{:016x}", rand::random::<u64>());
-        let spooled = Spooled { path: self.settings.own.join(name) };
+        let spooled = ExportedFile { path: self.settings.own.join(name) };
         let mut file = tokio::fs::File::create_new(&spooled.path).await?;
         let mut body = self.client.export(database, EXPORT_TIMEOUT).await?;
         let mut bytes = 0;

@@ -1,18 +1,19 @@
-//! Imports a database through LiteFS on the primary. Any node can do this.
+//! Imports an SQLite file as a new database of a cluster that runs LiteFS. The API of any node can call this.
 //!
-//! LiteFS's import overwrites a database of the same name, so the primary is asked first whether
+//! Only the *primary*, the node that holds the lease, takes writes. So the file is streamed to the `/import` route of the
+//! primary's LiteFS, through a tunnel if that is another node. That route overwrites a database of the same name, so
+//! the primary is first asked for its *positions*, the last transaction id and checksum of each database, to see whether
 //! the name is free. An application could still create such a database at the same moment. LiteFS cannot prevent that.
 //!
-//! When the import returns, the primary and this node have the database, and so do all nodes that
-//! are not far behind. It fails if another node became primary in the meantime, because that one
-//! may not have it.
+//! LiteFS replicates asynchronously, so the import then waits until this node has the database, and so do all nodes that
+//! are not far behind. It fails if the primary has changed in the meantime, because the new one may not have it.
 
 use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
-use super::client::{Client, ClientError, Pieces};
+use super::client::{BodyChunks, Client, ClientError};
 use super::node::Litefs;
 use super::positions::{LitefsStatus, Positions, is_existing};
 use litefs_py_base::transfer::{Imported, TransferError};
@@ -24,16 +25,16 @@ use litefs_py_store::SqliteFile;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the import of a small database may take.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(15);
-/// The slowest network and disk that a large import allows for.
+/// The lowest throughput of network and disk that the timeout of a large import allows for.
 const BYTES_PER_SECOND_MIN: u64 = 8 << 20;
 /// How long to wait until the other nodes have the database.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between checks whether the database has arrived.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How many bytes are sent at once.
-const PIECE_BYTES: usize = 1 << 20;
-/// How many pieces are read ahead.
-const PIECES_AHEAD: usize = 4;
+const CHUNK_BYTES: usize = 1 << 20;
+/// How many chunks are read ahead.
+const CHUNKS_AHEAD: usize = 4;
 
 impl Litefs {
     /// Checks that this node knows no database of this name.
@@ -62,7 +63,7 @@ impl Litefs {
             .await
             .map_err(|error| unavailable_now(error.0))?;
         check_free(&name, &before)?;
-        let primary = if holder.node == self.me {
+        let primary = if holder.node == self.node_id {
             self.client.clone()
         } else {
             let tunnel = self.tunnels.open(holder.node).await;
@@ -75,17 +76,18 @@ impl Litefs {
         let pages = file.pages();
         let is_wal = as_wal || file.is_wal();
         let limit = IMPORT_TIMEOUT + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN);
-        let pieces = read_ahead(file, is_wal);
-        let sent = primary.import(name.as_str(), pieces, limit).await;
+        let chunks = read_ahead(file, is_wal);
+        let sent = primary.import(name.as_str(), chunks, limit).await;
         sent.map_err(|error| refused(&name, &error))?;
-        let there = self
+        let after = self
             .positions_of(holder.node, STATUS_TIMEOUT)
             .await
             .map_err(|error| unavailable_now(error.0))?;
         let lost =
             || unavailable_now("the primary has changed; check whether the database exists".into());
-        let position = *there.get(name.as_str()).ok_or_else(lost)?;
+        let position = *after.get(name.as_str()).ok_or_else(lost)?;
         self.wait_for_copies(&name, position, limit).await;
+        // The tenure is a serial number that rises with each new primary.
         if self.holder().is_none_or(|now| now.tenure != holder.tenure) {
             return Err(lost());
         }
@@ -95,6 +97,7 @@ impl Litefs {
         Ok(Imported { database: name, incarnation, position, page_size, pages, journal })
     }
 
+    /// The holder of the lease, which is the primary.
     fn holder(&self) -> Option<Holder> {
         self.lease().holder().cloned()
     }
@@ -119,30 +122,30 @@ impl Litefs {
     }
 }
 
-/// Reads the database in a separate thread, with the header that LiteFS needs.
-fn read_ahead(file: SqliteFile, is_wal: bool) -> Pieces {
-    let (give, pieces) = mpsc::channel(PIECES_AHEAD);
+/// Reads the database on a blocking thread, and returns the channel with its chunks. The header is patched on the way.
+fn read_ahead(file: SqliteFile, is_wal: bool) -> BodyChunks {
+    let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
     tokio::task::spawn_blocking(move || {
         let mut offset = 0;
         while offset < file.bytes() {
-            let mut piece = vec![0; PIECE_BYTES];
-            let read = file.read_at(offset, &mut piece).map(|read| piece.truncate(read));
+            let mut chunk = vec![0; CHUNK_BYTES];
+            let read = file.read_at(offset, &mut chunk).map(|read| chunk.truncate(read));
             if offset == 0 {
-                patch(&mut piece, file.pages(), is_wal);
+                patch_header(&mut chunk, file.pages(), is_wal);
             }
-            offset += piece.len() as u64;
+            offset += chunk.len() as u64;
             let failed = read.is_err();
-            if give.blocking_send(read.map(|()| piece.into())).is_err() || failed {
+            if sender.blocking_send(read.map(|()| chunk.into())).is_err() || failed {
                 return;
             }
         }
     });
-    pieces
+    chunks
 }
 
 /// Sets the database size and the journal mode in the header (file format 1.3.7 and 1.3.3). LiteFS
 /// relies on both, but old programs leave the size unset.
-fn patch(first: &mut [u8], pages: u32, is_wal: bool) {
+fn patch_header(first: &mut [u8], pages: u32, is_wal: bool) {
     if let Some(size) = first.get_mut(28..32) {
         size.copy_from_slice(&pages.to_be_bytes());
     }
@@ -151,6 +154,7 @@ fn patch(first: &mut [u8], pages: u32, is_wal: bool) {
     }
 }
 
+/// Fails if `positions` has a database of this name that is not deleted.
 fn check_free(name: &DatabaseName, positions: &Positions) -> Result<(), TransferError> {
     if positions.get(name.as_str()).is_some_and(is_existing) {
         return Err(TransferError::Exists(format!(
@@ -199,11 +203,11 @@ mod tests {
     #[test]
     fn size_and_journal_mode_are_set_in_the_header() {
         let mut first = vec![1; 100];
-        patch(&mut first, 0x0102_0304, WAL);
+        patch_header(&mut first, 0x0102_0304, WAL);
         assert_eq!((&first[18..20], &first[28..32]), (&[2, 2][..], &[1, 2, 3, 4][..]));
         let mut first = vec![1; 100];
-        patch(&mut first, 7, JOURNAL);
+        patch_header(&mut first, 7, JOURNAL);
         assert_eq!((&first[18..20], &first[28..32]), (&[1, 1][..], &[0, 0, 0, 7][..]));
-        patch(&mut [0; 10], 7, WAL);
+        patch_header(&mut [0; 10], 7, WAL);
     }
 }

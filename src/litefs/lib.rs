@@ -1,4 +1,5 @@
-//! The second replication engine: LiteFS with a small patch (`python/litefs-py/litefs.patch`), which the daemon supervises.
+//! The second replication engine: LiteFS with a small patch (`python/litefs-py/litefs.patch`), which the daemon
+//! supervises.
 //!
 //! LiteFS mounts the file system and replicates its databases itself, asynchronously. The daemon
 //! starts it, keeps it running, and decides which node's LiteFS is primary. To LiteFS, the daemon
@@ -15,16 +16,16 @@
 //!
 //! | module | what it does |
 //! |---|---|
-//! | [`node`], [`lifecycle`] | [`Litefs`]: its state; start and stop |
+//! | [`node`] | [`Litefs`]: its state; start and stop |
 //! | [`process`] | runs LiteFS's process |
 //! | [`lease`] | decides which node is primary |
 //! | [`consul`] | answers LiteFS's requests for the lease |
 //! | [`attachment`] | compares databases before LiteFS attaches to a new primary |
 //! | [`wal_indexes`] | keeps the wal-indexes of a replica in place |
-//! | [`switchover`], [`import`], [`copies`] | the operations that users request |
-//! | [`promotion`] | which nodes may be primary, and how one makes itself that |
-//! | [`access`], [`port`], [`sockets`] | who may reach LiteFS on this machine |
-//! | [`messages`], [`answers`] | requests between the nodes |
+//! | [`switchover`] | which nodes may be primary, and how the role is handed over |
+//! | [`import`], [`copies`] | import, export and verification of databases |
+//! | [`access`], [`sockets`] | who may reach LiteFS on this machine |
+//! | [`calls`] | requests between the nodes |
 //! | [`data`] | LiteFS's data directory |
 //! | [`yml`] | converts a `litefs.yml` |
 //!
@@ -33,7 +34,7 @@
 //! - one-primary: the lease is in the replicated log, and a quorum confirms each renewal. Another
 //!   node gets it only when the old primary has certainly stopped writing ([`timing`]). A daemon
 //!   without a quorum stops its LiteFS ([`lease::holding`]). A paused daemon's LiteFS is killed
-//!   ([`process::guard`]).
+//!   ([`process::watchdog`]).
 //! - caught-up: the leader chooses the next primary after a quorum has reported its positions
 //!   ([`lease::election`]).
 //! - nothing-discarded: databases that LiteFS would overwrite are copied aside first
@@ -46,8 +47,8 @@
 #![forbid(unsafe_code)]
 
 mod access;
-mod answers;
 mod attachment;
+mod calls;
 mod client;
 mod consul;
 mod copies;
@@ -55,14 +56,9 @@ mod data;
 mod error;
 mod import;
 mod lease;
-mod lifecycle;
-mod messages;
 mod node;
-mod port;
 mod positions;
 mod process;
-mod promotion;
-mod sessions;
 mod settings;
 mod sockets;
 mod switchover;
@@ -72,12 +68,11 @@ mod wal_indexes;
 mod yml;
 
 pub use access::Access;
+pub use calls::LITEFS_METHOD;
 pub use data::{LitefsDatabase, LitefsShape, litefs_shape, make_for_litefs};
-pub use lifecycle::LitefsError;
-pub use messages::LITEFS_METHOD;
-pub use node::{Litefs, Parts};
+pub use node::{Litefs, LitefsError, Parts};
 pub use positions::{Positions, holds_all_of};
 pub use process::application::Application;
-pub use process::guard::run as run_guard;
+pub use process::watchdog::run_guard;
 pub use settings::Settings;
 pub use yml::{ImportOptions, import_config};

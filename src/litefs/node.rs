@@ -1,37 +1,53 @@
-//! [`Litefs`]: what one node knows about its LiteFS, the lease, and its databases.
+//! [`Litefs`], the shared state of a node that replicates with LiteFS, and its start and stop.
 //!
-//! The other modules add methods and background tasks to it. `lifecycle` starts and stops them.
+//! The daemon runs LiteFS as a child process. One node's LiteFS is the *primary* and takes all writes: the one that holds
+//! the *lease*, which the daemons keep in their Raft log. The others are replicas, and are *attached* to the primary
+//! while they stream its changes. A *tenure* is the serial number of a primary, and a *position* is the last transaction
+//! id and checksum of a database.
+//!
+//! The node creates one [`Litefs`], and reads its status for the API. [`Litefs::start`] spawns the background tasks. To
+//! shut down, the node calls [`Litefs::retire`] and then [`Litefs::stop`]. The other modules of the crate add their own
+//! methods to the type.
 
 use std::collections::BTreeSet;
 use std::io;
-use std::path::Path;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use super::attachment::keep_attached;
 use super::client::Client;
 use super::data::{litefs_cluster_id, litefs_positions};
+use super::error::HandoverError;
+use super::lease::holding::{Confirmation, keep_lease};
+use super::lease::leader::{Renewals, watch_lease};
 use super::positions::{LitefsStatus, Positions, is_existing};
-use super::process::start::Start;
-use super::sessions::confirmation::Confirmation;
-use super::sessions::renewals::Renewals;
+use super::process::application::BeforeExec;
+use super::process::supervisor::{OwnExecutable, supervise};
 use super::settings::Settings;
-use super::sockets;
-use super::tunnel::Tunnels;
+use super::switchover::resign_when_demoted;
+use super::tunnel::{Tunnels, incoming_tunnels};
 use super::wal_indexes::WalIndexes;
-use litefs_py_base::NodeId;
+use super::{access, consul, sockets};
+use litefs_py_base::procfs::own_program;
+use litefs_py_base::{NodeId, durable};
 use litefs_py_config::EngineKind;
 use litefs_py_logic::cluster::Lease;
-use litefs_py_mesh::Mesh;
+use litefs_py_mesh::{Mesh, StreamHandler};
 use litefs_py_raft::RaftNode;
 
-/// What [`Litefs::new`] needs.
+/// The arguments of [`Litefs::new`].
 pub struct Parts {
+    // RENAME me -> node_id
     pub me: NodeId,
+    /// The TLS connections to the other nodes.
     pub mesh: Mesh,
     pub raft: Arc<RaftNode>,
     pub settings: Settings,
@@ -39,19 +55,20 @@ pub struct Parts {
     pub prepare_mount_point: PrepareMountPoint,
 }
 
-/// Removes a mount whose server has ended. Blocks.
+/// A blocking function that removes a FUSE mount whose server has exited.
 pub type Unmount = Arc<dyn Fn(&Path) -> io::Result<()> + Send + Sync>;
 
-/// Empties and protects the directory beneath the mount. Keep the result until LiteFS has mounted. Blocks.
+/// A blocking function that empties and protects the directory beneath the mount.
 pub type PrepareMountPoint = Arc<dyn Fn(&Path) -> io::Result<PreparedMountPoint> + Send + Sync>;
+/// The result of [`PrepareMountPoint`]. It has to be kept until LiteFS has mounted.
 pub type PreparedMountPoint = Box<dyn Send>;
 
-/// LiteFS on this node.
+/// The supervisor of this node's LiteFS, and all that it knows about the process and the lease.
 pub struct Litefs {
     this: Weak<Self>,
 
     // The node and its connections.
-    pub(super) me: NodeId,
+    pub(super) node_id: NodeId,
     pub(super) mesh: Mesh,
     pub(super) raft: Arc<RaftNode>,
     pub(super) settings: Settings,
@@ -60,7 +77,7 @@ pub struct Litefs {
     pub(super) unmount: Unmount,
     pub(super) prepare_mount_point: PrepareMountPoint,
 
-    // What is known at present.
+    // The state that the background tasks share.
     pub(super) process: ProcessState,
     pub(super) lease: LeaseState,
     pub(super) attachment: AttachmentState,
@@ -71,18 +88,18 @@ pub struct Litefs {
     pub(super) tasks: Tasks,
 }
 
-/// LiteFS's process, as last seen.
+/// The state of LiteFS's process, as of the last poll.
 pub struct ProcessState {
     pub status: Mutex<LitefsStatus>,
     pub is_mounted: Mutex<bool>,
     /// How far a replica was behind its primary, and when LiteFS said so.
     pub lag: Mutex<Option<(Duration, Instant)>>,
-    /// Why LiteFS does not run.
+    /// Why LiteFS does not run. `None` while it does.
     pub failure: Mutex<Option<String>>,
     /// A database that LiteFS cannot open. LiteFS does not start while it is there.
     pub unopenable: Mutex<Option<String>>,
-    /// How far the application's start is.
-    pub start: Mutex<Start>,
+    /// The progress of the commands that run before the application (`litefs.before_exec`).
+    pub before_exec: Mutex<BeforeExec>,
 }
 
 /// This node's part in the lease.
@@ -97,17 +114,18 @@ pub struct LeaseState {
     pub requested: Mutex<BTreeSet<String>>,
 }
 
-/// To which primary LiteFS may attach, and what was set aside for that.
+/// The state of the check that precedes each attachment. LiteFS overwrites databases that differ from the primary's, so
+/// those are first *set aside*: copied to where the operator can export them.
 #[derive(Default)]
 pub struct AttachmentState {
-    /// The tenure of the primary to which LiteFS may attach.
+    /// The tenure of the primary to which LiteFS may attach. `None` until the databases have been compared.
     pub allowed: Mutex<Option<u64>>,
-    /// Whether the commits that an earlier LiteFS left are finished. It is locked while they are being finished, and while
-    /// the databases are compared.
+    /// Whether the commits that a killed LiteFS left in its WALs are recovered. The lock is held during that recovery,
+    /// and while the databases are compared.
     pub is_recovered: tokio::sync::Mutex<bool>,
     /// The last tenure in which LiteFS here was primary, or had everything that the primary had.
     pub last_tenure: Mutex<Option<u64>>,
-    /// Databases that were set aside since the start.
+    /// How many databases were set aside since the daemon started.
     pub set_aside: AtomicU64,
 }
 
@@ -124,6 +142,7 @@ pub struct Tasks {
 }
 
 impl Litefs {
+    /// Creates the state. Nothing runs until [`Self::start`].
     #[must_use]
     pub fn new(parts: Parts) -> Arc<Self> {
         let Parts { me, mesh, raft, settings, unmount, prepare_mount_point } = parts;
@@ -133,11 +152,11 @@ impl Litefs {
             lag: Mutex::default(),
             failure: Mutex::new(Some("LiteFS is starting".to_owned())),
             unopenable: Mutex::default(),
-            start: Mutex::new(Start::of(&settings)),
+            before_exec: Mutex::new(BeforeExec::initial(&settings)),
         };
         Arc::new_cyclic(|this| Self {
             this: this.clone(),
-            me,
+            node_id: me,
             client: Client::new(settings.socket(sockets::LITEFS)),
             tunnels: Tunnels::new(mesh.clone(), settings.own.clone()),
             mesh,
@@ -154,6 +173,7 @@ impl Litefs {
         })
     }
 
+    /// Returns an owning pointer to `self`, or `None` if it is being dropped.
     pub(super) fn this(&self) -> Option<Arc<Self>> {
         self.this.upgrade()
     }
@@ -163,14 +183,15 @@ impl Litefs {
         self.tasks.retiring.is_cancelled()
     }
 
+    /// Returns the name of a member, or its number if it is not one.
     pub(super) fn name_of(&self, node: NodeId) -> String {
         let membership = self.raft.membership();
         let membership = membership.borrow();
         membership.members.get(&node).map_or_else(|| node.to_string(), |member| member.name.clone())
     }
 
-    /// Whether the log allows LiteFS to write. It does not once another engine has been used too.
-    pub(super) fn has_engine(&self) -> bool {
+    /// Whether LiteFS may be this cluster's replication engine. It may not once the log shows a use of the built-in one.
+    pub(super) fn is_cluster_engine(&self) -> bool {
         self.raft.state().engine().admits(EngineKind::Litefs)
     }
 
@@ -188,13 +209,14 @@ impl Litefs {
             Err(_) => self.status_from_files().await,
         };
         // A node without databases has never followed a primary.
-        status.tenure = self.attachment.last_tenure.lock().filter(|_| !status.positions.is_empty());
+        let last_tenure = *self.attachment.last_tenure.lock();
+        status.tenure = if status.positions.is_empty() { None } else { last_tenure };
         status.declines = !self.settings.candidate;
         status
     }
 
     async fn status_from_files(&self) -> LitefsStatus {
-        // If the process has ended, this status has nothing but its positions.
+        // If the process has exited, the cached status has only positions, so the result says that it does not run.
         let known = self.seen();
         let directory = self.settings.directory.clone();
         let read = tokio::task::spawn_blocking(move || {
@@ -204,8 +226,9 @@ impl Litefs {
         read.await.unwrap_or_default()
     }
 
-    /// The status of LiteFS on this node, as last seen.
+    /// Returns the status of this node's LiteFS as of the last poll.
     #[must_use]
+    // RENAME seen -> cached_status
     pub fn seen(&self) -> LitefsStatus {
         self.process.status.lock().clone()
     }
@@ -222,7 +245,7 @@ impl Litefs {
         self.raft.state().lease().clone()
     }
 
-    /// How old the data on this node may be. `None`: it has not been attached to a primary yet.
+    /// Returns how old the data on this node may be, or `None` if LiteFS has not reported its lag yet.
     #[must_use]
     pub fn lag(&self) -> Option<Duration> {
         let status = self.seen();
@@ -247,7 +270,8 @@ impl Litefs {
         self.wal_indexes.update(&self.settings.mount, || self.replicated_databases()).await;
     }
 
-    /// The databases that LiteFS may change by itself. A primary does that too when it hands over.
+    /// Returns the databases that LiteFS itself may rewrite, whose wal-indexes (`-shm` files) the daemon has to keep
+    /// open. Those are all databases on a replica, and on a primary that is handing over.
     fn replicated_databases(&self) -> Positions {
         let is_handing_over = self.switchover.try_lock().is_err();
         let mut status = self.seen();
@@ -258,17 +282,18 @@ impl Litefs {
         status.positions
     }
 
-    /// Why LiteFS or the application does not run here. Empty if all is well.
+    /// Returns the reasons why LiteFS or the application does not run here. The list is empty if all is well.
     #[must_use]
+    // RENAME troubles -> failures
     pub fn troubles(&self) -> Vec<String> {
-        let mut troubles = Vec::from_iter(self.process.failure.lock().clone());
-        if let Start::Failed(why) = &*self.process.start.lock() {
-            troubles.push(why.clone());
+        let mut failures = Vec::from_iter(self.process.failure.lock().clone());
+        if let BeforeExec::Failed(why) = &*self.process.before_exec.lock() {
+            failures.push(why.clone());
         }
-        troubles
+        failures
     }
 
-    /// Databases that were set aside since the start.
+    /// Returns how many databases were set aside since the daemon started.
     #[must_use]
     pub fn number_set_aside(&self) -> u64 {
         self.attachment.set_aside.load(Ordering::Relaxed)
@@ -282,5 +307,116 @@ impl Litefs {
     #[must_use]
     pub fn client(&self) -> &Client {
         &self.client
+    }
+}
+
+/// How often a stopping primary checks whether a quorum is still reachable.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Why LiteFS could not be started.
+#[derive(Debug, thiserror::Error)]
+pub enum LitefsError {
+    #[error("cannot make {} a private directory: {source}", path.display())]
+    Directory { path: PathBuf, source: io::Error },
+    #[error(
+        "cannot listen on 127.0.0.1:{port}: {source}; stop what has that port, or change litefs.port"
+    )]
+    Port { port: u16, source: io::Error },
+    #[error("cannot open the socket {}, through which LiteFS gets its lease: {source}", path.display())]
+    Socket { path: PathBuf, source: io::Error },
+    #[error("cannot find the path of this program, which also guards LiteFS: {0}")]
+    Program(io::Error),
+}
+
+/// Creates a directory if it is missing, and removes all permissions of its group and of others.
+fn make_private(path: &Path) -> io::Result<()> {
+    durable::make_directory(path)?;
+    let mode = path.metadata()?.permissions().mode();
+    let private = std::fs::Permissions::from_mode(mode & !0o077);
+    if private.mode() == mode { Ok(()) } else { std::fs::set_permissions(path, private) }
+}
+
+impl Litefs {
+    /// Starts LiteFS and the background tasks of this node.
+    ///
+    /// # Errors
+    /// Nothing was started.
+    pub async fn start(self: &Arc<Self>) -> Result<(), LitefsError> {
+        let settings = &self.settings;
+        // LiteFS lets everybody read what it stores, and its directory may hold other things too.
+        for path in [settings.own.clone(), settings.directory.join("dbs")] {
+            make_private(&path).map_err(|source| LitefsError::Directory { path, source })?;
+        }
+        let socket = settings.socket(sockets::DAEMON);
+        let from_litefs = socket
+            .listen()
+            .map_err(|source| LitefsError::Socket { path: socket.path().to_owned(), source })?;
+        let from_users = access::bind_port(settings.port)
+            .await
+            .map_err(|source| LitefsError::Port { port: settings.port, source })?;
+        let program = own_program().map_err(LitefsError::Program)?;
+        self.spawn(consul::server::serve(from_litefs, Arc::clone(self)));
+        self.spawn(access::serve_port(
+            from_users,
+            settings.access,
+            settings.socket(sockets::LITEFS),
+        ));
+        self.spawn(resign_when_demoted(Arc::clone(self)));
+        self.spawn(keep_attached(Arc::clone(self)));
+        self.spawn(watch_lease(Arc::clone(self)));
+        self.spawn(keep_lease(Arc::clone(self)));
+        let this = Arc::clone(self);
+        self.tasks.running.spawn(async move {
+            supervise(&this, &OwnExecutable { program }).await;
+            this.tasks.stopped.cancel();
+        });
+        Ok(())
+    }
+
+    /// Runs a task until LiteFS has stopped.
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let stopped = self.tasks.stopped.clone();
+        self.tasks.running.spawn(async move { stopped.run_until_cancelled(task).await });
+    }
+
+    /// Returns the mesh's handler for connections from other nodes' LiteFS to this one.
+    #[must_use]
+    pub fn streams(&self) -> Arc<dyn StreamHandler> {
+        incoming_tunnels(self.settings.socket(sockets::LITEFS))
+    }
+
+    /// Prepares for a shutdown: a primary hands over to another node, if it can. This node's LiteFS does not become
+    /// primary again.
+    // RENAME give_up -> retire
+    pub async fn give_up(self: &Arc<Self>, within: Duration) {
+        self.tasks.retiring.cancel();
+        if !self.seen().primary {
+            return;
+        }
+        // If all nodes stop at the same time, there is soon nobody to hand over to.
+        let alone = async {
+            while !self.lacks_quorum() {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        let handed_over = tokio::select! {
+            result = self.hand_over(None, None, within) => result,
+            () = alone => Err(HandoverError::NoQuorum),
+        };
+        match handed_over {
+            Ok(to) => tracing::info!("handed over to {}", self.name_of(to)),
+            Err(error) => {
+                let why = error.to_string();
+                tracing::warn!(why, "cannot hand over; the other nodes will elect a primary");
+            }
+        }
+    }
+
+    /// Stops LiteFS and waits until it has ended.
+    pub async fn stop(&self) {
+        self.tasks.retiring.cancel();
+        self.tasks.stopping.cancel();
+        self.tasks.running.close();
+        self.tasks.running.wait().await;
     }
 }

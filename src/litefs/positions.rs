@@ -1,5 +1,8 @@
-//! The status of a LiteFS: the position of each of its databases. Compares the positions of two
-//! nodes. Pure.
+//! The status that a LiteFS reports, and comparisons of two nodes' databases. This module does no I/O.
+//!
+//! The *position* of a database is the id of its last transaction (`txid`) and the checksum of all its pages after it.
+//! Elections and switchovers use [`holds_all_of`] to find a node that misses no transaction. Before a replica follows a
+//! new primary, [`compare`] finds the databases that LiteFS would overwrite because their histories differ.
 
 use std::collections::BTreeMap;
 
@@ -10,24 +13,24 @@ use litefs_py_base::{Checksum, Position, Txid};
 /// Positions by database name. Empty databases are left out.
 pub type Positions = BTreeMap<String, Position>;
 
-/// The status of a LiteFS.
+/// The role and the databases of one node's LiteFS. The nodes send this to each other.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LitefsStatus {
-    /// The process runs and answers.
+    /// Whether the process runs and answers.
     pub running: bool,
-    /// It is primary: applications can write here.
+    /// Whether it is the primary, so that applications can write here.
     pub primary: bool,
-    /// The name of the primary to which it is attached.
+    /// The name of the primary from which it replicates. `None` on the primary, and while it has no connection.
     pub attached_to: Option<String>,
     /// The id of this process, in hexadecimal digits. It changes with every start.
     pub litefs_id: String,
     /// The id of its cluster. Empty if it has none yet.
     pub cluster_id: String,
     pub positions: Positions,
-    /// The last tenure in which it was primary, or had everything that the primary had.
+    /// The serial number of the last primary that this node has been, or has caught up with. `None` if there was none.
     #[serde(default)]
     pub tenure: Option<u64>,
-    /// Its node has `litefs.candidate: false`.
+    /// Whether the node refuses to become primary (`litefs.candidate: false`).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub declines: bool,
 }
@@ -49,7 +52,7 @@ pub fn holds_all_of(one: &Positions, other: &Positions) -> bool {
     other.iter().all(|(name, theirs)| one.get(name).is_some_and(|ours| ours.txid >= theirs.txid))
 }
 
-/// The number of transactions in all databases together.
+/// Returns the number of transactions in all databases together.
 pub fn total(positions: &Positions) -> u128 {
     positions.values().map(|position| u128::from(position.txid.0)).sum()
 }
@@ -63,20 +66,24 @@ pub enum Comparison {
     Diverged,
     /// The primary has no such database.
     Lacking,
-    /// The primary no longer knows its checksum at that position.
+    /// The primary no longer knows its checksum at the replica's transaction, so the histories may differ.
     Unknown,
 }
 
-/// Compares a database of a replica (`ours`) with that of the primary (`theirs`). `then`: the
-/// primary's checksum after the replica's last transaction, if it still knows it.
-pub fn compare(ours: Position, theirs: Option<Position>, then: Option<Checksum>) -> Comparison {
-    let Some(theirs) = theirs else { return Comparison::Lacking };
+/// Compares a database of a replica with that of the primary. `primary` is `None` if the primary has no such database.
+/// `earlier_checksum` is the primary's checksum after the replica's last transaction, if it still knows it.
+pub fn compare(
+    replica: Position,
+    primary: Option<Position>,
+    earlier_checksum: Option<Checksum>,
+) -> Comparison {
+    let Some(primary) = primary else { return Comparison::Lacking };
     let same = |same: bool| if same { Comparison::Follows } else { Comparison::Diverged };
-    match ours.txid.cmp(&theirs.txid) {
+    match replica.txid.cmp(&primary.txid) {
         std::cmp::Ordering::Greater => Comparison::Diverged,
-        std::cmp::Ordering::Equal => same(ours.checksum == theirs.checksum),
-        std::cmp::Ordering::Less => match then {
-            Some(checksum) => same(ours.checksum == checksum),
+        std::cmp::Ordering::Equal => same(replica.checksum == primary.checksum),
+        std::cmp::Ordering::Less => match earlier_checksum {
+            Some(checksum) => same(replica.checksum == checksum),
             None => Comparison::Unknown,
         },
     }

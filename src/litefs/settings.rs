@@ -1,4 +1,8 @@
-//! The settings for LiteFS, and the configuration file that is written for it.
+//! The settings of a node that replicates with LiteFS, and the `litefs.yml` that the daemon generates from them.
+//!
+//! The supervisor writes that file before each start of LiteFS ([`Settings::render`]). It points LiteFS at Unix sockets
+//! in the daemon's private directory, and at the daemon as its "Consul" server, from which it gets the lease that makes
+//! it the primary.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,18 +14,21 @@ use super::sockets::{self, Socket};
 use super::timing::LITEFS_TTL;
 use litefs_py_config::{Config, LogLevel, StartCommand, show_duration};
 
-/// The part of the node's configuration that this crate uses.
+/// The part of the node's configuration that this crate uses. A field without a comment is the setting of the same name
+/// in the `litefs` section.
 #[derive(Debug, Clone)]
 #[allow(clippy::struct_excessive_bools)] // as LiteFS's own configuration has them
 pub struct Settings {
     pub binary: Option<PathBuf>,
     /// LiteFS's data directory.
     pub directory: PathBuf,
-    /// The directory for databases that are set aside.
+    /// The directory for copies of diverged or damaged databases, which are saved before LiteFS overwrites them.
     pub aside: PathBuf,
-    /// The daemon's directory for LiteFS's configuration file, the sockets, and notes about it.
+    /// The daemon's private directory for LiteFS's configuration file, its pid file, the sockets and temporary files.
     pub own: PathBuf,
+    /// The mount point.
     pub mount: PathBuf,
+    /// The owner and the permissions of the mount.
     pub access: Access,
     /// The node's name, which LiteFS shows in `.primary`.
     pub name: String,
@@ -34,6 +41,7 @@ pub struct Settings {
     pub strict_verify: bool,
     pub snapshot_timeout: Duration,
     pub trace: Option<PathBuf>,
+    /// Whether LiteFS logs at debug level, which follows `log.level`.
     pub debug: bool,
     pub candidate: bool,
     pub promote: bool,
@@ -43,7 +51,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// `own`, `aside`: directories in the node's data directory.
+    /// Extracts the settings. `own` and `aside` are directories in the node's data directory, as the fields describe.
     #[must_use]
     pub fn new(config: &Config, access: Access, own: PathBuf, aside: PathBuf) -> Self {
         let litefs = config.litefs.clone();
@@ -74,12 +82,12 @@ impl Settings {
         }
     }
 
+    /// Returns the Unix socket of this name in the daemon's private directory.
     pub(super) fn socket(&self, name: &str) -> Socket {
         Socket::new(&self.own, name)
     }
 
-    /// The text of LiteFS's configuration file. It is JSON, which is also YAML and needs no manual
-    /// quoting.
+    /// Returns the text of LiteFS's configuration file. It is JSON, which is also YAML and needs no manual quoting.
     ///
     /// Three features of LiteFS stay off: its proxy needs Fly.io's edge, its backup client can
     /// overwrite the primary, and the daemon starts the application itself.
@@ -105,14 +113,15 @@ impl Settings {
                 "hostname": self.name,
                 // The daemons tell their own LiteFS how to reach the primary.
                 "advertise-url": format!("http://{}", sockets::LITEFS),
-                // The daemon decides that, because a learner can become a voter while LiteFS runs.
+                // The daemon decides who is a candidate, because a learner can become a voter while LiteFS runs.
                 "candidate": true,
                 "reconnect-delay": duration(self.reconnect_delay),
                 "demote-delay": duration(self.reconnect_delay),
                 "consul": {
                     "url": format!("http://{}", sockets::DAEMON),
                     "key": KEY,
-                    // Between the nodes, the lease lives for `self.ttl`.
+                    // This only sets how often LiteFS renews at the daemon. Between the nodes, the lease lives for
+                    // `self.ttl`.
                     "ttl": duration(LITEFS_TTL),
                     "lock-delay": "1ms",
                 },
@@ -155,7 +164,7 @@ mod tests {
         assert_eq!(read["lease"]["hostname"], "n1");
         assert_eq!(read["lease"]["consul"]["ttl"], "1s");
         assert_eq!(read["tracing"], json!({"enabled": true, "path": "/var/log/t"}));
-        // authenticated-access
+        // LiteFS has no authentication, so it must listen on no TCP address.
         assert!(!text.contains(".0.0.") && read.get("proxy").is_none());
     }
 }

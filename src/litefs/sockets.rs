@@ -1,7 +1,7 @@
 //! The Unix sockets over which LiteFS and the daemon talk (authenticated-access).
 //!
-//! They are in a directory that only the node's user can enter, and which is LiteFS's working directory. To LiteFS with our
-//! patch, a host whose name ends in `.sock` is such a socket.
+//! They are in a directory that only the node's user can enter, and which is LiteFS's working directory. To LiteFS with
+//! our patch, a host whose name ends in `.sock` is such a socket.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,16 +10,17 @@ use tokio::net::{UnixListener, UnixStream};
 
 use litefs_py_base::{NodeId, ShortPath};
 
-/// LiteFS's HTTP API.
+/// The name of the socket on which LiteFS serves its HTTP API.
 pub const LITEFS: &str = "litefs.sock";
-/// The daemon's answers to LiteFS.
+/// The name of the socket on which the daemon stands in for Consul.
 pub const DAEMON: &str = "daemon.sock";
 
-/// The tunnel to the LiteFS of another node.
+/// Returns the name of the socket that is a tunnel to the LiteFS of another node.
 pub fn tunnel_to(node: NodeId) -> String {
     format!("node-{}.sock", node.0)
 }
 
+/// The path of a Unix socket. It may be longer than a socket address allows.
 #[derive(Debug, Clone)]
 pub struct Socket(PathBuf);
 

@@ -1,27 +1,36 @@
-//! Hands the lease over to another node, without losing an acknowledged write.
+//! Moves the role of LiteFS's primary to another node on purpose (a *switchover*), without losing an acknowledged write.
 //!
-//! LiteFS's own handoff loses writes under load, and often ends LiteFS. So nobody may write during
-//! a switchover:
+//! The primary is the only node that takes writes, and holds the *lease* in the Raft log. An operator can ask for a
+//! switchover. A node also asks for one to *promote* itself (`litefs.promote`, `litefs run -promote`), and a primary
+//! does when it shuts down or becomes a learner.
 //!
-//! 1. take LiteFS's HALT lock on every database of the primary,
-//! 2. wait until the target has all transactions,
-//! 3. hand the lease over, and wait until the target is primary,
-//! 4. release the HALT locks. A HALT lock that expires blocks the replicas, so each one is
-//!    released, whatever happened.
+//! LiteFS's own handoff loses writes under load, and often makes LiteFS exit. So nobody may write during a switchover:
+//!
+//! 1. Choose a target that is *attached* to (replicating from) this primary, and record the choice in the log.
+//! 2. Take LiteFS's HALT lock, which blocks all writers, on every database of the primary.
+//! 3. Wait until the target has all transactions, by comparing *positions* (last transaction ids).
+//! 4. Tell LiteFS to hand the lease over, and wait until the target holds it.
+//! 5. Release the HALT locks. One that expires blocks the replicas, so each is released, whatever happened.
+//!
+//! # Rules
+//!
+//! - **Only voting candidates are primary.** Only a Raft voter with `litefs.candidate: true` takes the lease, and a
+//!   primary that loses its vote hands it over. Without it, a learner that was meant to only read would take all
+//!   writes.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
+use super::calls::{HandOverCall, Handover, RemoteError, StatusCall};
 use super::error::HandoverError;
-use super::messages::{HandOverCall, Handover, RemoteError, StatusCall};
 use super::node::Litefs;
 use super::positions::{LitefsStatus, Positions, holds_all_of};
-use super::process::start::Start;
+use super::process::application::BeforeExec;
 use litefs_py_base::engine::SwitchoverError;
-use litefs_py_base::{NodeId, Position};
-use litefs_py_logic::cluster::LeaseChange;
+use litefs_py_base::{Backoff, NodeId, Position};
+use litefs_py_logic::cluster::{LeaseChange, Part};
 use litefs_py_mesh::{Call, PeerEventKind};
 
 /// The longest time for which writers are blocked.
@@ -36,8 +45,8 @@ const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl Litefs {
-    /// Hands the lease over to `to`, or to the node with the most transactions. Can be called on
-    /// any node. `asked`: who asked for it.
+    /// Moves the lease to `to`, or to the node with the most transactions, and returns the new primary. It can be
+    /// called on any node, and forwards the request to the primary. `asked` says who requested it.
     ///
     /// # Errors
     /// The primary has not changed.
@@ -49,7 +58,7 @@ impl Litefs {
     ) -> Result<NodeId, SwitchoverError> {
         let no_primary = || SwitchoverError::Unavailable("no node is primary".to_owned());
         let holder = self.raft.state().lease().holder().ok_or_else(no_primary)?.node;
-        if holder == self.me {
+        if holder == self.node_id {
             let done = self.hand_over(to, Some(asked), within).await;
             return done.map_err(|error| SwitchoverError::Unavailable(error.to_string()));
         }
@@ -61,7 +70,7 @@ impl Litefs {
         done.map_err(|RemoteError(why)| SwitchoverError::Unavailable(why))
     }
 
-    /// Hands the lease over. This node must be primary.
+    /// Carries out the switchover on the primary, and returns the new primary.
     pub(super) async fn hand_over(
         self: &Arc<Self>,
         to: Option<NodeId>,
@@ -73,11 +82,11 @@ impl Litefs {
         if !ours.primary {
             return Err(HandoverError::NotPrimary);
         }
-        // Another node's promotion would make a migration fail here.
-        if *self.process.start.lock() == Start::NeedsPrimary && !self.is_retiring() {
+        // This node has promoted itself to run migrations, which would fail if another node took over now.
+        if *self.process.before_exec.lock() == BeforeExec::NeedsPrimary && !self.is_retiring() {
             return Err(HandoverError::Preparing(self.settings.name.clone()));
         }
-        let (target, seen) = self.target(to, &ours.positions).await?;
+        let (target, status) = self.choose_target(to, &ours.positions).await?;
         // From now on only the target can acquire the lease, once it is handed over.
         let choose = LeaseChange::Choose { node: target, asked: asked.clone() };
         self.propose(choose, REQUEST_TIMEOUT).await??;
@@ -86,7 +95,7 @@ impl Litefs {
         let mut halted = Vec::new();
         let within = within.min(WRITES_BLOCKED_MAX);
         let handed =
-            timeout(within, self.halt_and_hand_over(&seen, target, lock, &mut halted)).await;
+            timeout(within, self.halt_and_hand_over(&status, target, lock, &mut halted)).await;
         let handed = handed.unwrap_or(Err(HandoverError::Timeout(within)));
         for name in &halted {
             if let Err(error) = self.client.unhalt(name, lock, REQUEST_TIMEOUT).await {
@@ -95,7 +104,7 @@ impl Litefs {
         }
         if handed.is_err() && self.holds_lease() {
             // Otherwise the target could acquire the lease later.
-            let back = LeaseChange::Choose { node: self.me, asked: None };
+            let back = LeaseChange::Choose { node: self.node_id, asked: None };
             if let Err(error) = self.propose(back, REQUEST_TIMEOUT).await {
                 let why = error.to_string();
                 tracing::warn!(why, "cannot take back the choice of the next primary");
@@ -104,14 +113,15 @@ impl Litefs {
         handed.map(|()| target)
     }
 
+    /// Whether the applied log names this node as the holder of the lease.
     pub(super) fn holds_lease(&self) -> bool {
         let state = self.raft.state();
-        state.lease().holder().is_some_and(|holder| holder.node == self.me)
+        state.lease().holder().is_some_and(|holder| holder.node == self.node_id)
     }
 
-    /// The node to hand over to: attached to this one, and with the fewest missing transactions
-    /// (caught-up).
-    async fn target(
+    /// Chooses the node to hand over to, and returns it with its status. It is `to`, if that can be primary. Without
+    /// `to`, it is the attached candidate that lacks the fewest of this node's transactions (`ours`).
+    async fn choose_target(
         &self,
         to: Option<NodeId>,
         ours: &Positions,
@@ -122,7 +132,7 @@ impl Litefs {
             if !membership.voters.contains(&to) {
                 return Err(HandoverError::NotVoter(name));
             }
-            if to == self.me {
+            if to == self.node_id {
                 return Err(HandoverError::AlreadyPrimary(name));
             }
             if self.mesh.peer_state(to) != Some(PeerEventKind::Up) {
@@ -130,34 +140,35 @@ impl Litefs {
             }
         }
         let answers = self.all_statuses().await;
-        if let Some(to) = to.filter(|to| answers.get(to).is_some_and(|seen| seen.declines)) {
+        if let Some(to) = to.filter(|to| answers.get(to).is_some_and(|status| status.declines)) {
             return Err(HandoverError::Declines(self.name_of(to)));
         }
-        let fits = |(id, seen): &(NodeId, LitefsStatus)| {
-            *id != self.me
+        let can_take_over = |(id, status): &(NodeId, LitefsStatus)| {
+            *id != self.node_id
                 && to.is_none_or(|to| to == *id)
                 && membership.voters.contains(id)
-                && seen.running
-                && !seen.declines
-                && seen.attached_to.as_deref() == Some(self.settings.name.as_str())
+                && status.running
+                && !status.declines
+                && status.attached_to.as_deref() == Some(self.settings.name.as_str())
         };
-        let lacks = |seen: &LitefsStatus| {
+        let missing_transactions = |status: &LitefsStatus| {
             let lack = |(name, at): (&String, &Position)| {
-                let theirs = seen.positions.get(name).map_or(0, |position| position.txid.0);
+                let theirs = status.positions.get(name).map_or(0, |position| position.txid.0);
                 u128::from(at.txid.0.saturating_sub(theirs))
             };
             ours.iter().map(lack).sum::<u128>()
         };
-        let attached = answers.into_iter().filter(fits);
-        let best = attached.min_by_key(|(_, seen)| lacks(seen));
+        let attached = answers.into_iter().filter(can_take_over);
+        let best = attached.min_by_key(|(_, status)| missing_transactions(status));
         best.ok_or_else(|| match to {
             Some(to) => HandoverError::NotAttached(self.name_of(to)),
             None => HandoverError::NoneAttached,
         })
     }
 
-    /// Takes a HALT lock on each database that has none yet. Returns whether there was any.
-    async fn halt_others(
+    /// Takes a HALT lock on each database that is not in `positions` yet, and adds it there and to `halted`. Returns
+    /// whether there was such a database.
+    async fn halt_remaining(
         &self,
         lock: i64,
         positions: &mut Positions,
@@ -178,7 +189,7 @@ impl Litefs {
         Ok(any)
     }
 
-    /// Waits until a node has all these transactions.
+    /// Waits until `target` has reached `positions` in all databases. Fails if it stops following this primary.
     async fn wait_until_caught_up(
         &self,
         target: NodeId,
@@ -187,7 +198,7 @@ impl Litefs {
         loop {
             let theirs: LitefsStatus =
                 StatusCall::call(&self.mesh, target, &(), REQUEST_TIMEOUT).await?;
-            // A LiteFS that answers slowly does not say to whom it is attached.
+            // A LiteFS that answers slowly does not say to whom it is attached, so `None` is no reason to give up.
             let gone =
                 !theirs.running || theirs.attached_to.is_some_and(|to| to != self.settings.name);
             if gone {
@@ -200,19 +211,20 @@ impl Litefs {
         }
     }
 
+    /// Steps 2 to 4. The caller has to release the lock on each database in `halted`, even if this fails or is cancelled.
     async fn halt_and_hand_over(
         &self,
-        seen: &LitefsStatus,
+        status: &LitefsStatus,
         target: NodeId,
         lock: i64,
         halted: &mut Vec<String>,
     ) -> Result<(), HandoverError> {
         let mut positions = Positions::new();
         // Repeat this, because an application may create a database in the meantime.
-        while self.halt_others(lock, &mut positions, halted).await? {
+        while self.halt_remaining(lock, &mut positions, halted).await? {
             self.wait_until_caught_up(target, &positions).await?;
         }
-        self.client.hand_over(&seen.litefs_id, REQUEST_TIMEOUT).await?;
+        self.client.hand_over(&status.litefs_id, REQUEST_TIMEOUT).await?;
         let begun = Instant::now();
         loop {
             let state = self.raft.state();
@@ -223,6 +235,70 @@ impl Litefs {
                 return Err(HandoverError::NotAcquired(self.name_of(target)));
             }
             sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// How long one switchover may take.
+const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// The first and the longest delay before a switchover is tried again.
+const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
+/// The interval between checks whether LiteFS uses the lease that its node has.
+const PROMOTION_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+impl Litefs {
+    /// Whether this node may become the primary, now or once it has become the voter that the cluster intends it to be.
+    pub(crate) fn is_candidate(&self) -> bool {
+        let part = self.raft.state().registry().part(self.node_id);
+        self.settings.candidate && part.map_or_else(|| self.votes(), |part| part == Part::Voter)
+    }
+
+    /// Whether this node may take the lease now: it is a candidate, and a Raft voter.
+    pub(crate) fn is_eligible(&self) -> bool {
+        self.settings.candidate && self.votes()
+    }
+
+    fn votes(&self) -> bool {
+        self.raft.membership().borrow().voters.contains(&self.node_id)
+    }
+
+    /// Makes this node the primary, and keeps trying until applications can write here. `asker` names the setting or
+    /// command that wants this.
+    pub(crate) async fn promote(self: &Arc<Self>, asker: &str) {
+        let mut backoff = Backoff::new(RETRY_DELAY.0, RETRY_DELAY.1);
+        let mut logged = None;
+        while !(self.holds_lease() && self.seen().primary) {
+            if self.holds_lease() {
+                sleep(PROMOTION_POLL_INTERVAL).await;
+                continue;
+            }
+            let asked = format!("{asker} of {}", self.settings.name);
+            if let Err(error) =
+                self.switch_over(Some(self.node_id), asked, SWITCHOVER_TIMEOUT).await
+            {
+                let why = error.to_string();
+                if logged.replace(why.clone()).as_ref() != Some(&why) {
+                    tracing::info!(why, "this node cannot become the primary yet");
+                }
+                sleep(backoff.next_delay()).await;
+            } else {
+                // This node may not have applied the new holder yet.
+                self.raft.catch_up().await;
+            }
+        }
+    }
+}
+
+/// Hands the lease over when this node has it and loses its vote. Runs until LiteFS has stopped.
+pub async fn resign_when_demoted(litefs: Arc<Litefs>) {
+    let mut applied = litefs.raft.applied();
+    while applied.changed().await.is_ok() {
+        while litefs.holds_lease() && !litefs.votes() {
+            let asked = format!("the demotion of {}", litefs.settings.name);
+            if let Err(error) = litefs.hand_over(None, Some(asked), SWITCHOVER_TIMEOUT).await {
+                tracing::warn!(%error, "this learner is still the primary");
+                sleep(RETRY_DELAY.1).await;
+            }
         }
     }
 }

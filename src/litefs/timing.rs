@@ -1,4 +1,5 @@
-//! The timeouts of the lease. They are derived from its time to live (`litefs.ttl`).
+//! The timeouts of the lease that makes a node LiteFS's primary. They are derived from its time to live (`litefs.ttl`),
+//! so that an old primary has stopped writing before a new one starts.
 //!
 //! Time counts from when the last renewal was requested that a quorum confirmed:
 //!
@@ -48,7 +49,7 @@ pub fn lost(ttl: Duration) -> Duration {
         + MARGIN
 }
 
-/// How long the daemon may be silent before the guard kills LiteFS.
+/// How long the daemon may be silent before the watchdog kills LiteFS.
 pub fn silent_daemon(ttl: Duration) -> Duration {
     (ttl / 2).max(Duration::from_secs(1))
 }

@@ -1,13 +1,15 @@
-//! Tunnels for LiteFS's HTTP between nodes.
+//! Carries LiteFS's HTTP connections between nodes through the *mesh*, the daemons' mutual-TLS network.
 //!
-//! LiteFS has no authentication, so it listens on a private socket (authenticated-access). A tunnel leads
-//! from another such socket through the mesh, which uses mutual TLS, to the LiteFS of another node.
+//! LiteFS has no authentication, so it listens only on a private Unix socket. To let a replica reach the primary, its
+//! daemon opens another local socket for that node ([`Tunnels::open`]), and gives LiteFS that socket as the primary's
+//! address. Each connection to it becomes a mesh connection, whose other end ([`incoming_tunnels`]) connects to the
+//! socket of the LiteFS there. The bytes travel as frames of the mesh, and an empty frame is a heartbeat.
 //!
-//! LiteFS reads its replication stream without a time limit. So the tunnel closes a connection when
+//! LiteFS reads its replication stream without a timeout. So the tunnel closes a connection when
 //!
-//! - the other node is silent: it sends empty frames as heartbeats,
-//! - the other LiteFS is silent: it sends something every second,
-//! - another node becomes primary. Nothing from the previous one may arrive after that.
+//! - the other daemon's heartbeats stop,
+//! - the other LiteFS is silent, although it should send something every second, or
+//! - another node becomes primary ([`Tunnels::close_all`]). Nothing from the previous one may arrive after that.
 
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::path::PathBuf;
@@ -27,7 +29,7 @@ use super::sockets::{Socket, tunnel_to};
 use litefs_py_base::NodeId;
 use litefs_py_mesh::{Connection, FrameReceiver, FrameSender, Mesh, Purpose, StreamHandler};
 
-/// The interval between empty frames.
+/// The interval between heartbeats.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the other node may be silent.
 const NODE_SILENCE_MAX: Duration = Duration::from_secs(3);
@@ -40,13 +42,14 @@ const WRITE_TIMEOUT: Duration = Duration::from_mins(1);
 /// How many bytes are read at once.
 const READ_BUFFER: usize = 64 << 10;
 
-/// The sockets that lead to the LiteFS of other nodes.
+/// The local sockets that lead to the LiteFS of other nodes.
 pub struct Tunnels {
     mesh: Mesh,
     directory: PathBuf,
+    /// The task that accepts connections on the socket for each node.
     listeners: Mutex<BTreeMap<NodeId, JoinHandle<()>>>,
-    /// Every change closes all connections.
-    cut: watch::Sender<u64>,
+    /// A counter that every outgoing connection watches. Each change closes them all.
+    close_signal: watch::Sender<u64>,
 }
 
 impl Drop for Tunnels {
@@ -59,10 +62,10 @@ impl Drop for Tunnels {
 
 impl Tunnels {
     pub fn new(mesh: Mesh, directory: PathBuf) -> Self {
-        Self { mesh, directory, listeners: Mutex::default(), cut: watch::Sender::new(0) }
+        Self { mesh, directory, listeners: Mutex::default(), close_signal: watch::Sender::new(0) }
     }
 
-    /// The name of the socket that leads to a node. Opens it if necessary.
+    /// Returns the name of the socket that leads to `node`, and starts to listen there if necessary.
     pub async fn open(&self, node: NodeId) -> std::io::Result<String> {
         let name = tunnel_to(node);
         if let Entry::Vacant(place) = self.listeners.lock().await.entry(node) {
@@ -71,19 +74,25 @@ impl Tunnels {
                 listener,
                 self.mesh.clone(),
                 node,
-                self.cut.subscribe(),
+                self.close_signal.subscribe(),
             )));
         }
         Ok(name)
     }
 
     /// Closes all connections from this node to others.
-    pub fn cut(&self) {
-        self.cut.send_modify(|cut| *cut += 1);
+    pub fn close_all(&self) {
+        self.close_signal.send_modify(|close_signal| *close_signal += 1);
     }
 }
 
-async fn accept(listener: UnixListener, mesh: Mesh, node: NodeId, cut: watch::Receiver<u64>) {
+/// Accepts the local LiteFS's connections to `node`, and carries each through a mesh connection of its own.
+async fn accept(
+    listener: UnixListener,
+    mesh: Mesh,
+    node: NodeId,
+    close_signal: watch::Receiver<u64>,
+) {
     loop {
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
@@ -94,17 +103,17 @@ async fn accept(listener: UnixListener, mesh: Mesh, node: NodeId, cut: watch::Re
             }
         };
         let mesh = mesh.clone();
-        let mut cut = cut.clone();
-        cut.mark_unchanged();
+        let mut close_signal = close_signal.clone();
+        close_signal.mark_unchanged();
         tokio::spawn(async move {
             // Connecting to a frozen node takes long. LiteFS must not wait for it once another node
             // may be primary.
             let connected = tokio::select! {
                 connected = mesh.connect(node, Purpose::Litefs) => connected,
-                _ = cut.changed() => return,
+                _ = close_signal.changed() => return,
             };
             match connected {
-                Ok(connection) => carry(stream, connection, Some(cut)).await,
+                Ok(connection) => relay(stream, connection, Some(close_signal)).await,
                 // LiteFS tries again when its connection ends.
                 Err(error) => tracing::debug!(%node, %error, "cannot reach LiteFS on another node"),
             }
@@ -115,30 +124,35 @@ async fn accept(listener: UnixListener, mesh: Mesh, node: NodeId, cut: watch::Re
 /// Connects another node's LiteFS to the one on this node.
 async fn connect_incoming(connection: Connection, litefs: &Socket) {
     match litefs.connect().await {
-        Ok(stream) => carry(stream, connection, None).await,
+        Ok(stream) => relay(stream, connection, None).await,
         Err(error) => tracing::debug!(%error, "LiteFS does not listen here"),
     }
 }
 
-/// Copies bytes in both directions until one side ends or is silent. `cut` is set on the node that
-/// opened the connection.
-async fn carry(stream: UnixStream, connection: Connection, cut: Option<watch::Receiver<u64>>) {
-    let is_client = cut.is_some();
+/// Copies bytes in both directions until one side ends or is silent. `close_signal` is `Some` on the node that opened the
+/// connection, and ends it when its value changes.
+async fn relay(
+    stream: UnixStream,
+    connection: Connection,
+    close_signal: Option<watch::Receiver<u64>>,
+) {
+    let is_client = close_signal.is_some();
     let (from_litefs, to_litefs) = stream.into_split();
-    let cutting = async {
-        match cut {
-            Some(mut cut) => drop(cut.changed().await),
+    let closing = async {
+        match close_signal {
+            Some(mut close_signal) => drop(close_signal.changed().await),
             None => std::future::pending().await,
         }
     };
     let why = tokio::select! {
         why = send(from_litefs, connection.sender) => why,
         why = receive(connection.receiver, to_litefs, is_client) => why,
-        () = cutting => "another node became primary".to_owned(),
+        () = closing => "another node became primary".to_owned(),
     };
     tracing::debug!(why, "a connection of LiteFS ended");
 }
 
+/// Sends the bytes from the local LiteFS, and heartbeats. Returns why it has stopped.
 async fn send(mut from: OwnedReadHalf, mut sender: FrameSender) -> String {
     let mut ping = interval(PING_INTERVAL);
     let mut buffer = vec![0; READ_BUFFER];
@@ -160,6 +174,8 @@ async fn send(mut from: OwnedReadHalf, mut sender: FrameSender) -> String {
     "LiteFS ended it".to_owned()
 }
 
+/// Writes the received bytes to the local LiteFS. Returns why it has stopped. Only the side that opened the connection
+/// (`is_client`) expects a steady stream of data.
 async fn receive(mut receiver: FrameReceiver, mut to: OwnedWriteHalf, is_client: bool) -> String {
     receiver.expect_within(NODE_SILENCE_MAX);
     let mut last_data: Option<Instant> = None;

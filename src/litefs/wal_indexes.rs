@@ -1,4 +1,5 @@
-//! Keeps the wal-index of each database in place while LiteFS may rewrite it.
+//! Keeps SQLite's wal-index (the `-shm` file) of each database in place while LiteFS may rewrite it. The daemon calls
+//! [`WalIndexes::update`] after each poll of LiteFS, and before a switchover or a stop.
 //!
 //! SQLite's last connection deletes the wal-index, and the next one creates an empty file. On a replica, LiteFS extends
 //! that file without the kernel's knowledge, and then invalidates the inode (`updateSHM`, db.go). The kernel discards the
@@ -32,6 +33,7 @@ use litefs_py_logic::sqlite::{DatabaseHeader, header};
 /// How long a caller waits for the mount, which can hang with LiteFS.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The open files and locks with which the daemon keeps the wal-indexes in place.
 #[derive(Default)]
 pub struct WalIndexes {
     /// An update keeps this locked until it ends, even if its caller no longer waits for it.
@@ -42,6 +44,7 @@ pub struct WalIndexes {
 #[derive(Default)]
 struct Journals(BTreeMap<String, Journal>);
 
+/// The journal mode of one database, with the files that are kept open for it.
 enum Journal {
     /// Closing the files releases their locks. If the database is deleted, LiteFS cannot create it again before that, so
     /// the deletion is always noticed.
@@ -67,7 +70,8 @@ impl WalIndexes {
 }
 
 impl Journals {
-    /// Holds the wal-indexes of exactly these databases. One that is locked at the moment waits for the next call. Blocks.
+    /// Holds the wal-indexes of exactly these databases. One that is locked at the moment waits for the next call.
+    /// Blocks.
     fn update(&mut self, mount: &Path, positions: &Positions) {
         self.0.retain(|name, journal| match journal {
             Journal::Wal { .. } => positions.contains_key(name),

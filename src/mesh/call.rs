@@ -1,12 +1,24 @@
-//! Typed calls. [`calls!`](crate::calls) declares each [`Call`] once, for both its caller and its handler.
+//! Typed remote procedure calls between nodes, and the encodings of their requests and answers.
+//!
+//! On the wire, a call is a method number and bytes. A crate declares each of its calls once with
+//! [`calls!`](crate::calls), which implements [`Call`]. The caller then uses [`Call::call`], and the handler
+//! [`Call::read_request`] and [`Call::write_answer`], so that both sides agree on the types. Several calls can share a
+//! number, and then differ in a *tag*.
+//!
+//! A [`Codec`] ([`Json`], [`Postcard`], [`Versioned`] or [`Raw`]) turns the values into bytes. A [`Transport`] carries
+//! those: normally the [`Mesh`], the TLS connections between the nodes.
 
 use std::time::Duration;
+use std::convert::Infallible;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
-use crate::{CallError, Codec, CodecError, HandlerError, Mesh};
+use crate::{CallError, HandlerError, Mesh};
 use litefs_py_base::NodeId;
+use litefs_py_base::binary::{DecodeError, EncodeError};
 
 /// Declares calls: the number, and the encoding and type of the request and of the answer.
 ///
@@ -44,6 +56,7 @@ macro_rules! calls {
     )*};
 }
 
+/// The tag of a message of type `T` in the codec `C`, if it has one.
 pub type Tag<C, T> = Option<<C as Codec<T>>::Tag>;
 
 /// One kind of request between nodes, with the one type of its answer.
@@ -53,6 +66,7 @@ pub trait Call: 'static {
     type RequestCodec: Codec<Self::Request>;
     type AnswerCodec: Codec<Self::Answer>;
 
+    /// The method number on the wire.
     const NUMBER: u8;
     const TAG: Tag<Self::RequestCodec, Self::Request> = None;
     const ANSWER_TAG: Tag<Self::AnswerCodec, Self::Answer> = None;
@@ -87,7 +101,7 @@ pub trait Call: 'static {
         Self::AnswerCodec::decode(Self::ANSWER_TAG, answer)
     }
 
-    /// For tests of the wire format.
+    /// Asserts, for tests of the wire format, that the call has this number and reproduces these example messages.
     ///
     /// # Panics
     /// The call has another number, or does not read and write these examples unchanged.
@@ -136,12 +150,145 @@ impl Transport for Mesh {
     }
 }
 
+/// The first byte of a [`Versioned`] message.
+const VERSION: u8 = 1;
+
+/// Why a message cannot be encoded or decoded.
+#[derive(Debug, thiserror::Error)]
+pub enum CodecError {
+    #[error("the message is empty")]
+    Empty,
+    #[error("the message is of version {0}, and this program knows version {VERSION}")]
+    Version(u8),
+    #[error("the message is of another kind")]
+    Kind,
+    #[error("the message has {0} bytes too many")]
+    Surplus(usize),
+    #[error("the message cannot be read: {0}")]
+    Json(#[from] serde_json::Error),
+    #[error("the message is cut off or damaged: {0:?}")]
+    Decode(#[from] DecodeError),
+    #[error("the message cannot be encoded: {0}")]
+    Encode(#[from] EncodeError),
+}
+
+/// Turns a value into bytes, and back.
+pub trait Codec<T> {
+    /// The type of the tags that tell apart calls with the same number. A tag is written as serde writes an enum's
+    /// variant.
+    type Tag;
+
+    fn encode(tag: Option<Self::Tag>, value: &T) -> Result<Bytes, CodecError>;
+    fn decode(tag: Option<Self::Tag>, bytes: &[u8]) -> Result<T, CodecError>;
+}
+
+/// The JSON encoding. With a tag, a message is `{"Tag":value}`, or `"Tag"` for `()`.
+pub struct Json;
+
+impl Json {
+    /// Reads the tag of a message, which is its first string, so that a handler can dispatch on it.
+    pub fn tag(bytes: &[u8]) -> Option<&str> {
+        str::from_utf8(bytes.split(|byte| *byte == b'"').nth(1)?).ok()
+    }
+}
+
+impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
+    type Tag = &'static str;
+
+    fn encode(tag: Option<&str>, value: &T) -> Result<Bytes, CodecError> {
+        let value = serde_json::to_string(value)?;
+        Ok(Bytes::from(match tag {
+            None => value,
+            Some(tag) if value == "null" => format!("\"{tag}\""),
+            Some(tag) => format!("{{\"{tag}\":{value}}}"),
+        }))
+    }
+
+    fn decode(tag: Option<&str>, bytes: &[u8]) -> Result<T, CodecError> {
+        let value = match tag {
+            None => Some(bytes),
+            Some(tag) if bytes == format!("\"{tag}\"").as_bytes() => Some(&b"null"[..]),
+            Some(tag) => bytes
+                .strip_prefix(format!("{{\"{tag}\":").as_bytes())
+                .and_then(|rest| rest.strip_suffix(b"}")),
+        };
+        Ok(serde_json::from_slice(value.ok_or(CodecError::Kind)?)?)
+    }
+}
+
+/// The plain postcard encoding, in which `()` has no bytes. Bytes after the value are ignored.
+pub struct Postcard;
+
+impl<T: Serialize + DeserializeOwned> Codec<T> for Postcard {
+    type Tag = Infallible;
+
+    fn encode(_: Option<Infallible>, value: &T) -> Result<Bytes, CodecError> {
+        Ok(postcard::to_vec(value)?.into())
+    }
+
+    fn decode(_: Option<Infallible>, bytes: &[u8]) -> Result<T, CodecError> {
+        Ok(postcard::from_bytes(bytes)?)
+    }
+}
+
+/// The encoding of a version byte, a tag byte if there is one, and the value in postcard. No bytes may follow.
+pub struct Versioned;
+
+impl Versioned {
+    /// Reads the tag of a message, so that a handler can dispatch on it.
+    pub fn tag(bytes: &[u8]) -> Option<u8> {
+        bytes.get(1).copied()
+    }
+
+    pub fn write(tag: Option<u8>, value: &impl Serialize) -> Result<Bytes, CodecError> {
+        let head: Vec<u8> = [VERSION].into_iter().chain(tag).collect();
+        Ok(postcard::serialize_with_flavor(value, head)?.into())
+    }
+
+    pub fn read<T: DeserializeOwned>(tag: Option<u8>, bytes: &[u8]) -> Result<T, CodecError> {
+        let body = match bytes.split_first().ok_or(CodecError::Empty)? {
+            (&VERSION, rest) => rest.strip_prefix(tag.as_slice()).ok_or(CodecError::Kind)?,
+            (&version, _) => return Err(CodecError::Version(version)),
+        };
+        match postcard::take_from_bytes(body)? {
+            (value, []) => Ok(value),
+            (_, surplus) => Err(CodecError::Surplus(surplus.len())),
+        }
+    }
+}
+
+impl<T: Serialize + DeserializeOwned> Codec<T> for Versioned {
+    type Tag = u8;
+
+    fn encode(tag: Option<u8>, value: &T) -> Result<Bytes, CodecError> {
+        Self::write(tag, value)
+    }
+
+    fn decode(tag: Option<u8>, bytes: &[u8]) -> Result<T, CodecError> {
+        Self::read(tag, bytes)
+    }
+}
+
+/// The encoding that sends the bytes of a text, a vector or an array as they are.
+pub struct Raw;
+
+impl<T: AsRef<[u8]> + TryFrom<Vec<u8>>> Codec<T> for Raw {
+    type Tag = Infallible;
+
+    fn encode(_: Option<Infallible>, value: &T) -> Result<Bytes, CodecError> {
+        Ok(Bytes::copy_from_slice(value.as_ref()))
+    }
+
+    fn decode(_: Option<Infallible>, bytes: &[u8]) -> Result<T, CodecError> {
+        T::try_from(bytes.to_vec()).map_err(|_| CodecError::Kind)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use serde::Serialize;
 
     use super::*;
-    use crate::{Json, Versioned};
 
     #[derive(Serialize)]
     enum Request {

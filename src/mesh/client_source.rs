@@ -1,5 +1,15 @@
-//! Rule 168: connects to an application's instance in the name of a forwarded client. Many programs trust localhost, so
-//! only a client that comes from there may look like it.
+//! Chooses the source address with which a client's forwarded connection reaches an application.
+//!
+//! litefs-py proxies clients to the *instance*, the running application, which often listens on localhost. An ordinary
+//! connection would come from localhost too, and Redis, PostgreSQL's `trust` and many administration pages let that in
+//! without a password. So only a client that really comes from localhost may look like it. For any other client,
+//! [`connect_for`] tries these sources in order:
+//!
+//! 1. The client's own address, through `IP_TRANSPARENT`, if the machine routes that port's answers back to the proxy.
+//! 2. An address of this machine other than localhost.
+//!
+//! Some firewalls drop the first kind on the loopback interface. [`DroppedClients`] remembers that, so that later clients
+//! from the same network do not wait for the timeout.
 
 use std::collections::HashMap;
 use std::io;
@@ -13,29 +23,36 @@ use tokio::time::{Instant, timeout};
 
 use litefs_py_base::applications::ClientSources;
 
-/// These stand for a client that has no address of the instance's family (RFC 7600, 4.8, and RFC 6666).
+/// The source addresses for a client whose own is unknown, or not of the instance's family (RFC 7600, 4.8, and RFC 6666).
 pub const DUMMY_IPV4: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
 pub const DUMMY_IPV6: Ipv6Addr = Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 1);
 
-/// If a firewall drops foreign addresses on the loopback interface, the next source is tried after this time.
+/// How long a connection from the client's address may take before the next source is tried. A firewall may be dropping
+/// it.
 const FOREIGN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The same for a network whose addresses have been dropped before. On the loopback interface, the kernel normally
-/// completes a connection within the call of `connect`.
+/// The same timeout for a network whose addresses have been dropped before. On the loopback interface, the kernel
+/// normally completes a connection within the call of `connect`.
 const DROPPED_TIMEOUT: Duration = Duration::from_millis(1);
 
-/// A connection from the machine's own address that takes longer has waited for the instance, so no firewall is to blame.
+/// A firewall is blamed only if the next source connects within this time. Otherwise the instance itself was slow.
 const PROMPT_TIME: Duration = Duration::from_millis(250);
 
-/// How long a dropped client is reported.
+/// For how long after a drop the user is told of it.
 const REPORT_TIME: Duration = Duration::from_hours(24);
 
 /// The networks whose clients could not reach an instance from their own addresses, each with its last such client.
 /// Tailscale, for one, drops 100.64.0.0/10 on all other interfaces (`AddBase` in its `util/linuxfw/iptables_runner.go`).
 #[derive(Default)]
-pub struct DroppedClients(Mutex<HashMap<IpAddr, (IpAddr, Instant)>>);
+pub struct DroppedClients(Mutex<HashMap<IpAddr, LastDrop>>);
 
-/// The networks are wide, because a wrong guess only shortens a timeout.
+/// The last client of a network whose address was dropped, and when.
+struct LastDrop {
+    client: IpAddr,
+    at: Instant,
+}
+
+/// Returns the client's /8 or /16 network. These are wide, because a wrong guess only shortens a timeout.
 fn network_of(client: IpAddr) -> IpAddr {
     match client {
         IpAddr::V4(ip) => Ipv4Addr::new(ip.octets()[0], 0, 0, 0).into(),
@@ -50,23 +67,25 @@ impl DroppedClients {
     }
 
     fn record_drop(&self, client: IpAddr) {
-        if self.0.lock().insert(network_of(client), (client, Instant::now())).is_none() {
+        if self.0.lock().insert(network_of(client), LastDrop { client, at: Instant::now() }).is_none() {
             tracing::warn!(
                 "a firewall drops packets from {client} on the loopback interface, so the application sees this machine's address"
             );
         }
     }
 
+    /// Forgets a network's drop when the same client gets through.
     fn record_success(&self, client: IpAddr) {
-        let (mut all, network) = (self.0.lock(), network_of(client));
-        if all.get(&network).is_some_and(|(last, _)| *last == client) {
+        let mut all = self.0.lock();
+        let network = network_of(client);
+        if all.get(&network).is_some_and(|last| last.client == client) {
             all.remove(&network);
         }
     }
 
-    /// What the user should know.
+    /// Returns a note for the application's status if a client was dropped recently.
     pub fn note(&self) -> Option<String> {
-        self.0.lock().values().any(|(_, at)| at.elapsed() < REPORT_TIME).then(|| {
+        self.0.lock().values().any(|last| last.at.elapsed() < REPORT_TIME).then(|| {
             "it sees this machine's address for some clients, because a firewall such as Tailscale's drops theirs on \
              the loopback interface; --proxy-protocol passes them on"
                 .to_owned()
@@ -74,36 +93,41 @@ impl DroppedClients {
     }
 }
 
+/// The source address of a connection to the instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Source {
     /// The kernel chooses it.
     Usual,
-    /// An address that this machine does not have.
+    /// The client's address, or a dummy: one that this machine does not have.
     Foreign(IpAddr),
+    /// An address of this machine other than localhost.
     Own(IpAddr),
 }
 
-/// The sources to try, in order.
-fn choose(client: Option<IpAddr>, to: SocketAddr, sources: Option<&ClientSources>) -> Vec<Source> {
+/// Returns the sources to try, in order. There are none if only localhost could reach `to`, and the client is not there.
+fn choose_sources(client: Option<IpAddr>, to: SocketAddr, sources: Option<&ClientSources>) -> Vec<Source> {
     let client = client.map(|ip| ip.to_canonical());
     let would_be_loopback = to.ip().is_loopback() || to.ip().is_unspecified();
-    let Some(sources) =
-        sources.filter(|_| would_be_loopback && !client.is_some_and(|ip| ip.is_loopback()))
-    else {
+    let is_local_client = client.is_some_and(|ip| ip.is_loopback());
+    let Some(sources) = sources else { return vec![Source::Usual] };
+    if !would_be_loopback || is_local_client {
         return vec![Source::Usual];
-    };
-    let fits = |ip: &IpAddr| ip.is_ipv4() == to.is_ipv4();
-    let dummy = if to.is_ipv4() { DUMMY_IPV4.into() } else { DUMMY_IPV6.into() };
-    let foreign = sources.routed_back.contains(&to).then(|| client.filter(fits).unwrap_or(dummy));
-    foreign
-        .map(Source::Foreign)
-        .into_iter()
-        .chain(sources.own.iter().copied().find(fits).map(Source::Own))
-        .collect()
+    }
+    let is_same_family = |ip: &IpAddr| ip.is_ipv4() == to.is_ipv4();
+    let mut chosen = Vec::new();
+    if sources.routed_back.contains(&to) {
+        let dummy = if to.is_ipv4() { DUMMY_IPV4.into() } else { DUMMY_IPV6.into() };
+        chosen.push(Source::Foreign(client.filter(is_same_family).unwrap_or(dummy)));
+    }
+    if let Some(own) = sources.own.iter().copied().find(is_same_family) {
+        chosen.push(Source::Own(own));
+    }
+    chosen
 }
 
+/// Enables a boolean socket option of the level `SOL_IP`.
 #[expect(unsafe_code, reason = "neither std nor rustix has these options")]
-fn turn_on(socket: BorrowedFd<'_>, option: libc::c_int) -> io::Result<()> {
+fn enable_option(socket: BorrowedFd<'_>, option: libc::c_int) -> io::Result<()> {
     let on: libc::c_int = 1;
     let (value, bytes) = ((&raw const on).cast(), size_of_val(&on) as libc::socklen_t);
     // SAFETY: the descriptor is open, and the kernel only reads `bytes` bytes of `on` during the call.
@@ -115,14 +139,14 @@ fn turn_on(socket: BorrowedFd<'_>, option: libc::c_int) -> io::Result<()> {
 /// Sets `IP_TRANSPARENT`, which accepted connections inherit. With it, the kernel sends from an address that the
 /// machine does not have (`inet_sk_flowi_flags`, `include/net/inet_sock.h`). It needs `CAP_NET_RAW` or `CAP_NET_ADMIN`.
 pub fn allow_any_source(socket: BorrowedFd<'_>) -> io::Result<()> {
-    turn_on(socket, libc::IP_TRANSPARENT)
+    enable_option(socket, libc::IP_TRANSPARENT)
 }
 
 async fn connect_from(source: Source, to: SocketAddr) -> io::Result<TcpStream> {
     let socket = if to.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     let bind = |ip| {
         // Otherwise a port could not be used again while its last connection lingers (ip(7)).
-        turn_on(socket.as_fd(), libc::IP_BIND_ADDRESS_NO_PORT)?;
+        enable_option(socket.as_fd(), libc::IP_BIND_ADDRESS_NO_PORT)?;
         socket.bind(SocketAddr::new(ip, 0))
     };
     match source {
@@ -136,7 +160,8 @@ async fn connect_from(source: Source, to: SocketAddr) -> io::Result<TcpStream> {
     socket.connect(to).await
 }
 
-/// `client` is `None` if it is unknown. Without `sources`, the connection is made as usual.
+/// Connects to the instance at `to` on behalf of `client`, which is `None` if it is unknown. Without `sources`, the
+/// kernel chooses the source address as usual.
 pub async fn connect_for(
     client: Option<IpAddr>,
     to: SocketAddr,
@@ -146,8 +171,8 @@ pub async fn connect_for(
     let mut failure = io::Error::other(format!(
         "this machine has no address but localhost from which to reach {to}"
     ));
-    let mut refused = None;
-    for source in choose(client, to, sources) {
+    let mut failed_foreign = None;
+    for source in choose_sources(client, to, sources) {
         let began = Instant::now();
         let connecting = connect_from(source, to);
         let connected = if let Source::Foreign(ip) = source {
@@ -155,7 +180,7 @@ pub async fn connect_for(
             let connected = timed.unwrap_or_else(|elapsed| Err(elapsed.into()));
             match connected {
                 Ok(_) => dropped.record_success(ip),
-                Err(_) => refused = Some(ip),
+                Err(_) => failed_foreign = Some(ip),
             }
             connected
         } else {
@@ -163,7 +188,9 @@ pub async fn connect_for(
         };
         match connected {
             Ok(instance) => {
-                if let Some(ip) = refused.filter(|_| began.elapsed() < PROMPT_TIME) {
+                if let Some(ip) = failed_foreign
+                    && began.elapsed() < PROMPT_TIME
+                {
                     dropped.record_drop(ip);
                 }
                 return instance.set_nodelay(true).map(|()| instance);
@@ -192,7 +219,7 @@ mod tests {
         assert_eq!(dropped.note(), None);
     }
 
-    /// Rule 168: databases and many administration pages trust localhost.
+    /// Databases and many administration pages trust localhost.
     #[test]
     fn only_a_client_on_localhost_looks_like_it() {
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
@@ -211,7 +238,7 @@ mod tests {
             (Some("::ffff:127.0.0.1"), "127.0.0.1:80", vec![Usual]),
         ] {
             assert_eq!(
-                choose(client.map(ip), to.parse().unwrap(), Some(&sources)),
+                choose_sources(client.map(ip), to.parse().unwrap(), Some(&sources)),
                 wanted,
                 "{client:?} {to}"
             );

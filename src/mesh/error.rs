@@ -1,4 +1,8 @@
-//! The errors that other crates get from the mesh.
+//! The errors that other crates get from the *mesh*, the mutual-TLS connections between the nodes.
+//!
+//! [`MeshError`] is about setting up and connecting, and [`CallError`] about one remote procedure call. [`Rejection`]
+//! and [`Outdated`] are the reasons for which two nodes refuse each other in the handshake. The texts are shown to
+//! operators, so most of them say what to do.
 
 use std::time::Duration;
 
@@ -24,7 +28,8 @@ pub enum Rejection {
     Clone,
 }
 
-/// Why this node refuses another one's release. The text follows that node's name.
+/// Why this node refuses the *release* (the version of the program) that another one runs. The text follows that node's
+/// name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Outdated {
     #[error(
@@ -32,6 +37,7 @@ pub enum Outdated {
          start them again"
     )]
     TooOld,
+    /// The operator has raised the cluster's version, so the Raft log may have entries that the release cannot read.
     #[error("runs an earlier release, but the cluster's version has been raised; upgrade it")]
     VersionRaised,
 }
@@ -99,7 +105,7 @@ pub enum CallError {
     /// The call may or may not have been carried out, or may still be.
     #[error("node {node}: no answer within {waited:?}")]
     Timeout { node: NodeId, waited: Duration },
-    /// The node runs the release before, or another engine.
+    /// The node runs the previous release, or another replication engine, and has no handler for this call.
     #[error(
         "node {node} does not know method {method}: it runs an earlier version or another engine"
     )]

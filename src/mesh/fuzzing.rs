@@ -7,13 +7,13 @@ use bytes::Bytes;
 use super::calls::wire::Message;
 use super::greeting::{Answer, Hello, Process};
 use super::identity::token::JoinToken;
-use super::joining::messages::{self, JoinAnswer, JoinRequest};
+use super::joining::{self, JoinAnswer, JoinRequest};
 use crate::framing::frame::Decoder;
 use litefs_py_base::NodeId;
 
 const MAX: usize = 300;
 
-/// Frames that arrive in pieces.
+/// Feeds the bytes to the frame decoder in pieces, whose size the first byte chooses.
 pub fn frame(bytes: &[u8]) {
     let Some((&piece, bytes)) = bytes.split_first() else { return };
     let mut decoder = Decoder::new(MAX);
@@ -40,11 +40,12 @@ pub fn frame(bytes: &[u8]) {
     assert_eq!(encoded.len() == bytes.len(), decoder.is_empty());
 }
 
+/// The seed inputs for [`frame`].
 pub fn frames() -> Vec<Vec<u8>> {
     vec![[&[3][..], &[0, 0, 0, 2, 7, 7], &[0, 0, 0, 0], &[0, 0, 0, 9, 1]].concat()]
 }
 
-/// The hello, its answer, and the messages of an `rpc` connection.
+/// Decodes the bytes as a hello, as its answer, and as a message of an `rpc` connection.
 pub fn message(bytes: &[u8]) {
     if let Some(hello) = Hello::decode(bytes) {
         assert_eq!(Hello::decode(&hello.encode()), Some(hello));
@@ -60,6 +61,7 @@ pub fn message(bytes: &[u8]) {
     }
 }
 
+/// The seed inputs for [`message`].
 pub fn messages() -> Vec<Vec<u8>> {
     let hello = Hello { from: NodeId(1), to: NodeId(2), listed: Some(3), process: Process::own(4) };
     let request = Bytes::from_static(b"what");
@@ -68,19 +70,20 @@ pub fn messages() -> Vec<Vec<u8>> {
     vec![hello.encode().to_vec(), [head.get(..len).unwrap_or_default(), body].concat()]
 }
 
-/// Tokens and the messages of new nodes, which anybody can send.
+/// Decodes the bytes as a token, and as the messages of a join, which anybody can send.
 pub fn joining(bytes: &[u8]) {
     if let Ok(token) = String::from_utf8_lossy(bytes).parse::<JoinToken>() {
         assert_eq!(token.to_string().parse(), Ok(token));
     }
-    if let Some(request) = messages::decode_request(bytes) {
-        assert_eq!(messages::decode_request(&messages::encode(&request)), Some(request));
+    if let Some(request) = joining::decode_request(bytes) {
+        assert_eq!(joining::decode_request(&joining::encode(&request)), Some(request));
     }
-    if let Some(answer) = messages::decode::<JoinAnswer>(bytes) {
-        assert_eq!(messages::decode(&messages::encode(&answer)), Some(answer));
+    if let Some(answer) = joining::decode::<JoinAnswer>(bytes) {
+        assert_eq!(joining::decode(&joining::encode(&answer)), Some(answer));
     }
 }
 
+/// The seed inputs for [`joining`].
 pub fn joinings() -> Vec<Vec<u8>> {
     let request = JoinRequest {
         token_id: "0011223344556677".into(),
@@ -93,5 +96,5 @@ pub fn joinings() -> Vec<Vec<u8>> {
     };
     let text = format!("lfs1.{}.{}.{}", "ab".repeat(32), request.token_id, "07".repeat(16));
     let refused = JoinAnswer::Refused("no".into());
-    vec![text.into(), messages::encode(&request).to_vec(), messages::encode(&refused).to_vec()]
+    vec![text.into(), joining::encode(&request).to_vec(), joining::encode(&refused).to_vec()]
 }

@@ -1,5 +1,17 @@
-//! What two nodes tell each other in the handshake: who they are, which processes and releases they run, and how
-//! current their lists of members are. A later release may append fields, which this one ignores.
+//! The two messages that nodes exchange after the TLS handshake of each connection, and what a node checks them against.
+//!
+//! The connecting node sends a [`Hello`], and the other one an [`Answer`]. They say who the nodes are, which processes
+//! and *releases* (versions of the program) they run, and how current their lists of members are. A later release may
+//! append fields, which this one ignores.
+//!
+//! The *cluster's version* is stored in the Raft log, and says which features the log may use. Each release knows a
+//! range of such versions, and announces the newest.
+//!
+//! # Rules
+//!
+//! - **Outdated releases are refused.** A node refuses a release that does not know the cluster's version, or that is
+//!   older than the one before its own. It also ends the connections that it has with one. Without it, a machine that
+//!   was started from an old image would vote, although it cannot read the log.
 
 use std::collections::BTreeMap;
 
@@ -12,22 +24,24 @@ use litefs_py_base::{ClusterVersion, NodeId};
 /// The first byte of the hello and of its answer.
 const FORMAT: u8 = 1;
 
-/// What the log of this node says about the members, besides the present list.
+/// What this node's Raft log says about the membership, besides the list of present members.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LogMembers {
-    /// The committed entry with the present members; `None`: they are from the configuration.
+    /// The index of the committed entry that lists the present members. `None` if they are from the configuration.
     pub index: Option<u64>,
     /// The removed members, with the names that they had. Ids are never used again.
     pub removed: BTreeMap<NodeId, String>,
+    /// The cluster's version.
     pub version: ClusterVersion,
 }
 
 impl LogMembers {
+    /// Whether the member with this id and name was removed from the cluster.
     pub fn has_removed(&self, node: NodeId, name: &str) -> bool {
         self.removed.get(&node).is_some_and(|removed| removed.eq_ignore_ascii_case(name))
     }
 
-    /// Rule 152: checks that a program whose newest version is this one can be a member.
+    /// Checks that a release whose newest known cluster version is `newest` may be a member.
     pub fn check_release(&self, newest: ClusterVersion) -> Result<(), Outdated> {
         if newest < ClusterVersion::OLDEST {
             Err(Outdated::TooOld)
@@ -40,48 +54,51 @@ impl LogMembers {
     }
 }
 
-/// An unknown node that connected with a certificate of this cluster.
+/// A node that this one does not know as a member, but that has a certificate of the cluster and says that both are
+/// members. It may have joined while this node was away.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stranger {
     pub node: NodeId,
     pub name: String,
-    /// The committed entry of its log that has both nodes as members.
+    /// The index of the committed entry in its log that lists both nodes as members.
     pub index: u64,
 }
 
 /// The process at one end of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Process {
-    /// A random number. Two copies of one machine have everything else in common.
+    /// A random number that identifies the process. A machine and its clone have everything else in common.
     pub number: u64,
-    /// The newest version of a cluster that its program knows.
+    /// The newest cluster version that its release knows.
     pub newest: ClusterVersion,
 }
 
 impl Process {
+    /// Describes this process, which has the random `number`.
     pub fn own(number: u64) -> Self {
         Self { number, newest: ClusterVersion::NEWEST }
     }
 
+    /// Appends the process to the `bytes` of a message.
     fn encode(self, mut bytes: Vec<u8>) -> Bytes {
         bytes.put_u64(self.number);
         bytes.put_u32(self.newest.0);
         bytes.into()
     }
 
-    /// Returns `None` for a release before 0.5.0, which names no version.
+    /// Returns `None` for a release before 0.5.0, which sends no version.
     fn decode(mut bytes: &[u8]) -> Option<Self> {
         let number = bytes.try_get_u64().ok()?;
         Some(Self { number, newest: ClusterVersion(bytes.try_get_u32().ok()?) })
     }
 }
 
-/// The first frame, from the dialer.
+/// The first frame of a connection, which the connecting node sends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hello {
     pub from: NodeId,
     pub to: NodeId,
-    /// The committed entry of the dialer's log with its present members.
+    /// The sender's [`LogMembers::index`]. It is sent plus one, with 0 for `None`.
     pub listed: Option<u64>,
     pub process: Process,
 }
@@ -110,11 +127,12 @@ impl Hello {
 /// The answer to a [`Hello`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Answer {
+    /// Whether the connection is accepted, or why not.
     pub verdict: Result<(), Rejection>,
     pub process: Process,
 }
 
-/// Each verdict, with its two bytes.
+/// Each verdict, with the two bytes that encode it.
 const VERDICTS: [(Result<(), Rejection>, [u8; 2]); 6] = [
     (Ok(()), [0, 0]),
     (Err(Rejection::UnknownMember), [1, 0]),
@@ -137,7 +155,7 @@ impl Answer {
     }
 }
 
-/// The name of the member that a certificate is for, or an empty one.
+/// Extracts the member's name from the DNS name in a certificate. Returns an empty string if that is not of this cluster.
 pub fn label(dns_name: &str, cluster: &str) -> String {
     names::node_of(dns_name, cluster).unwrap_or_default()
 }

@@ -1,4 +1,5 @@
-//! The handlers that other crates give to [`super::Mesh::listen`].
+//! The traits by which other crates handle the calls and streams of other nodes. They pass [`Handlers`] to
+//! [`super::Mesh::listen`].
 
 use std::error::Error;
 use std::sync::Arc;
@@ -6,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
-use super::joining::messages::JoinHandler;
+use super::joining::JoinHandler;
 use crate::framing::frame::Connection;
 use litefs_py_base::NodeId;
 
@@ -34,8 +35,7 @@ impl HandlerError {
 
 /// Answers calls.
 pub trait RpcHandler: Send + Sync + 'static {
-    /// Answers one call, in a task of its own. The task goes on if the caller disconnects, so it
-    /// must end by itself (bounded-answer).
+    /// Answers one call, in a task of its own. The task goes on if the caller disconnects, so it must end by itself.
     fn call(
         &self,
         from: NodeId,
@@ -63,7 +63,7 @@ pub struct Handlers {
     pub joins: Arc<dyn JoinHandler>,
 }
 
-/// For a purpose that this node does not serve: closes the stream at once.
+/// The handler for a purpose that this node does not serve. It closes the stream at once.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoStreams;
 

@@ -1,4 +1,4 @@
-//! The connections between the nodes: mutual TLS over one port.
+//! The *mesh*: the connections between the nodes, with mutual TLS over one port.
 //!
 //! [`Call::call`] sends a request and waits for the answer. [`Mesh::connect`] opens a stream of
 //! frames. [`Mesh::peer_events`] tells when the process of another node has died.
@@ -13,6 +13,10 @@
 //!
 //! A node that is not a member yet joins with a token ([`JoinHandler`]).
 //!
+//! The crate also has the other network code that several crates share: the proxy for an application's clients
+//! ([`relay`], [`open_requests`], [`output_gate`], [`client_source`]), TLS with machines that are not members
+//! ([`SharedIdentity`], [`PinnedServer`]), and HTTP clients ([`http`], [`agent_for`]).
+//!
 //! # How a connection begins
 //! 1. TCP, without Nagle's algorithm, and with a limit for the time that sent bytes stay
 //!    unacknowledged.
@@ -25,7 +29,6 @@
 mod call;
 mod calls;
 pub mod client_source;
-mod codec;
 mod connection;
 mod error;
 mod framing;
@@ -38,8 +41,6 @@ mod identity;
 mod joining;
 mod link;
 mod listen;
-mod listener_socket;
-mod members;
 mod node;
 pub mod open_requests;
 mod outgoing;
@@ -52,11 +53,10 @@ mod shared_identity;
 #[cfg(test)]
 mod tests;
 mod tls;
-mod unverified;
 
-pub use call::{Call, Tag, Transport};
-pub use calls::unknown_method::unknown_method;
-pub use codec::{Codec, CodecError, Json, Postcard, Raw, Versioned};
+pub use call::{Call, Codec, CodecError, Json, Postcard, Raw, Tag, Transport, Versioned};
+pub use calls::wire::unknown_method;
+pub use connection::socket::{listening_address, open_port, open_port_with};
 pub use error::{CallError, MeshError, Outdated, Rejection};
 pub use framing::frame::{Connection, FrameError, FrameReceiver, FrameSender};
 pub use framing::log_throttle::LogThrottle;
@@ -68,18 +68,16 @@ pub use identity::ca::{
 };
 use identity::names::IdentityNameError;
 pub use identity::token::{JoinToken, TokenError, as_typed, ca_sha256, secret_sha256};
-pub use joining::exchange::{JoinError, ask_to_join};
-pub use joining::messages::{
-    Admission, CLOCK_OFF, JoinAnswer, JoinHandler, JoinRequest, Member, NoJoins,
+pub use joining::{
+    Admission, CLOCK_OFF, JoinAnswer, JoinError, JoinHandler, JoinRequest, Member, NoJoins,
+    ask_to_join,
 };
 pub use link::{PeerEvent, PeerEventKind};
 pub use listen::Listening;
-pub use listener_socket::{listening_address, open_port, open_port_with};
-pub use members::Peer;
+pub use shared::Peer;
 pub use node::{Mesh, MeshConfig};
 pub use outgoing::{agent_for, certificate_advice};
-pub use pinned::{PinnedServer, connect_pinned, self_signed};
+pub use pinned::{PinnedServer, connect_pinned, self_signed, unverified_tls};
 pub use purpose::Purpose;
 pub use shared_identity::{SharedIdentity, SharedTls};
 pub use tls::is_signed_by;
-pub use unverified::unverified_tls;

@@ -1,8 +1,11 @@
-//! Keeps one `rpc` connection to a peer open, and reports its state.
+//! Keeps one connection for remote procedure calls open to each other member, and reports whether that member is up.
 //!
-//! When a process dies, its connections break, and its port is closed, so that the next attempt to
-//! connect is refused. Both together prove that the process is dead. A broken connection alone does
-//! not.
+//! The mesh has one [`Link`] for each peer. Its background task, the [`Reconnector`], connects, runs the connection
+//! until it breaks, and tries again with a back-off. Callers watch the link's [`LinkState`], and each change is also
+//! broadcast as a [`PeerEvent`], by which Raft learns quickly of a dead leader.
+//!
+//! When a process dies, its connections break, and its port is closed, so that the next attempt to connect is refused.
+//! Both together prove that the process is dead. A broken connection alone does not.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -32,41 +35,43 @@ pub enum PeerEventKind {
     Up,
     /// The connection broke, or cannot be established. The peer may still be alive.
     Broken,
-    /// No process listens at the address of the peer, so its process is dead. A firewall that sends
-    /// a reset looks the same. So this is a good reason to campaign, but safety must not depend on
-    /// it.
+    /// No process listens at the address of the peer, so its process is dead. A firewall that sends a reset looks the
+    /// same. So this is a good reason to start a Raft election, but safety must not depend on it.
     Refused,
 }
 
-/// Sent when the state of a connection changes.
+/// The event that the connection to a peer has changed its state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerEvent {
     pub node: NodeId,
     pub kind: PeerEventKind,
 }
 
-/// The connection, for callers.
+/// The state of a link in detail, with the handle for making calls while it is up.
 #[derive(Debug, Clone)]
-pub enum State {
+pub enum LinkState {
     /// The first attempt has not ended yet.
     New,
-    /// With the newest version that the peer knows.
+    /// The connection is open. The second field is the newest cluster version that the peer's program knows.
     Up(Arc<Caller>, ClusterVersion),
+    /// The connection broke, or the last attempt failed for a reason that has no variant of its own.
     Broken,
     /// The peer answers, but does not accept this node as a member.
     Rejected(Rejection),
-    /// The peer answers, but this node does not accept its release.
+    /// The peer answers, but its program is too old for this cluster.
     Outdated(Outdated),
+    /// No process listens at the peer's address.
     Refused,
 }
 
-impl State {
+impl LinkState {
+    /// The state as events report it. `None` before the first attempt has ended.
     pub fn kind(&self) -> Option<PeerEventKind> {
         match self {
-            State::New => None,
-            State::Up(..) => Some(PeerEventKind::Up),
-            State::Broken | State::Rejected(_) | State::Outdated(_) => Some(PeerEventKind::Broken),
-            State::Refused => Some(PeerEventKind::Refused),
+            LinkState::New => None,
+            LinkState::Up(..) => Some(PeerEventKind::Up),
+            LinkState::Broken | LinkState::Rejected(_) | LinkState::Outdated(_) => Some(PeerEventKind::Broken),
+            LinkState::Refused => Some(PeerEventKind::Refused),
         }
     }
 }
@@ -75,8 +80,9 @@ impl State {
 #[derive(Debug)]
 pub struct Link {
     pub peer: Peer,
+    /// The cache of the peer's addresses, which other connections to it share.
     pub resolved: Arc<Resolved>,
-    pub state: watch::Receiver<State>,
+    pub state: watch::Receiver<LinkState>,
     task: AbortHandle,
 }
 
@@ -87,13 +93,14 @@ impl Drop for Link {
 }
 
 impl Link {
+    /// Starts to connect to `peer`, in a task on `runtime`.
     pub fn new(
         shared: &Arc<Shared>,
         peer: Peer,
         events: broadcast::Sender<PeerEvent>,
         runtime: &tokio::runtime::Handle,
     ) -> Link {
-        let (state, receiver) = watch::channel(State::New);
+        let (state, receiver) = watch::channel(LinkState::New);
         let resolved = Arc::new(Resolved::default());
         let reconnector = Reconnector {
             shared: Arc::clone(shared),
@@ -107,30 +114,32 @@ impl Link {
     }
 }
 
-/// Keeps the process that answers for a peer in [`Shared::answering`], until it is dropped.
-struct Answerer<'a> {
+/// Records in [`Shared::answering`] which process answers at a peer's address, until it is dropped. The listener
+/// refuses any other process that claims to be that peer, because that is a clone of its machine.
+struct AnsweringProcess<'a> {
     shared: &'a Shared,
     peer: NodeId,
 }
 
-impl<'a> Answerer<'a> {
-    fn note(shared: &'a Shared, peer: NodeId, process: u64) -> Self {
+impl<'a> AnsweringProcess<'a> {
+    fn record(shared: &'a Shared, peer: NodeId, process: u64) -> Self {
         shared.answering.send_modify(|all| _ = all.insert(peer, process));
         Self { shared, peer }
     }
 }
 
-impl Drop for Answerer<'_> {
+impl Drop for AnsweringProcess<'_> {
     fn drop(&mut self) {
         self.shared.answering.send_modify(|all| _ = all.remove(&self.peer));
     }
 }
 
+/// The background task of a [`Link`].
 struct Reconnector {
     shared: Arc<Shared>,
     peer: Peer,
     resolved: Arc<Resolved>,
-    state: watch::Sender<State>,
+    state: watch::Sender<LinkState>,
     events: broadcast::Sender<PeerEvent>,
 }
 
@@ -138,39 +147,39 @@ impl Reconnector {
     async fn run(self) {
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         loop {
-            // Subscribe before the attempt, because the peer may start while it fails.
+            // Subscribe before the attempt, so that a peer that starts and connects to this node meanwhile is not missed.
             let mut arrivals = self.shared.arrivals.subscribe();
             match Dialer(&self.shared).dial(&self.peer, &self.resolved, Purpose::Rpc).await {
                 Ok(Dialled { connection, process }) => {
-                    let answering = Answerer::note(&self.shared, self.peer.id, process.number);
+                    let answering = AnsweringProcess::record(&self.shared, self.peer.id, process.number);
                     let began = Instant::now();
                     let (caller, driver) = caller::start(self.peer.id, connection);
-                    self.change(State::Up(caller, process.newest));
+                    self.set_state(LinkState::Up(caller, process.newest));
                     let reason = tokio::select! {
                         reason = driver.run() => reason,
                         () = self.shared.until_outdated(process) => "its release is refused".into(),
                     };
                     drop(answering);
                     tracing::debug!(node = %self.peer.id, reason, "the connection to a node broke");
-                    self.change(State::Broken);
+                    self.set_state(LinkState::Broken);
                     if began.elapsed() >= HEALTHY_AGE {
                         backoff.reset();
                         continue;
                     }
                 }
                 Err(MeshError::Refused { .. }) => {
-                    self.change(State::Refused);
+                    self.set_state(LinkState::Refused);
                 }
                 Err(error) => {
                     let state = match &error {
-                        MeshError::Rejected { reason, .. } => State::Rejected(*reason),
-                        MeshError::Outdated { why, .. } => State::Outdated(*why),
-                        _ => State::Broken,
+                        MeshError::Rejected { reason, .. } => LinkState::Rejected(*reason),
+                        MeshError::Outdated { why, .. } => LinkState::Outdated(*why),
+                        _ => LinkState::Broken,
                     };
-                    if matches!(state, State::Rejected(Rejection::Removed)) {
+                    if matches!(state, LinkState::Rejected(Rejection::Removed)) {
                         self.shared.removed_by.send_replace(Some(self.peer.id));
                     }
-                    if self.change(state) {
+                    if self.set_state(state) {
                         tracing::warn!(%error, "cannot connect to a node");
                     } else {
                         tracing::debug!(%error, "still cannot connect to a node");
@@ -184,16 +193,17 @@ impl Reconnector {
             let delay = backoff.next_delay().mul_f64(rand::random_range(0.5..=1.0));
             tokio::select! {
                 () = sleep(delay) => {}
-                // The peer is running, but may not listen yet.
-                () = arrival(&mut arrivals, self.peer.id) => backoff.reset(),
+                // The peer has connected to this node, so it is running, although it may not listen yet.
+                () = wait_for_arrival(&mut arrivals, self.peer.id) => backoff.reset(),
             }
         }
     }
 
-    /// Looks for the peer at the address that it announced or that the configuration has. If all
+    /// Looks for the peer at the address that it has announced or that the configuration has, if that differs from the
+    /// one in the Raft log. Returns whether it is there, and then uses that address. This is needed because when all
     /// nodes have moved, there is no quorum that could write the new addresses to the log.
     async fn is_at_other_address(&self) -> bool {
-        let elsewhere = self.shared.first_contacts.borrow().get(&self.peer.id).cloned();
+        let elsewhere = self.shared.fallback_addresses.borrow().get(&self.peer.id).cloned();
         let Some(address) = elsewhere.filter(|address| *address != self.peer.address) else {
             return false;
         };
@@ -206,8 +216,8 @@ impl Reconnector {
         is_there
     }
 
-    /// Returns whether the reported state has changed.
-    fn change(&self, new: State) -> bool {
+    /// Sets the state, and sends an event if its kind has changed. Returns whether it has.
+    fn set_state(&self, new: LinkState) -> bool {
         let kind = new.kind();
         let has_changed = self.state.borrow().kind() != kind;
         // The state stays locked until its event is sent, so whoever sees it and then subscribes gets only later events.
@@ -222,8 +232,8 @@ impl Reconnector {
     }
 }
 
-/// Returns when that peer has connected to this node.
-async fn arrival(arrivals: &mut broadcast::Receiver<NodeId>, peer: NodeId) {
+/// Waits until that peer has connected to this node.
+async fn wait_for_arrival(arrivals: &mut broadcast::Receiver<NodeId>, peer: NodeId) {
     loop {
         match arrivals.recv().await {
             Ok(node) if node != peer => {}

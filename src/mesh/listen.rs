@@ -1,4 +1,9 @@
-//! The listener: accepts connections, checks who connects, and passes them on by purpose.
+//! The port on which a node accepts the connections of other nodes.
+//!
+//! [`listen`] opens it, and serves each connection in a task. The task makes the handshake, which authenticates the
+//! member and names the [`Purpose`] of the connection, and then runs the handler for that purpose. It drops the
+//! connection as soon as the member is removed, its program becomes too old for the cluster, or it turns out to be a
+//! *clone*: a copy of a member's machine, while another process answers at that member's address.
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,7 +16,7 @@ use tokio::task::{JoinHandle, JoinSet};
 
 use super::calls::server;
 use super::connection::handshake::{Admitted, Listener, NotAdmitted, admit};
-use super::joining::exchange;
+use super::joining;
 use super::shared::Shared;
 use super::{Handlers, LogThrottle, MeshError, Purpose, open_port};
 use litefs_py_base::panics;
@@ -22,13 +27,14 @@ const HANDSHAKES_MAX: usize = 512;
 /// The pause after a failed accept, for example because no file descriptors are left.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// A connection that closes within this time without a byte is not logged.
+/// A connection that closes within this time without a byte is a port check, and is not logged.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The open port. It is closed, with all its connections, when this is dropped or stopped.
 #[derive(Debug)]
 pub struct Listening {
     local: SocketAddr,
+    /// Dropping this sender tells the task to stop.
     stop: Option<oneshot::Sender<()>>,
     task: JoinHandle<()>,
 }
@@ -54,6 +60,7 @@ impl Drop for Listening {
     }
 }
 
+/// Opens the port at `address`, and starts to accept connections.
 pub async fn listen(
     shared: Arc<Shared>,
     address: &str,
@@ -75,6 +82,7 @@ pub async fn listen(
     Ok(Listening { local, stop: Some(stop), task })
 }
 
+/// Accepts connections until `stopped` fires, and then ends all of them.
 async fn accept_until(
     listener: TcpListener,
     shared: Arc<Shared>,
@@ -111,6 +119,7 @@ async fn accept_until(
     connections.shutdown().await;
 }
 
+/// Serves one connection to its end. `handshaking` is its share of [`HANDSHAKES_MAX`].
 async fn serve_connection(
     shared: Arc<Shared>,
     handlers: Handlers,
@@ -139,10 +148,11 @@ async fn serve_connection(
         }
         // A new node counts as a handshake until it has been answered.
         Ok(Admitted::Joiner(connection, release)) => {
-            return exchange::serve(connection, release, handlers.joins).await;
+            return joining::serve(connection, release, handlers.joins).await;
         }
         Err(NotAdmitted::Itself) => return,
         Err(reason) => {
+            // It knows of a membership that this node does not, which whoever watches `Mesh::strangers` can catch up on.
             if let NotAdmitted::Rejected { stranger: Some(stranger), .. } = &reason {
                 shared.stranger.send_replace(Some(stranger.clone()));
             }
@@ -165,7 +175,7 @@ async fn serve_connection(
     let mut members = shared.members.subscribe();
     tokio::select! {
         biased;
-        // It has connected before this node reached the original.
+        // A clone can get in while this node has no connection to the original, and is noticed when it has one.
         () = shared.until_clone(from, process.number) => {}
         () = shared.until_outdated(process) => {}
         () = handled => {}
@@ -174,6 +184,7 @@ async fn serve_connection(
     }
 }
 
+/// Logs that a connection is refused, at a limited rate. The caller drops it.
 fn refuse(shared: &Shared, from: SocketAddr, reason: &dyn std::fmt::Display) {
     if let Some(others) = shared.refusals.may_log() {
         tracing::warn!(%from, %reason, others, "refused a connection");

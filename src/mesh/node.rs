@@ -1,4 +1,12 @@
-//! The mesh of one node, as the other crates use it.
+//! [`Mesh`], the handle through which a node talks to the other members of its cluster over mutual TLS.
+//!
+//! The mesh keeps one connection for remote procedure calls open to each peer (a [`Link`]), which [`Mesh::call`] uses
+//! and whose state says whether that peer is up. [`Mesh::connect`] opens further connections for streams, and
+//! [`Mesh::listen`] accepts those of the others.
+//!
+//! The mesh does not read the Raft log itself. The node tells it of each change, with [`Mesh::set_peers`] and
+//! [`Mesh::set_log_members`]. In turn, it reports what the handshakes reveal: members that this node does not know yet,
+//! its own removal, and *clones*, which are copies of a machine that use the same node id.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,10 +21,9 @@ use tokio::time::{Instant, timeout_at};
 use super::calls::caller::Caller;
 use super::connection::handshake::Dialer;
 use super::identity::names;
-use super::link::{Link, State};
+use super::link::{Link, LinkState};
 use super::listen::{self, Listening};
-use super::members::Members;
-use super::shared::Shared;
+use super::shared::{Members, Shared};
 use super::{
     CallError, Connection, Handlers, Identity, MeshError, Outdated, Peer, PeerEvent, PeerEventKind,
     Purpose,
@@ -32,18 +39,20 @@ const EVENTS_MAX: usize = 256;
 /// The settings of a mesh.
 #[derive(Debug, Clone)]
 pub struct MeshConfig {
-    /// One DNS label.
+    /// The name of the cluster, which must be one DNS label.
     pub cluster: String,
+    /// This node.
     pub me: Peer,
     /// The members, with or without this node.
     pub peers: Vec<Peer>,
+    /// This node's certificate and key.
     pub identity: Identity,
     /// The CA's certificate, PEM.
     pub ca_pem: String,
 }
 
-/// The connections of this node to the others. Clones share them; they are closed with the last
-/// clone.
+/// The connections of this node to the others. All clones of this handle share them, and they are closed with the last
+/// one.
 #[derive(Debug, Clone)]
 pub struct Mesh {
     inner: Arc<Inner>,
@@ -76,7 +85,7 @@ impl Mesh {
             process: rand::random(),
             answering: watch::Sender::default(),
             log: watch::Sender::default(),
-            first_contacts: watch::Sender::default(),
+            fallback_addresses: watch::Sender::default(),
             arrivals: broadcast::Sender::new(EVENTS_MAX),
             stranger: watch::Sender::default(),
             removed_by: watch::Sender::default(),
@@ -92,6 +101,7 @@ impl Mesh {
         Ok(mesh)
     }
 
+    /// This node's id, name and address.
     pub fn me(&self) -> &Peer {
         &self.inner.shared.me
     }
@@ -134,21 +144,23 @@ impl Mesh {
     #[cfg(test)]
     pub fn rejected_by(&self, node: NodeId) -> Option<crate::Rejection> {
         match *self.link(node)?.state.borrow() {
-            State::Rejected(reason) => Some(reason),
+            LinkState::Rejected(reason) => Some(reason),
             _ => None,
         }
     }
 
-    /// The newest version that a peer's release knows, or why that release is refused. `None`: it does not answer.
+    /// Returns the newest cluster version that a peer's program knows, or why that program is refused as too old. Returns
+    /// `None` if the peer is not connected for another reason.
     pub fn release_of(&self, node: NodeId) -> Option<Result<ClusterVersion, Outdated>> {
         match *self.link(node)?.state.borrow() {
-            State::Up(_, newest) => Some(Ok(newest)),
-            State::Outdated(why) => Some(Err(why)),
+            LinkState::Up(_, newest) => Some(Ok(newest)),
+            LinkState::Outdated(why) => Some(Err(why)),
             _ => None,
         }
     }
 
-    /// Sets what the log of this node says about the members.
+    /// Sets what this node's Raft log says about removed members and the cluster's version. Handshakes are checked
+    /// against it.
     pub fn set_log_members(&self, log: LogMembers) {
         self.inner.shared.log.send_if_modified(|known| {
             let changed = *known != log;
@@ -157,38 +169,36 @@ impl Mesh {
         });
     }
 
-    /// Sets the addresses of the peers in the configuration. They are tried besides those in the
-    /// log.
+    /// Sets the addresses that the configuration has for the peers. They are tried when those from the Raft log fail.
     pub fn set_first_contacts(&self, addresses: BTreeMap<NodeId, String>) {
-        self.inner.shared.first_contacts.send_replace(addresses);
+        self.inner.shared.fallback_addresses.send_replace(addresses);
     }
 
-    /// Tries this address for a peer, too: the peer has announced it.
+    /// Sets another address to try for a peer, which that peer has announced.
     pub fn look_for(&self, peer: NodeId, address: String) {
-        self.inner.shared.first_contacts.send_modify(|addresses| {
+        self.inner.shared.fallback_addresses.send_modify(|addresses| {
             addresses.insert(peer, address);
         });
     }
 
-    /// The last unknown node that connected with a certificate of this cluster and whose log has
-    /// both nodes as members.
+    /// Watches for the last unknown node that has connected with a certificate of this cluster, and whose log has both
+    /// nodes as members. This node's own list of members may be out of date then.
     pub fn strangers(&self) -> watch::Receiver<Option<Stranger>> {
         self.inner.shared.stranger.subscribe()
     }
 
-    /// The member that last said that this node was removed.
+    /// Watches for a member that refuses this node because it was removed from the cluster.
     pub fn removed_by(&self) -> watch::Receiver<Option<NodeId>> {
         self.inner.shared.removed_by.subscribe()
     }
 
-    /// Whether another process answers at an address in the name of this node. Then one of the two
-    /// is a copy.
+    /// Whether another process answers at `address` in the name of this node. Then one of the two is a clone.
     pub async fn is_another_at(&self, address: &str) -> bool {
         self.is_self_at(address).await == Some(false)
     }
 
-    /// Whether the node that answers at an address in the name of this one is this process; `None`:
-    /// no node answers in this name.
+    /// Whether the process that answers at `address` in the name of this node is this very one. Returns `None` if nothing
+    /// answers there in this name.
     pub async fn is_self_at(&self, address: &str) -> Option<bool> {
         let shared = &self.inner.shared;
         let there = Peer { address: address.to_owned(), ..shared.me.clone() };
@@ -218,8 +228,8 @@ impl Mesh {
         listen::listen(Arc::clone(&self.inner.shared), address, handlers).await
     }
 
-    /// Opens a new connection. Resolving the name takes at most half a second, as does each of its
-    /// addresses, and the handshake two seconds.
+    /// Opens a new connection for a stream. Resolving the name takes at most half a second, as does connecting to each
+    /// of its addresses, and the handshake two seconds.
     ///
     /// # Errors
     /// [`MeshError::Refused`]: no process listens there.
@@ -254,10 +264,10 @@ impl Mesh {
         drop(link);
         let deadline = Instant::now() + timeout;
         loop {
-            let usable = state.wait_for(|s| matches!(s, State::Up(..) | State::Refused));
+            let usable = state.wait_for(|s| matches!(s, LinkState::Up(..) | LinkState::Refused));
             let caller = match timeout_at(deadline, usable).await {
                 Ok(Ok(state)) => match &*state {
-                    State::Up(caller, _) => Arc::clone(caller),
+                    LinkState::Up(caller, _) => Arc::clone(caller),
                     _ => return Err(CallError::Refused { node: to }),
                 },
                 // The peer was removed during the wait.
@@ -277,22 +287,22 @@ impl Mesh {
         }
     }
 
-    /// Changes of the connections to the peers from now on. A receiver that misses some can ask
+    /// Subscribes to the changes of the connections to the peers. A receiver that misses some can ask
     /// [`Mesh::peer_state`].
     pub fn peer_events(&self) -> broadcast::Receiver<PeerEvent> {
         self.inner.events.subscribe()
     }
 
-    /// The state of the connection to a peer; `None`: it is not a member, or the first attempt to
-    /// connect has not ended yet.
+    /// Returns the state of the connection to a peer, or `None` if it is not a member, or the first attempt to connect
+    /// has not ended yet.
     pub fn peer_state(&self, node: NodeId) -> Option<PeerEventKind> {
         self.link(node)?.state.borrow().kind()
     }
 
     /// Whether a quorum of these voters can be reached, including this node.
     #[must_use]
-    pub fn reaches_majority(&self, of: &BTreeSet<NodeId>) -> bool {
-        QuorumSet::of(of.iter().copied()).is_met(|node| self.is_up(node))
+    pub fn reaches_majority(&self, voters: &BTreeSet<NodeId>) -> bool {
+        QuorumSet::of(voters.iter().copied()).is_met(|node| self.is_up(node))
     }
 
     /// Whether the node is this one, or is connected to it.
@@ -300,7 +310,8 @@ impl Mesh {
         node == self.me().id || self.peer_state(node) == Some(PeerEventKind::Up)
     }
 
-    /// The caller must not hold the link while it waits: when a peer is removed, its connection must be closed.
+    /// Looks up the link to a peer. Do not hold it across a wait, because only dropping it closes the connection to a
+    /// removed peer.
     fn link(&self, node: NodeId) -> Option<Arc<Link>> {
         self.inner.links.lock().get(&node).map(Arc::clone)
     }

@@ -1,8 +1,12 @@
-//! Tells which forwarded connections have a request that the instance has not answered yet, so that a stop can wait for
-//! those and for no others.
+//! Tracks which proxied connections have a request that the application has not answered yet. An orderly stop of the
+//! application then waits for those, and not for idle keep-alive connections or endless streams.
 //!
-//! In HTTP/1, the answer's head says where the answer ends (RFC 9112, 6.3). In any other protocol, a request is open from
-//! the client's bytes until the instance's next ones.
+//! The proxy (`relay`) passes the bytes of each client to the *instance*, the running application. It shows the bytes
+//! of both directions to the connection's [`RequestTracker`], which keeps a small state machine, [`Progress`]. Whoever
+//! stops the instance polls [`OpenRequests::shortest_silence`] until nothing is open.
+//!
+//! In HTTP/1, the answer's head says where the answer ends (RFC 9112, 6.3). In any other protocol, including TLS, a
+//! request counts as open from the client's bytes until the instance's next ones.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,10 +16,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// A connection is expected to bring its first request within this time, which covers a TLS handshake.
+/// A new connection counts as open for this time, in which its first request is expected. It covers a TLS handshake.
 const OPENING_TIME: Duration = Duration::from_millis(250);
 
-/// A client that sends one HTTP request after the other sends the next one within this time.
+/// A connection counts as open for this time after an HTTP answer, because a busy client is about to send its next
+/// request.
 const NEXT_REQUEST_TIME: Duration = Duration::from_millis(50);
 
 const HEADERS_MAX: usize = 128;
@@ -33,6 +38,7 @@ enum Progress {
     Idle,
     /// An answer in HTTP/1 is complete.
     Answered,
+    /// The client has sent a request, and no answer has begun. The answer to a `HEAD` has no body.
     Asked {
         is_head: bool,
     },
@@ -40,17 +46,18 @@ enum Progress {
     Body {
         left_bytes: u64,
     },
-    /// An answer comes in chunks, and these are its last bytes so far.
+    /// An answer has the chunked encoding. `tail` has its last bytes so far, to recognise the final chunk across reads.
     Chunks {
         tail: Vec<u8>,
     },
     /// An answer ends with the connection.
     UntilClose,
-    /// It is a WebSocket or a stream of events, which would never end.
+    /// The connection is a WebSocket or a stream of server-sent events. Waiting for its end would never succeed.
     Endless,
 }
 
 impl Progress {
+    /// Advances the state by bytes from the client.
     fn after_request(&mut self, bytes: &[u8]) {
         let is_control = bytes.first() == Some(&TLS_RECORD) && bytes.len() <= TLS_CONTROL_BYTES_MAX;
         if matches!(self, Self::Idle | Self::Answered) && !is_control {
@@ -58,6 +65,7 @@ impl Progress {
         }
     }
 
+    /// Advances the state by bytes from the instance.
     fn after_answer(&mut self, bytes: &[u8]) {
         match self {
             Self::Asked { is_head } => *self = Self::after_head(*is_head, bytes),
@@ -76,6 +84,8 @@ impl Progress {
         }
     }
 
+    /// Returns the state after the first bytes of an answer. If they are no complete HTTP/1 head, the request counts as
+    /// answered.
     fn after_head(is_head: bool, bytes: &[u8]) -> Self {
         let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
         let mut head = httparse::Response::new(&mut headers);
@@ -107,6 +117,7 @@ impl Progress {
     }
 }
 
+/// The state of one proxied connection.
 struct Connection {
     progress: Progress,
     opened: Instant,
@@ -125,7 +136,7 @@ impl Connection {
     }
 }
 
-/// The requests that one process has forwarded to one instance.
+/// The registry of the connections that one process proxies to one instance.
 #[derive(Default)]
 pub struct OpenRequests {
     connections: Mutex<BTreeMap<u64, Arc<Mutex<Connection>>>>,
@@ -134,7 +145,8 @@ pub struct OpenRequests {
 }
 
 impl OpenRequests {
-    /// Follows a new connection, until the result is dropped.
+    /// Registers a new connection, which is tracked until the result is dropped.
+    // RENAME follow -> track
     pub fn follow(self: &Arc<Self>) -> Exchange {
         let now = Instant::now();
         let connection = Connection { progress: Progress::Idle, opened: now, active: now };
@@ -144,12 +156,12 @@ impl OpenRequests {
         Exchange { all: Arc::clone(self), number, connection }
     }
 
-    /// While the instance is being drained, each answer in HTTP/1 tells its client to use a new connection.
+    /// Sets whether the instance is about to stop. Each answer in HTTP/1 then tells its client to use a new connection.
     pub fn set_draining(&self, is_draining: bool) {
         self.is_draining.store(is_draining, Ordering::Relaxed);
     }
 
-    /// How long ago an open request last made progress. Returns `None` if none is open.
+    /// Returns how long ago any open request last made progress, or `None` if no request is open.
     pub fn shortest_silence(&self) -> Option<Duration> {
         let silence = |connection: &Arc<Mutex<Connection>>| {
             let connection = connection.lock();
@@ -159,7 +171,8 @@ impl OpenRequests {
     }
 }
 
-/// One connection among the [`OpenRequests`].
+/// The handle with which the proxy reports the bytes of one connection to [`OpenRequests`].
+// RENAME Exchange -> RequestTracker
 pub struct Exchange {
     all: Arc<OpenRequests>,
     number: u64,
@@ -167,20 +180,21 @@ pub struct Exchange {
 }
 
 impl Exchange {
-    /// The instance has closed its half, so it will answer nothing more.
+    /// Records that the instance has closed its half of the connection, so it will answer nothing more.
     pub(crate) fn note_end(&self) {
         self.all.connections.lock().remove(&self.number);
     }
 
-    /// Call this before the client's bytes are passed on.
+    /// Records bytes from the client. Call this before they are passed on.
     pub(crate) fn note_request(&self, bytes: &[u8]) {
         let mut connection = self.connection.lock();
         connection.progress.after_request(bytes);
         connection.active = Instant::now();
     }
 
-    /// Call this before the instance's bytes are passed on. If they begin an answer that has to be the connection's last
-    /// one, it returns the length of their status line, behind which that header belongs.
+    /// Records bytes from the instance. Call this before they are passed on. If they begin an HTTP answer while the
+    /// instance is draining, it returns the length of their status line, after which the caller inserts
+    /// `Connection: close`.
     pub(crate) fn note_answer(&self, bytes: &[u8]) -> Option<usize> {
         let mut connection = self.connection.lock();
         let was_asked = matches!(connection.progress, Progress::Asked { .. });

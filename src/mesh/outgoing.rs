@@ -1,4 +1,5 @@
-//! Sets up requests to services outside the cluster: S3 and webhooks.
+//! Configures the blocking HTTP client (ureq) for services outside the cluster: S3, webhooks and notifications. All of
+//! them get the same trusted CAs and the same handling of the proxy variables.
 
 use std::net::IpAddr;
 
@@ -11,8 +12,9 @@ use ureq::{Agent, Proxy};
 
 use super::tls::crypto_provider;
 
-/// The settings that all requests to this URL share. The system's CAs are trusted, or those that `SSL_CERT_FILE` and
-/// `SSL_CERT_DIR` name (`rustls_native_certs::load_native_certs`).
+/// Returns the client settings for requests to this URL. Redirects are not followed, and no status is an error. The
+/// system's CAs are trusted, or those that `SSL_CERT_FILE` and `SSL_CERT_DIR` name
+/// (`rustls_native_certs::load_native_certs`).
 pub fn agent_for(url: &str) -> ConfigBuilder<AgentScope> {
     let tls = TlsConfig::builder()
         .root_certs(RootCerts::PlatformVerifier)
@@ -25,7 +27,8 @@ pub fn agent_for(url: &str) -> ConfigBuilder<AgentScope> {
         .tls_config(tls.build())
 }
 
-/// What to do about a failed request, if its cause is the server's certificate.
+/// Returns advice to append to the message of a failed request, if a certificate is the cause, and otherwise an empty
+/// string.
 pub fn certificate_advice(error: &ureq::Error) -> &'static str {
     if is_about_a_certificate(error) {
         "; install ca-certificates, or name the file of a private CA in SSL_CERT_FILE"
@@ -35,7 +38,7 @@ pub fn certificate_advice(error: &ureq::Error) -> &'static str {
 }
 
 fn is_about_a_certificate(error: &ureq::Error) -> bool {
-    let of_handshake = match error {
+    let tls_error = match error {
         // The system has no CAs (`Verifier::new` in rustls-platform-verifier).
         ureq::Error::Rustls(rustls::Error::General(_)) => return true,
         ureq::Error::Rustls(error) => Some(error),
@@ -43,7 +46,7 @@ fn is_about_a_certificate(error: &ureq::Error) -> bool {
         _ => None,
     };
     matches!(
-        of_handshake,
+        tls_error,
         Some(
             rustls::Error::InvalidCertificate(_)
                 | rustls::Error::InvalidCertRevocationList(_)
@@ -60,8 +63,8 @@ fn is_about_a_certificate(error: &ureq::Error) -> bool {
     )
 }
 
-/// The proxy that the environment names for a URL. ureq would send all requests to the first one that it finds,
-/// whatever their scheme (`Proxy::try_from_env`).
+/// Finds the proxy that the environment names for a URL, honouring `no_proxy`. Loopback addresses never get one. ureq
+/// itself would send all requests to the first proxy that it finds, whatever their scheme (`Proxy::try_from_env`).
 fn proxy_for(url: &str, variable: impl Fn(&str) -> Option<String>) -> Option<String> {
     let uri: Uri = url.parse().ok()?;
     let host = uri.host()?.trim_matches(['[', ']']).to_ascii_lowercase();

@@ -1,20 +1,28 @@
-//! TLS to a server that is no member of the mesh, and is known by the hash of its certificate alone. Dates are not
-//! checked, because a small machine may have no clock that survives a power cut.
+//! TLS with servers whose certificates no CA vouches for. There are two uses:
+//!
+//! - A *pinned* server is known by the hash of its self-signed certificate alone ([`PinnedServer`],
+//!   [`connect_pinned`]). The witness, the tie-breaker of a two-node cluster, is one. Dates are not checked, because
+//!   such a small machine may have no clock that survives a power cut.
+//! - The health check of an application on this machine accepts any certificate ([`unverified_tls`]). That is for a
+//!   public name or self-signed, and restarting the application would not cure an expired one.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustls::ServerConfig;
+use rustls::{ServerConfig, ClientConfig, DigitallySignedStruct, SignatureScheme};
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use tokio::net::TcpStream;
-use tokio_rustls::{TlsAcceptor, TlsStream};
+use tokio_rustls::{TlsAcceptor, TlsStream, TlsConnector};
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use tokio_rustls::client::TlsStream;
 
 use super::connection::socket::prepare;
 use super::identity::token::der_sha256;
 use super::tls::crypto_provider;
-use super::{Connection, Identity, unverified_tls};
+use super::{Connection, Identity};
 
 const HOST: &str = "pinned.litefs.internal";
 const FRAME_BYTES_MAX: usize = 4 << 10;
@@ -27,6 +35,7 @@ pub fn self_signed() -> io::Result<Identity> {
     Ok(Identity { chain_pem: made.cert.pem(), key_pem: made.signing_key.serialize_pem() })
 }
 
+/// The server's side of TLS with a certificate that clients know by its hash. Clients are not authenticated.
 #[derive(Clone)]
 pub struct PinnedServer(TlsAcceptor);
 
@@ -43,6 +52,7 @@ impl PinnedServer {
         Ok(Self(TlsAcceptor::from(Arc::new(config.map_err(io::Error::other)?))))
     }
 
+    /// Makes the handshake on an incoming connection.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<Connection> {
         prepare(&stream, USER_TIMEOUT)?;
         Ok(Connection::new(TlsStream::Server(self.0.accept(stream).await?), FRAME_BYTES_MAX))
@@ -57,4 +67,57 @@ pub async fn connect_pinned(stream: TcpStream, sha256: [u8; 32]) -> io::Result<O
     let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
     let is_pinned = shown.is_some_and(|certificate| der_sha256(certificate) == sha256);
     Ok(is_pinned.then(|| Connection::new(TlsStream::Client(stream), FRAME_BYTES_MAX)))
+}
+
+/// A verifier that accepts any certificate, but still checks that the server has its key.
+#[derive(Debug)]
+struct AnyCertificate(WebPkiSupportedAlgorithms);
+
+impl ServerCertVerifier for AnyCertificate {
+    fn verify_server_cert(
+        &self,
+        _leaf: &CertificateDer<'_>,
+        _others: &[CertificateDer<'_>],
+        _name: &ServerName<'_>,
+        _ocsp: &[u8],
+        _now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls12_signature(message, certificate, signed, &self.0)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature(message, certificate, signed, &self.0)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_schemes()
+    }
+}
+
+/// Makes the handshake as a client, and accepts any certificate. `host` is a name or an address, as in a URL.
+pub async fn unverified_tls(stream: TcpStream, host: &str) -> io::Result<TlsStream<TcpStream>> {
+    let provider = crypto_provider();
+    let verifier = Arc::new(AnyCertificate(provider.signature_verification_algorithms));
+    let config = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .map_err(io::Error::other)?
+        .dangerous()
+        .with_custom_certificate_verifier(verifier)
+        .with_no_client_auth();
+    let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
+    TlsConnector::from(Arc::new(config)).connect(name.map_err(io::Error::other)?, stream).await
 }

@@ -7,18 +7,21 @@ use litefs_py_base::ClusterVersion;
 /// The ALPN protocol of nodes that want to join (RFC 7301).
 pub const JOIN_ALPN: &[u8] = b"litefs-py/1 join";
 
-/// A node that wants to join offers this too, followed by its newest version. One of version 4 does not.
+/// The prefix of a second ALPN name that a joining node offers, followed by the newest cluster version that it knows.
 const VERSION_ALPN: &[u8] = b"litefs-py/1 version ";
 
+/// Returns the ALPN name with which this program announces its newest cluster version.
 pub fn version_alpn() -> Vec<u8> {
     [VERSION_ALPN, &ClusterVersion::NEWEST.0.to_be_bytes()].concat()
 }
 
+/// Finds the version among the ALPN names of a joining node. A node that announces none is of version 4.
 pub fn offered_version<'a>(mut protocols: impl Iterator<Item = &'a [u8]>) -> ClusterVersion {
     let number = protocols.find_map(|one| one.strip_prefix(VERSION_ALPN)?.try_into().ok());
     number.map_or(ClusterVersion::V4, |number| ClusterVersion(u32::from_be_bytes(number)))
 }
 
+/// What a connection between two nodes carries. It decides on the handler, the size of frames and the timeouts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Purpose {
     /// Calls with an answer. [`crate::Mesh::call`] keeps these connections open itself.
@@ -53,7 +56,8 @@ impl Purpose {
         }
     }
 
-    /// The smallest send window of a connection for bulk data, in bytes. Blocks use up to eight connections to a node.
+    /// The smallest send window in bytes, or `None` if the connection is not for bulk data and has no window. That of
+    /// blocks is smaller, because they use up to eight connections to a node.
     pub(crate) const fn window_bytes_min(self) -> Option<usize> {
         match self {
             Purpose::Bulk => Some(128 << 10),
@@ -74,14 +78,13 @@ impl Purpose {
         }
     }
 
-    pub(crate) fn of_alpn(protocol: &[u8]) -> Option<Purpose> {
+    pub(crate) fn from_alpn(protocol: &[u8]) -> Option<Purpose> {
         Self::ALL.into_iter().find(|purpose| purpose.alpn() == protocol)
     }
 
-    /// The connection breaks if sent bytes stay unacknowledged for longer (`TCP_USER_TIMEOUT`).
-    /// Without this, TCP's own back-off would keep a connection asleep for minutes after a network
-    /// partition has healed (converges). `Bulk` and `Blocks` have more time, because their
-    /// receiver may be waiting for a disk.
+    /// How long sent bytes may stay unacknowledged before the connection breaks (`TCP_USER_TIMEOUT`). Without this,
+    /// TCP's own back-off would keep a connection asleep for minutes after a network partition has healed. `Bulk` and
+    /// `Blocks` have more time, because their receiver may be waiting for a disk.
     pub(crate) const fn user_timeout(self) -> Duration {
         match self {
             Purpose::Rpc | Purpose::Raft | Purpose::Litefs => Duration::from_secs(3),

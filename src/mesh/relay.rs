@@ -1,9 +1,17 @@
-//! Joins a client's connection to that of an application's instance, so that each side sees what the other did: its
-//! bytes, the close of its half, or its reset.
+//! The TCP proxy between a client and an *instance*, the running processes of a supervised application.
 //!
-//! A *tunnel* crosses a Unix socket and TLS, which have no reset. So it carries chunks: a length (2 bytes, big-endian),
-//! then that many bytes. An empty chunk closes the sender's half, and a tunnel that ends without one was reset. Both
-//! ends read a tunnel to its end before they drop it, so the nodes in between only have to copy bytes.
+//! [`relay`] copies between two [`Side`]s, so that each sees what the other did: its bytes, the close of its half, or
+//! its reset.
+//!
+//! If the instance runs on another machine, there is a relay on each of the two, and a *tunnel* between them. That
+//! crosses a Unix socket and TLS, which have no reset. So it carries chunks: a length (2 bytes, big-endian), then that
+//! many bytes. An empty chunk closes the sender's half, and a tunnel that ends without one was reset. Both ends read a
+//! tunnel to its end before they drop it, so the nodes in between only have to copy bytes. Every buffer here begins
+//! with room for that length.
+//!
+//! A connection belongs to one *epoch*, the period in which one machine has the right to run the application. When that
+//! ends, as in a failover, nothing more reaches the instance. The client gets what is already on its way, and is then
+//! disconnected, so that it never waits for a frozen machine.
 
 use std::io;
 use std::pin::pin;
@@ -28,12 +36,15 @@ const BUFFER_BYTES: usize = 16 << 10;
 /// A reset discards what the kernel has not delivered, so the last bytes get this long to arrive.
 const RESET_DELAY: Duration = Duration::from_millis(250);
 
-/// What an instance has sent may still be in buffers when its epoch ends. It is passed on for as long as it flows:
-/// each byte earns some time of waiting for the next. More than buffers hold comes from an instance that still runs.
+/// What an instance has sent may still be in buffers when its epoch ends. It is passed on for as long as it flows: each
+/// byte extends the wait for the next by this time, up to [`WAIT_MAX`].
 const WAIT_PER_BYTE: Duration = Duration::from_micros(50);
 const WAIT_MAX: Duration = Duration::from_secs(10);
+/// How much is read from an instance after its epoch has ended, or its client has stopped reading. Buffers do not hold
+/// more, so the instance must still be running, and the connection is reset.
 const LATE_BYTES_MAX: usize = 64 << 20;
 
+/// Any byte stream that can carry a tunnel.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
@@ -41,32 +52,38 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 /// The connection to the client, or to the instance.
 pub enum Side {
     Tcp(TcpStream),
-    /// The connection to an instance with write-behind.
+    /// The connection to an instance with write-behind, whose answers are held until a quorum has the changes before
+    /// them.
     Gated(Gated<TcpStream>),
+    /// A tunnel to the relay on another machine.
     Tunnel(Box<dyn Stream>),
 }
 
-/// What has happened to a side.
+/// The state of one side, which the two directions of the relay share.
 #[derive(Default)]
-struct Marks {
-    /// It has been told that the other side has closed its half.
+struct SideState {
+    /// Whether this side has been told that the other one has closed its half.
     is_finished: AtomicBool,
-    /// A write has met its reset. The kernel reports that only once (`sock_error`), so a read then finds a plain end.
+    /// Whether a write has met this side's reset. The kernel reports that only once (`sock_error`), so a read then
+    /// finds a plain end.
     is_reset: AtomicBool,
-    /// It takes no more bytes.
-    deaf: CancellationToken,
+    /// Cancelled when nothing more may be written to this side: a write has failed, or its epoch has ended.
+    write_closed: CancellationToken,
 }
 
+/// The reading or the writing half of a side.
 struct Half<'a, T> {
     io: T,
+    /// Whether the side is a tunnel.
     has_chunks: bool,
-    marks: &'a Marks,
+    state: &'a SideState,
 }
 
 type Reader<'a> = Half<'a, ReadHalf<&'a mut dyn Stream>>;
 type Writer<'a> = Half<'a, WriteHalf<&'a mut dyn Stream>>;
 
 impl Side {
+    /// Wraps the connection to an instance, behind the output gate if it has one.
     pub fn instance(stream: TcpStream, gate: Option<Arc<dyn OutputGate>>) -> Self {
         match gate {
             Some(gate) => Self::Gated(Gated::new(stream, gate)),
@@ -80,22 +97,23 @@ impl Side {
 
     /// Sends a line ahead of the bytes of the other side.
     pub async fn send(&mut self, line: &str) -> io::Result<()> {
-        let marks = Marks::default();
+        let state = SideState::default();
         let mut chunk = [&[0; HEADER_BYTES], line.as_bytes()].concat();
-        self.split(&marks).1.write(&mut chunk).await
+        self.split(&state).1.write(&mut chunk).await
     }
 
-    fn split<'a>(&'a mut self, marks: &'a Marks) -> (Reader<'a>, Writer<'a>) {
+    fn split<'a>(&'a mut self, state: &'a SideState) -> (Reader<'a>, Writer<'a>) {
         let (stream, has_chunks): (&mut dyn Stream, _) = match self {
             Self::Tcp(stream) => (stream, false),
             Self::Gated(stream) => (stream, false),
             Self::Tunnel(stream) => (stream, true),
         };
         let (reader, writer) = tokio::io::split(stream);
-        (Half { io: reader, has_chunks, marks }, Half { io: writer, has_chunks, marks })
+        (Half { io: reader, has_chunks, state }, Half { io: writer, has_chunks, state })
     }
 
-    /// Errors need no report here, because they mean that the connection has already ended.
+    /// Ends the connection. With `resets`, a TCP side gets a reset instead of an orderly close. A tunnel is read to its
+    /// end. Errors are ignored, because they mean that the connection has already ended.
     async fn close(self, resets: bool) {
         match self {
             Self::Tcp(ref stream) | Self::Gated(Gated { ref stream, .. }) if resets => {
@@ -113,7 +131,8 @@ impl Side {
 }
 
 impl Reader<'_> {
-    /// Reads into the buffer behind the room for a header. Returns 0 if the side has closed its half.
+    /// Reads into the buffer, after the room for a header. Returns 0 if the side has closed its half, and an error for
+    /// a reset.
     async fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let room = &mut buffer[HEADER_BYTES..];
         if self.has_chunks {
@@ -124,24 +143,24 @@ impl Reader<'_> {
                 .await;
         }
         match self.io.read(room).await? {
-            0 if self.marks.is_reset.load(Ordering::Relaxed) => {
+            0 if self.state.is_reset.load(Ordering::Relaxed) => {
                 Err(io::ErrorKind::ConnectionReset.into())
             }
             len => Ok(len),
         }
     }
 
-    /// After the side has closed its half, waits until it takes no more bytes either.
+    /// After the side has closed its half, waits until it is gone altogether: it takes no more bytes, or its tunnel ends.
     async fn until_gone(&mut self) {
         tokio::select! {
-            () = self.marks.deaf.cancelled() => {}
+            () = self.state.write_closed.cancelled() => {}
             _ = self.io.read_u8(), if self.has_chunks => {}
         }
     }
 }
 
 impl Writer<'_> {
-    /// The chunk begins with room for its header. An empty one closes this half.
+    /// Writes a chunk, which begins with room for its header. An empty one closes this half.
     async fn write(&mut self, chunk: &mut [u8]) -> io::Result<()> {
         let len = chunk.len() - HEADER_BYTES;
         if self.has_chunks {
@@ -155,44 +174,46 @@ impl Writer<'_> {
         self.io.flush().await
     }
 
-    /// A failure ends nothing yet, because the side may have answered before it stopped reading.
+    /// Writes a chunk, or drops it if the side takes no more bytes. A failure is only recorded, and does not end the
+    /// relay, because the side may have answered before it stopped reading.
     async fn pass_on(&mut self, chunk: &mut [u8]) {
-        if !self.marks.deaf.is_cancelled()
+        if !self.state.write_closed.is_cancelled()
             && let Err(error) = self.write(chunk).await
         {
             let is_reset = error.kind() == io::ErrorKind::ConnectionReset;
-            self.marks.is_reset.store(is_reset, Ordering::Relaxed);
-            self.marks.deaf.cancel();
+            self.state.is_reset.store(is_reset, Ordering::Relaxed);
+            self.state.write_closed.cancel();
         }
     }
 
-    /// Closes this half, and waits while the other direction is still in use.
+    /// Passes on that `from` has closed its half, and then waits while the other direction is still in use.
     async fn finish(&mut self, from: &mut Reader<'_>) {
         self.pass_on(&mut [0; HEADER_BYTES]).await;
-        self.marks.is_finished.store(true, Ordering::Relaxed);
-        if !from.marks.is_finished.load(Ordering::Relaxed) {
+        self.state.is_finished.store(true, Ordering::Relaxed);
+        if !from.state.is_finished.load(Ordering::Relaxed) {
             from.until_gone().await;
         }
     }
 }
 
-/// Returns when the whole connection is over, with an error if the client has reset it.
+/// Copies from the client to the instance, and discards the bytes once the epoch has `ended`. Returns when the whole
+/// connection is over, with an error if the client has reset it.
 async fn pass_requests(
     mut from: Reader<'_>,
     mut to: Writer<'_>,
-    exchange: Option<&Exchange>,
+    tracker: Option<&Exchange>,
     ended: &CancellationToken,
 ) -> io::Result<()> {
     let mut buffer = vec![0; BUFFER_BYTES];
     while let len @ 1.. = from.read(&mut buffer).await? {
         if !ended.is_cancelled() {
-            if let Some(exchange) = exchange {
-                exchange.note_request(&buffer[HEADER_BYTES..][..len]);
+            if let Some(tracker) = tracker {
+                tracker.note_request(&buffer[HEADER_BYTES..][..len]);
             }
             to.pass_on(&mut buffer[..HEADER_BYTES + len]).await;
         }
     }
-    // After dropped bytes, the instance must not take the request for complete.
+    // Bytes may have been discarded, so do not close the instance's half: it would take the request for complete.
     if ended.is_cancelled() {
         from.until_gone().await;
     } else {
@@ -201,83 +222,90 @@ async fn pass_requests(
     Ok(())
 }
 
-/// Returns when the whole connection is over, with an error if the instance has reset it.
+/// Copies from the instance to the client. Once the epoch has `ended`, it stops at the first longer pause. Returns when
+/// the whole connection is over, with an error if the instance has reset it or sends too much that is late.
 async fn pass_answers(
     mut from: Reader<'_>,
     mut to: Writer<'_>,
-    exchange: Option<&Exchange>,
+    tracker: Option<&Exchange>,
     ended: &CancellationToken,
 ) -> io::Result<()> {
     let mut buffer = vec![0; BUFFER_BYTES];
-    let mut earned = Duration::ZERO;
+    // How long to wait for the next bytes if the epoch has ended.
+    let mut grace = Duration::ZERO;
     let mut late_bytes = 0;
     while late_bytes < LATE_BYTES_MAX {
-        let deadline = Instant::now() + earned;
+        let deadline = Instant::now() + grace;
         let len = tokio::select! {
             biased;
             len = from.read(&mut buffer) => len?,
             () = async { ended.cancelled().await; sleep_until(deadline).await } => return Ok(()),
         };
         if len == 0 {
-            if let Some(exchange) = exchange {
-                exchange.note_end();
+            if let Some(tracker) = tracker {
+                tracker.note_end();
             }
             to.finish(&mut from).await;
             return Ok(());
         }
         let left = deadline.saturating_duration_since(Instant::now());
-        earned = (left + WAIT_PER_BYTE * len as u32).min(WAIT_MAX);
-        late_bytes += if ended.is_cancelled() || to.marks.deaf.is_cancelled() { len } else { 0 };
+        grace = (left + WAIT_PER_BYTE * len as u32).min(WAIT_MAX);
+        late_bytes += if ended.is_cancelled() || to.state.write_closed.is_cancelled() { len } else { 0 };
         let answer = &buffer[HEADER_BYTES..][..len];
-        let status_bytes = exchange.and_then(|exchange| exchange.note_answer(answer));
+        // While the instance is about to stop, insert a header after the status line of each HTTP answer.
+        let status_bytes = tracker.and_then(|tracker| tracker.note_answer(answer));
         if let Some(status_bytes) = status_bytes {
             for part in [&answer[..status_bytes], b"Connection: close\r\n"] {
                 to.pass_on(&mut [&[0; HEADER_BYTES], part].concat()).await;
             }
         }
+        // The rest follows. After a status line, the last two bytes that were sent serve as the room for the header.
         to.pass_on(&mut buffer[status_bytes.unwrap_or(0)..HEADER_BYTES + len]).await;
     }
     Err(io::ErrorKind::ConnectionAborted.into())
 }
 
-/// Runs until the connection is over. Rule 60: once `epoch_ends` has returned, nothing more reaches the instance, and
-/// the client only gets what is already on its way. So no client waits for a frozen machine. The relay on the
-/// instance's own machine has an `exchange`, by which a stop waits for an open request.
+/// Relays one connection until it is over, and then closes both sides.
+///
+/// `epoch_ends` has to complete when the instance's epoch ends. The relay on the instance's own machine has a
+/// `tracker`, to which it reports requests and answers, so that an orderly stop of the instance can wait for those that
+/// are open.
 pub async fn relay(
     mut client: Side,
     mut instance: Side,
-    exchange: Option<Exchange>,
+    tracker: Option<Exchange>,
     epoch_ends: impl Future<Output = ()>,
 ) {
     let ended = CancellationToken::new();
-    let of_client = Marks::default();
-    let of_instance = Marks::default();
+    let client_state = SideState::default();
+    let instance_state = SideState::default();
     let mut work = pin!(async {
         let outcome = {
-            let (from_client, to_client) = client.split(&of_client);
-            let (from_instance, to_instance) = instance.split(&of_instance);
+            let (from_client, to_client) = client.split(&client_state);
+            let (from_instance, to_instance) = instance.split(&instance_state);
             tokio::select! {
-                outcome = pass_requests(from_client, to_instance, exchange.as_ref(), &ended) => outcome,
-                outcome = pass_answers(from_instance, to_client, exchange.as_ref(), &ended) => outcome,
+                outcome = pass_requests(from_client, to_instance, tracker.as_ref(), &ended) => outcome,
+                outcome = pass_answers(from_instance, to_client, tracker.as_ref(), &ended) => outcome,
             }
         };
-        drop(exchange);
-        let is_open = |marks: &Marks| !marks.is_finished.load(Ordering::Relaxed);
+        drop(tracker);
+        // A side that was not told of an orderly close is reset: always the instance, and the client after an error.
+        let is_open = |state: &SideState| !state.is_finished.load(Ordering::Relaxed);
         let close_instance = async {
-            // Its machine may be frozen.
+            // The instance's machine may be frozen, so do not wait for it beyond its epoch.
             tokio::select! {
                 biased;
-                () = instance.close(is_open(&of_instance)) => {}
+                () = instance.close(is_open(&instance_state)) => {}
                 () = ended.cancelled() => {}
             }
         };
-        tokio::join!(client.close(outcome.is_err() && is_open(&of_client)), close_instance);
+        tokio::join!(client.close(outcome.is_err() && is_open(&client_state)), close_instance);
     });
     tokio::select! {
         () = &mut work => return,
         () = epoch_ends => {}
     }
     ended.cancel();
-    of_instance.deaf.cancel();
+    instance_state.write_closed.cancel();
     work.await;
 }

@@ -1,4 +1,8 @@
-//! What the mesh and its tasks share.
+//! The state that a node's [`Mesh`](crate::Mesh) shares with its background tasks, which connect to the other members
+//! and accept their connections: who the members are, the certificates, and what the handshakes have found out.
+//!
+//! The tasks use it to refuse two kinds of process. One runs a *release* (a version of the program) that is too old for
+//! the cluster. The other is a *clone*, a copy of a member's machine that has its id and its certificate.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,14 +10,14 @@ use std::sync::Arc;
 use parking_lot::RwLock;
 use tokio::sync::{broadcast, watch};
 
-use super::members::{Members, Peer};
-use crate::Outdated;
+use crate::identity::names;
+use crate::{MeshError, Outdated};
 use crate::framing::log_throttle::LogThrottle;
 use crate::greeting::{LogMembers, Process, Stranger};
 use crate::tls::Tls;
 use litefs_py_base::NodeId;
 
-/// The tasks hold this and not the mesh itself, so that they do not keep the mesh alive.
+/// The shared state. The tasks hold this and not the mesh itself, so that they do not keep the mesh alive.
 #[derive(Debug)]
 pub struct Shared {
     pub cluster: String,
@@ -22,22 +26,25 @@ pub struct Shared {
     pub members: watch::Sender<Members>,
     /// Limits the log lines about refused connections.
     pub refusals: LogThrottle,
-    /// A random number of this process. Two copies of one machine have everything else in common.
+    /// A random number that identifies this process. A machine and its clone have everything else in common.
     pub process: u64,
-    /// The process at the address of each peer, while this node is connected to it.
+    /// The number of the process that answers at the address of each peer, while this node is connected to it.
     pub answering: watch::Sender<BTreeMap<NodeId, u64>>,
+    /// What the Raft log says about removed members and the cluster's version.
     pub log: watch::Sender<LogMembers>,
-    /// Other addresses at which the peers may be, besides those in the log.
-    pub first_contacts: watch::Sender<BTreeMap<NodeId, String>>,
-    /// Peers that have just connected to this node.
+    /// Other addresses at which the peers may be, besides those in the Raft log.
+    pub fallback_addresses: watch::Sender<BTreeMap<NodeId, String>>,
+    /// Announces each peer that has just connected to this node.
     pub arrivals: broadcast::Sender<NodeId>,
+    /// The last unknown node that has claimed, with a valid certificate, that both are members.
     pub stranger: watch::Sender<Option<Stranger>>,
+    /// The last member that has refused this node as removed.
     pub removed_by: watch::Sender<Option<NodeId>>,
 }
 
 impl Shared {
-    /// Rule 108: whether another process than this one answers at the address of that peer. A clone that was admitted
-    /// could lead in its original's term.
+    /// Whether `process` is a clone of `peer`, because a different process answers at that peer's address. A clone that
+    /// was admitted could lead in its original's Raft term.
     pub fn is_clone(&self, peer: NodeId, process: u64) -> bool {
         self.answering.borrow().get(&peer).is_some_and(|answering| *answering != process)
     }
@@ -51,6 +58,7 @@ impl Shared {
         }
     }
 
+    /// Checks that the process runs a release that may be a member.
     pub fn check_release(&self, process: Process) -> Result<(), Outdated> {
         self.log.borrow().check_release(process.newest)
     }
@@ -67,5 +75,50 @@ impl Shared {
     /// The current certificates.
     pub fn tls(&self) -> Arc<Tls> {
         Arc::clone(&self.tls.read())
+    }
+}
+
+/// One node of the cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Peer {
+    pub id: NodeId,
+    /// One DNS label. The DNS name in the certificate begins with it.
+    pub name: String,
+    /// Its `host:port`. The host may be a DNS name, but the certificate is checked only against the node's `name`.
+    pub address: String,
+}
+
+/// The other members of the cluster. Their ids are unique, and so are their names, regardless of case.
+#[derive(Debug, Default)]
+pub struct Members {
+    by_id: BTreeMap<NodeId, Peer>,
+}
+
+impl Members {
+    /// Checks the names and ids of `peers`. This node itself is left out if it is among them.
+    pub fn new(me: &Peer, peers: Vec<Peer>) -> Result<Members, MeshError> {
+        names::check(&me.name)?;
+        let mut by_id = BTreeMap::new();
+        for peer in peers.into_iter().filter(|peer| peer.id != me.id) {
+            names::check(&peer.name)?;
+            let same_name = |other: &Peer| other.name.eq_ignore_ascii_case(&peer.name);
+            if same_name(me) || by_id.values().any(same_name) || by_id.contains_key(&peer.id) {
+                return Err(MeshError::Duplicate { id: peer.id, name: peer.name });
+            }
+            by_id.insert(peer.id, peer);
+        }
+        Ok(Members { by_id })
+    }
+
+    pub fn get(&self, id: NodeId) -> Option<&Peer> {
+        self.by_id.get(&id)
+    }
+
+    pub fn by_name(&self, name: &str) -> Option<&Peer> {
+        self.by_id.values().find(|peer| peer.name.eq_ignore_ascii_case(name))
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &Peer> {
+        self.by_id.values()
     }
 }

@@ -1,4 +1,7 @@
-//! Mutual TLS between machines that are no nodes yet, and that all have the same certificate, or the same secret.
+//! Mutual TLS between machines that are about to found a cluster, and so have no certificates of their own yet.
+//!
+//! They trust each other because they were given the same *seed*, a file that has one certificate with its key, or the
+//! same secret, from which each derives the key of the same CA.
 
 use std::io;
 use std::time::Duration;
@@ -18,8 +21,9 @@ use crate::{MeshError, Purpose};
 const NAME: &str = "seed";
 const FRAME_BYTES_MAX: usize = 64 << 10;
 /// A certificate that is made from a secret is made anew at each start, and has to outlast the process.
-const OF_SECRET_VALIDITY: Duration = Duration::from_hours(3650 * 24);
+const FROM_SECRET_VALIDITY: Duration = Duration::from_hours(3650 * 24);
 
+/// Where an identity comes from, which decides on the message for a peer that has another one.
 #[derive(Debug, Clone, Copy, Default)]
 enum Origin {
     #[default]
@@ -38,13 +42,15 @@ pub struct SharedIdentity {
 }
 
 impl SharedIdentity {
+    /// Creates the identity for a new seed.
     pub fn create(validity: Duration) -> Result<Self, CaError> {
         Self::signed_by(&Ca::create(NAME)?, validity, Origin::Seed)
     }
 
-    /// An identity that all machines accept which have derived the same key from their secret.
+    /// Creates an identity that is accepted by all machines that have derived the same `key` from their secret.
+    // RENAME of_secret -> from_secret
     pub fn of_secret(key: &[u8; 32]) -> Result<Self, CaError> {
-        Self::signed_by(&Ca::of_private_key(NAME, key)?, OF_SECRET_VALIDITY, Origin::Secret)
+        Self::signed_by(&Ca::from_private_key(NAME, key)?, FROM_SECRET_VALIDITY, Origin::Secret)
     }
 
     fn signed_by(ca: &Ca, validity: Duration, origin: Origin) -> Result<Self, CaError> {
@@ -61,7 +67,7 @@ impl SharedIdentity {
     }
 }
 
-/// Both sides have to show the [`SharedIdentity`]. The caller limits the time.
+/// Opens and accepts connections on which both sides have to show a [`SharedIdentity`]. The caller limits the time.
 #[derive(Debug, Clone)]
 pub struct SharedTls {
     tls: Tls,
@@ -83,6 +89,7 @@ impl SharedTls {
     }
 }
 
+/// Replaces an error about a certificate by one that names its likely cause.
 fn explained(error: io::Error, origin: Origin) -> io::Error {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
     match (tls::wrong_clock(&error), inner) {

@@ -1,5 +1,9 @@
-//! The TLS settings: only TLS 1.3, certificates on both sides, no session resumption. The
-//! cryptography is `ring`'s.
+//! Builds the rustls settings for the connections between nodes: only TLS 1.3, certificates of the cluster's CA on both
+//! sides, and no session resumption. The cryptography is `ring`'s.
+//!
+//! A certificate's only DNS name is `<node>.<cluster>.litefs.internal`. The ALPN name of a connection says what it is
+//! for, its [`Purpose`]. The one exception to mutual TLS is a new node that asks to join, which has no certificate yet.
+//! The mesh builds a [`Tls`] at its start, and again whenever the node's certificate or the trusted CAs change.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,9 +24,11 @@ use crate::purpose::{JOIN_ALPN, Purpose};
 /// The settings for incoming and outgoing connections.
 #[derive(Debug, Clone)]
 pub struct Tls {
+    /// The server's settings for members.
     server: Arc<ServerConfig>,
-    /// For new nodes, which show no certificate.
+    /// The server's settings for joining nodes, which show no certificate.
     joins: Arc<ServerConfig>,
+    // The client's settings for each purpose, which differ only in their ALPN name.
     rpc: Arc<ClientConfig>,
     raft: Arc<ClientConfig>,
     bulk: Arc<ClientConfig>,
@@ -35,16 +41,16 @@ fn invalid(what: &str, error: impl std::fmt::Display) -> MeshError {
     MeshError::Identity { reason: format!("{what}: {error}") }
 }
 
-/// The program's only implementation of cryptography, also for what speaks TLS elsewhere.
+/// Returns the program's only implementation of cryptography, which all its other uses of TLS share.
 #[expect(deprecated, reason = "the other one, aws-lc, needs cmake to build")]
 pub fn crypto_provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
 impl Tls {
-    /// Also checks that the other nodes will accept the certificate: it must be signed by this CA,
-    /// for this name. Its dates are not checked, because a machine may start with a wrong clock and
-    /// correct it a minute later.
+    /// Builds the settings from this node's certificate and key, and the trusted CAs. It also checks that the other
+    /// nodes will accept the certificate: it must be signed by such a CA, for the DNS name `own`. Its dates are not
+    /// checked, because a machine may start with a wrong clock and correct it a minute later.
     pub fn new(identity: &Identity, ca_pem: &str, own: &str) -> Result<Tls, MeshError> {
         let provider = crypto_provider();
         let chain = certificates(&identity.chain_pem, "the node's certificate")?;
@@ -77,7 +83,7 @@ impl Tls {
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
 
-        // Also shows the CA certificate, because a new node knows only its hash.
+        // A joining node is also sent the CA certificate, because it knows only the hash of that.
         let mut joins = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&tls13)
             .map_err(|e| invalid("TLS 1.3", e))?
@@ -112,7 +118,7 @@ impl Tls {
         })
     }
 
-    /// The settings for an incoming connection, by its ALPN protocols.
+    /// Chooses the settings for an incoming connection by the ALPN names that it offers.
     pub fn server(&self, hello: &ClientHello<'_>) -> Arc<ServerConfig> {
         let joins = hello.alpn().is_some_and(|mut offered| offered.any(|one| one == JOIN_ALPN));
         if joins { self.joins.clone() } else { self.server.clone() }
@@ -123,6 +129,7 @@ impl Tls {
         self.server.clone()
     }
 
+    /// The settings for an outgoing connection.
     pub fn client(&self, purpose: Purpose) -> Arc<ClientConfig> {
         match purpose {
             Purpose::Rpc => self.rpc.clone(),
@@ -161,8 +168,8 @@ pub fn explained(error: std::io::Error) -> std::io::Error {
     }
 }
 
-/// Whether the handshake failed because of the dates of a certificate. The other side reports that
-/// with its own alert (RFC 8446, 6.2).
+/// Returns an explanation if the handshake failed because of the dates of a certificate, on either side. The other side
+/// reports that with its own alert (RFC 8446, 6.2).
 pub fn wrong_clock(error: &std::io::Error) -> Option<&'static str> {
     use rustls::CertificateError as E;
     match error.get_ref()?.downcast_ref::<rustls::Error>()? {
@@ -180,17 +187,18 @@ pub fn wrong_clock(error: &std::io::Error) -> Option<&'static str> {
     }
 }
 
-/// The only DNS name in the certificate of the other side.
+/// Returns the DNS name in the certificate of the other side, if it has exactly one.
 pub fn dns_name(chain: Option<&[CertificateDer<'_>]>) -> Option<String> {
     let (_, certificate) = X509Certificate::from_der(chain?.first()?).ok()?;
-    names::of_certificate(&certificate).map(str::to_owned)
+    names::dns_name_in(&certificate).map(str::to_owned)
 }
 
-/// The name in the type that rustls expects.
+/// Converts a DNS name into the type that rustls expects.
 pub fn server_name(dns_name: String) -> Result<ServerName<'static>, MeshError> {
     ServerName::try_from(dns_name).map_err(|e| invalid("the name", e))
 }
 
+/// Parses the certificates in a PEM text, of which there must be at least one. `what` names the text in errors.
 fn certificates(pem: &str, what: &str) -> Result<Vec<CertificateDer<'static>>, MeshError> {
     let found = CertificateDer::pem_slice_iter(pem.as_bytes())
         .collect::<Result<Vec<_>, _>>()
@@ -201,6 +209,8 @@ fn certificates(pem: &str, what: &str) -> Result<Vec<CertificateDer<'static>>, M
     Ok(found)
 }
 
+/// Checks that a chain is for the DNS name `own`, and that `verifier` accepts it. It is verified as of the start of its
+/// validity, so that this machine's clock does not matter.
 fn check_own(
     chain: &[CertificateDer<'static>],
     own: &str,
@@ -209,7 +219,7 @@ fn check_own(
     let what = "the node's certificate";
     let (leaf, intermediates) = chain.split_first().ok_or_else(|| invalid(what, "is missing"))?;
     let (_, parsed) = X509Certificate::from_der(leaf).map_err(|e| invalid(what, e))?;
-    let found = names::of_certificate(&parsed).unwrap_or("no single DNS name");
+    let found = names::dns_name_in(&parsed).unwrap_or("no single DNS name");
     if !found.eq_ignore_ascii_case(own) {
         return Err(invalid(what, format!("it is for {found}, this node is {own}")));
     }

@@ -1,4 +1,15 @@
-//! The incidents that a node knows of, and how two lists of them are merged.
+//! The cluster's history of incidents as one node knows it, and how the copies of several nodes are merged.
+//!
+//! An *incident* has a kind, a subject (such as a member or an application), a start and an end. It is *open* until it
+//! has an end, and *momentary* if it ends when it starts. Nodes without a quorum must record incidents too, so the
+//! history is not in the Raft log. The nodes send each other their entries, and [`IncidentList::merge`] gives the same
+//! result in any order, like a CRDT.
+//!
+//! Two entries are the same incident if they stem from the same Raft log entry and have the same subject. Entries from
+//! outside the log are the same if they have the same kind and subject, and their times overlap.
+//!
+//! Each entry also records what has been sent to each *receiver*, a configured destination of notifications such as a
+//! chat or a mail address. So another node can take over the sending without repeating or losing a message.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,47 +19,52 @@ use serde::{Deserialize, Serialize};
 use litefs_py_base::console::{Incident, IncidentKind};
 use litefs_py_base::engine::SafetyLevel;
 
-/// How many incidents that have ended are kept: some 200 KB. Brief ones, and those with the time of a message, are counted
-/// apart, so that neither displaces the others.
+/// How many ended incidents are kept: some 200 KB. The limit applies separately to brief incidents, and to those that
+/// record the time of a message, so that neither class displaces the others.
 const ENDED_MAX: usize = 500;
 
-/// How many of them may have one kind and subject, so that a problem that comes and goes displaces no others.
-const ALIKE_MAX: usize = 50;
+/// How many ended incidents may have the same kind and subject, so that a flapping problem displaces no others.
+const SAME_SUBJECT_MAX: usize = 50;
 
-/// A longer text is cut.
+/// The length to which the text of an incident is cut.
 const TEXT_BYTES_MAX: usize = 1000;
 
-/// An incident as nodes store and exchange it.
+/// An incident with its bookkeeping, as nodes store and exchange it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+// RENAME Entry -> IncidentEntry
 pub struct Entry {
     pub incident: Incident,
-    /// The log entry from which it stems. Every node notes such an incident, each by its own clock.
+    /// The index of the Raft log entry that caused it, if any. Every node records such an incident, each by its own
+    /// clock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub index: Option<u64>,
     /// When its text was last replaced, or 0.
     #[serde(default)]
     pub described_ms: i64,
-    /// By the ids of the receivers' channels.
+    /// How far each receiver, by its id, has been notified. One that has been told nothing is missing.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub told: BTreeMap<String, Told>,
-    /// The receivers that were set while it lasted, each with the times of the messages in which it was the newest of its
-    /// kind and subject. A receiver that is set later does not hear of it.
+    pub told: BTreeMap<String, DeliveryState>,
+    /// The keys are the ids of the receivers that were configured while the incident lasted, and only those are notified.
+    /// The values are the times of the messages in which it was the newest incident of its kind and subject.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub messages_ms: BTreeMap<String, BTreeSet<i64>>,
-    /// It is too short for the history that people see, as the side effects of an election are. Its time still counts.
+    /// Whether it is too short to be shown in the history, as the side effects of an election are. Its duration still
+    /// counts towards a notification.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_brief: bool,
 }
 
-/// What a receiver knows of an incident. It only ever advances, in this order.
+/// How far one receiver has been notified of an incident. It only ever advances, so a merge takes the maximum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Told {
-    /// A message is owed, even if the incident ends before one arrives. A node last began to send it at this time.
+pub enum DeliveryState {
+    /// A message about the start is owed, even if the incident ends first. A node last tried to send it at this time.
     Owed(i64),
+    /// The receiver knows that the incident has begun, with this level.
     Begun(SafetyLevel),
-    /// The same for the message of its end.
+    /// A message about the end is owed. A node last tried to send it at this time.
     EndOwed(i64),
+    /// The receiver knows that the incident is over.
     Ended,
 }
 
@@ -60,7 +76,7 @@ impl From<Incident> for Entry {
 }
 
 impl Entry {
-    /// The same entry, of which the receivers with these ids may hear.
+    /// Adds the receivers with these ids to those that may be notified of this incident.
     #[must_use]
     pub fn for_receivers(mut self, ids: &[String]) -> Self {
         for id in ids {
@@ -69,18 +85,20 @@ impl Entry {
         self
     }
 
+    /// Whether the entry records the time of any message.
     fn has_message(&self) -> bool {
         self.messages_ms.values().any(|times| !times.is_empty())
     }
 
-    /// Only entries with the same key can be the same incident.
+    /// Returns the log index, the subject, and (without an index) the kind. Only entries with equal keys can be the same
+    /// incident.
     fn key(&self) -> (Option<u64>, &str, Option<IncidentKind>) {
         let Incident { kind, subject, .. } = &self.incident;
         (self.index, subject, self.index.is_none().then_some(*kind))
     }
 
-    /// Whether an entry that begins no earlier is a copy of this one, or another node's note of the same incident.
-    fn covers(&self, later: &Self) -> bool {
+    /// Whether `later`, which begins no earlier, is a copy of this entry or another node's record of the same incident.
+    fn is_same_incident(&self, later: &Self) -> bool {
         let overlaps = match self.incident.until_ms {
             Some(until_ms) => later.incident.since_ms <= until_ms,
             None => later.incident.is_open(),
@@ -88,11 +106,15 @@ impl Entry {
         self.key() == later.key() && (self.index.is_some() || overlaps)
     }
 
-    fn absorb(&mut self, mut later: Self) {
+    /// Merges `later` into this entry. The result has the earlier start, the later end, and the notifications of both.
+    /// Its text and level are those of the entry with the worse level, or else with the newer description.
+    fn merge_from(&mut self, mut later: Self) {
         let since_ms = self.incident.since_ms;
         let until_ms = if self.index.is_some() && self.incident.is_momentary() {
+            // The nodes apply a log entry at different times, which must not give a momentary incident a duration.
             Some(since_ms)
         } else {
+            // An end wins over none, because `None` sorts first.
             self.incident.until_ms.max(later.incident.until_ms)
         };
         let is_brief = self.is_brief && later.is_brief;
@@ -105,6 +127,7 @@ impl Entry {
             let known = told.entry(receiver).or_insert(theirs);
             *known = theirs.max(*known);
         }
+        // The last two criteria only break ties, in the same way on every node.
         let rank = |Self { incident, described_ms, .. }: &Self| {
             (
                 incident.level,
@@ -116,13 +139,17 @@ impl Entry {
         if rank(&later) > rank(self) {
             *self = later;
         }
-        (self.incident.since_ms, self.incident.until_ms, self.told) = (since_ms, until_ms, told);
-        (self.messages_ms, self.is_brief) = (messages_ms, is_brief);
+        self.incident.since_ms = since_ms;
+        self.incident.until_ms = until_ms;
+        self.told = told;
+        self.messages_ms = messages_ms;
+        self.is_brief = is_brief;
     }
 }
 
-/// The oldest incident comes first.
+/// The incidents that a node knows of, sorted by their start.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+// RENAME List -> IncidentList
 pub struct List(Vec<Entry>);
 
 impl List {
@@ -134,11 +161,13 @@ impl List {
         self.0.iter().map(|entry| &entry.incident)
     }
 
-    /// The incidents that people see.
+    /// The incidents that the history shows, which are all but the brief ones.
     pub fn shown(&self) -> impl Iterator<Item = &Incident> {
         self.0.iter().filter(|entry| !entry.is_brief).map(|entry| &entry.incident)
     }
 
+    /// Finds the open incident of this kind and subject.
+    // RENAME open -> find_open
     pub fn open(&self, kind: IncidentKind, subject: &str) -> Option<&Entry> {
         self.0.iter().find(|Entry { incident, .. }| {
             incident.is_open() && incident.kind == kind && incident.subject == subject
@@ -147,12 +176,12 @@ impl List {
 
     /// When the last incident of this kind and subject ended.
     pub fn last_end_ms(&self, kind: IncidentKind, subject: &str) -> Option<i64> {
-        let alike = self.incidents().filter(|one| one.kind == kind && one.subject == subject);
-        alike.filter_map(|one| one.until_ms).max()
+        let same_subject = self.incidents().filter(|one| one.kind == kind && one.subject == subject);
+        same_subject.filter_map(|one| one.until_ms).max()
     }
 
-    /// Adds an incident that lasts, unless one of its kind and subject is open. It begins after the last of those,
-    /// whatever the clocks say, or it would be taken for a stale copy.
+    /// Opens an incident, unless one of its kind and subject is open. Its start is moved after the end of the previous
+    /// one, whatever the clocks say, because it would be merged into that one otherwise.
     pub fn begin(&mut self, entry: impl Into<Entry>) {
         let mut entry = entry.into();
         let incident = &mut entry.incident;
@@ -172,7 +201,7 @@ impl List {
         }
     }
 
-    /// Adds new incidents, and what these entries say about known ones.
+    /// Adds new incidents, and merges the entries of known ones.
     pub fn merge(&mut self, entries: impl IntoIterator<Item = Entry>) {
         let mut all = std::mem::take(&mut self.0);
         all.extend(entries.into_iter().map(|mut entry| {
@@ -180,12 +209,12 @@ impl List {
             entry.incident.next_step = entry.incident.next_step.as_deref().map(one_line);
             entry
         }));
-        // An end comes before the stale copies that lack it.
+        // Sort the copies of an incident next to each other. An ended copy comes before stale ones that are still open.
         let begin = |entry: &Entry| (entry.incident.since_ms, entry.incident.is_open());
         all.sort_by(|a, b| (a.key(), begin(a)).cmp(&(b.key(), begin(b))));
         for entry in all {
-            match self.0.last_mut().filter(|last| last.covers(&entry)) {
-                Some(last) => last.absorb(entry),
+            match self.0.last_mut().filter(|last| last.is_same_incident(&entry)) {
+                Some(last) => last.merge_from(entry),
                 None => self.0.push(entry),
             }
         }
@@ -193,8 +222,9 @@ impl List {
         self.drop_oldest();
     }
 
+    /// Removes the oldest ended incidents beyond the limits. Open ones always stay.
     fn drop_oldest(&mut self) {
-        let mut alike = BTreeMap::<_, usize>::new();
+        let mut same_subject = BTreeMap::<_, usize>::new();
         let mut ended = BTreeMap::<_, usize>::new();
         self.0.reverse();
         self.0.retain(|entry| {
@@ -203,17 +233,18 @@ impl List {
                 return true;
             }
             let class = (entry.is_brief, entry.has_message());
-            let alike = alike.entry((class, *kind, subject.clone())).or_default();
-            *alike += 1;
+            let same_subject = same_subject.entry((class, *kind, subject.clone())).or_default();
+            *same_subject += 1;
             let ended = ended.entry(class).or_default();
-            *ended += usize::from(*alike <= ALIKE_MAX);
-            *alike <= ALIKE_MAX && *ended <= ENDED_MAX
+            *ended += usize::from(*same_subject <= SAME_SUBJECT_MAX);
+            *same_subject <= SAME_SUBJECT_MAX && *ended <= ENDED_MAX
         });
         self.0.reverse();
     }
 }
 
-/// Texts come from applications and targets, and go into terminals and mails.
+/// Replaces control characters and limits the length. Texts come from applications and backup targets, and end up in
+/// terminals and mails.
 pub fn one_line(text: &str) -> String {
     let mut line = text.replace(char::is_control, " ");
     if line.len() > TEXT_BYTES_MAX {
@@ -246,10 +277,10 @@ mod tests {
             entry.told.insert("phone".to_owned(), told);
             entry
         };
-        let stale = list([told(entry("n2", 10, None), Told::Owed(15))]);
-        let leader = list([told(entry("n2", 10, Some(20)), Told::Ended), entry("n2", 30, None)]);
+        let stale = list([told(entry("n2", 10, None), DeliveryState::Owed(15))]);
+        let leader = list([told(entry("n2", 10, Some(20)), DeliveryState::Ended), entry("n2", 30, None)]);
         let mut apart = list([entry("n2", 12, Some(22)), entry("n3", 12, None)]);
-        apart.merge([told(entry("n2", 31, None), Told::Begun(SafetyLevel::AtRisk))]);
+        apart.merge([told(entry("n2", 31, None), DeliveryState::Begun(SafetyLevel::AtRisk))]);
         let all = [stale, leader, apart];
         for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
             let mut merged = List::default();
@@ -258,7 +289,7 @@ mod tests {
             }
             assert_eq!(spans(&merged), [("n2", 10, Some(22)), ("n3", 12, None), ("n2", 30, None)]);
             let told: Vec<_> = merged.0.iter().map(|one| one.told.get("phone").copied()).collect();
-            assert_eq!(told, [Some(Told::Ended), None, Some(Told::Begun(SafetyLevel::AtRisk))]);
+            assert_eq!(told, [Some(DeliveryState::Ended), None, Some(DeliveryState::Begun(SafetyLevel::AtRisk))]);
         }
     }
 
@@ -282,7 +313,7 @@ mod tests {
     fn a_problem_that_comes_and_goes_displaces_no_other() {
         let flapping = (1..2000).map(|at| entry("n2", at * 10, Some(at * 10 + 1)));
         let mut list = list(flapping.chain([entry("n3", 1, Some(2)), entry("n4", 0, None)]));
-        assert_eq!(list.0.len(), ALIKE_MAX + 2);
+        assert_eq!(list.0.len(), SAME_SUBJECT_MAX + 2);
         list.merge((0..2000).map(|at| entry(&format!("m{at}"), 50_000, Some(50_001))));
         assert_eq!((list.0.len(), spans(&list)[0]), (ENDED_MAX + 1, ("n4", 0, None)));
     }

@@ -1,9 +1,10 @@
-//! The incidents of the cluster's history. Nothing here does I/O or reads a clock.
+//! The cluster's history of *incidents*: problems with their start and end, stops of members, failovers and releases.
+//! Nothing here does I/O or reads a clock.
 //!
-//! A node without a quorum has to note incidents too, so they are not in the Raft log. Each node has a [`List`], and
-//! lists that are merged in any order end up equal. The [`Observer`] turns the problems of the status into incidents,
-//! and [`Instances`] does the same for the changes of applications. [`planned`] says which problems follow from planned
-//! or ordinary work. Those become no incidents.
+//! A node without a quorum has to record incidents too, so they are not in the Raft log. Each node has an
+//! [`IncidentList`], and lists that are merged in any order end up equal. The [`ProblemObserver`] turns the problems in
+//! the node's status into incidents, and the [`InstanceTracker`] does the same for the changes of applications.
+//! [`planned`] says which problems follow from planned or ordinary work. Those become no incidents.
 
 mod instances;
 mod list;
@@ -13,7 +14,7 @@ pub mod planned;
 pub mod testing;
 
 pub use instances::{Applying, Instances, end_outages};
-pub use list::{Entry, List, Told, one_line};
+pub use list::{Entry, List, DeliveryState, one_line};
 pub use observer::{Observer, Voice};
 
 /// The time between two moments, in either order. The clocks of two nodes may differ, and a clock may be set back, so a

@@ -1,7 +1,22 @@
-//! Turns the problems of a node's status into incidents.
+//! Turns the problems in a node's status into *incidents*, the items of the cluster's history, with a start and an end.
 //!
-//! Every node keeps track of when each problem began, so that a new leader knows the true time of the loss that has made
-//! it the leader. Only a node with a [`Voice`] writes to the list.
+//! The status lists only the *problems* of the present moment, such as a lost member or a failing backup. Each has a kind
+//! and a subject (the member, application or target that it concerns). Every node passes its status to
+//! [`ProblemObserver::observe`] periodically, and so knows when each problem began. A new leader therefore knows the true
+//! time of the loss that has made it the leader. Only a node with a [`ReportingScope`] writes to the history, though.
+//!
+//! A problem that is marked as *planned*, because a reboot or a release causes it, becomes an incident only when it has
+//! used up a budget of ten minutes in an hour. An incident that is shorter than [`BRIEF_MS`] is *brief*, and is not
+//! shown.
+//!
+//! # Rules
+//!
+//! - **One node reports.** Of the nodes that reach each other, one records problems and sends messages: the leader, or
+//!   without a quorum the first one. The latter reports only on the quorum and on the members that it misses. Without
+//!   it, a node that is cut off would report its stale view of the backup and the applications, and declare real
+//!   problems over.
+//! - **A masked problem is not over.** A problem does not end while another one keeps it from being seen. Without it, the
+//!   owner would read that a full disk is over when its machine has gone down.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,8 +26,8 @@ use super::{Entry, List, distance_ms};
 use litefs_py_base::console::{Incident, IncidentKind};
 use litefs_py_base::engine::{ProblemKind, SafetyArea, SafetyLevel, SafetyProblem, Status};
 
-/// A shorter problem is a brief incident. Every election causes some.
-const NOTICE_MS: i64 = 3000;
+/// A problem that lasts less than this is a brief incident. Every election causes some.
+const BRIEF_MS: i64 = 3000;
 
 /// A problem has ended when it has been gone this long. A new leader needs that time to hear from everyone.
 const SETTLE_MS: i64 = 5000;
@@ -20,17 +35,18 @@ const SETTLE_MS: i64 = 5000;
 /// The shortest time between two changes of an incident's text.
 const DESCRIPTION_MS: i64 = 10_000;
 
-/// Rule 175: for whom a node speaks. Of the nodes that reach each other, one does.
+/// What the one node that reports for a group of connected nodes may report on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+// RENAME Voice -> ReportingScope
 pub enum Voice {
-    /// It leads, and has a quorum.
+    /// The node is the leader and has a quorum, so it reports on everything.
     Cluster,
-    /// It speaks for the nodes that have no quorum. They know nothing current about anything else.
+    /// The node reports for nodes that have no quorum. They know only that, and which members they cannot reach.
     Minority,
 }
 
 impl Voice {
-    /// Whether it may begin and tell an incident of this kind.
+    /// Whether the node may open an incident of this kind and level, and send messages about it.
     pub fn covers(self, kind: IncidentKind, level: SafetyLevel) -> bool {
         match (self, kind) {
             (Self::Cluster, _) | (_, IncidentKind::Problem(ProblemKind::MemberLost)) => true,
@@ -41,35 +57,45 @@ impl Voice {
         }
     }
 
+    /// Whether the node may declare a problem of this kind over.
     fn may_end(self, kind: ProblemKind) -> bool {
         self == Self::Cluster || kind == ProblemKind::MemberLost
     }
 }
 
-type Key = (ProblemKind, String);
+/// The kind and the subject of a problem, which together identify it.
+type ProblemKey = (ProblemKind, String);
 
+/// Tracks since when each problem has existed, and opens and ends its incident.
 #[derive(Default)]
+// RENAME Observer -> ProblemObserver
 pub struct Observer {
-    sightings: BTreeMap<Key, Sighting>,
+    /// The problems that exist now, or that went away less than [`SETTLE_MS`] ago.
+    sightings: BTreeMap<ProblemKey, Sighting>,
     /// The members that this process has had a connection to.
     reached: BTreeSet<String>,
-    /// How long each planned problem has lasted. That time decreases only slowly while the problem is gone.
-    planned_ms: BTreeMap<Key, i64>,
+    /// How much of its budget each planned problem has used. It recovers slowly while the problem is gone.
+    planned_ms: BTreeMap<ProblemKey, i64>,
+    /// The time of the previous observation.
     observed_ms: Option<i64>,
 }
 
+/// What this node has seen of one problem.
 struct Sighting {
-    /// It is `None` if only another node has seen the problem.
+    /// The problem as it was last seen, with the time at which it began. `None` if only another node has seen it.
     last: Option<Incident>,
+    /// When the problem went away. `None` while it exists.
     gone_ms: Option<i64>,
 }
 
 impl Observer {
-    /// `receivers` are the ids of those that are set now.
+    /// Takes in the present status. If this node is the one that reports, it opens, updates and ends the incidents in
+    /// `list`. `receivers` are the ids of the configured destinations of notifications, which are attached to each open
+    /// incident.
     pub fn observe(
         &mut self,
         status: &Status,
-        voice: Option<Voice>,
+        scope: Option<Voice>,
         now_ms: i64,
         receivers: &[String],
         list: &mut List,
@@ -77,29 +103,30 @@ impl Observer {
         let reachable = status.members.iter().filter(|member| member.reachable);
         self.reached.extend(reachable.map(|member| member.name.clone()));
         self.count_planned_time(status, now_ms);
-        self.note_sightings(status, now_ms);
-        if let Some(voice) = voice {
-            self.begin_incidents(voice, now_ms, receivers, list);
-            self.expect_ends(voice, now_ms, list);
+        self.update_sightings(status, now_ms);
+        if let Some(scope) = scope {
+            self.begin_incidents(scope, now_ms, receivers, list);
+            self.adopt_open_incidents(scope, now_ms, list);
         }
+        // End and forget the problems that have stayed away for long enough.
         self.sightings.retain(|(kind, subject), Sighting { gone_ms, .. }| {
             let Some(until_ms) = gone_ms else { return true };
             let is_open = list.open(IncidentKind::Problem(*kind), subject).is_some();
-            if is_open && is_hidden(*kind, subject, &status.safety.problems) {
+            if is_open && is_masked(*kind, subject, &status.safety.problems) {
                 *until_ms = now_ms;
             }
             let has_ended = distance_ms(now_ms, *until_ms) >= SETTLE_MS;
-            if has_ended && voice.is_some_and(|voice| voice.may_end(*kind)) {
+            if has_ended && scope.is_some_and(|scope| scope.may_end(*kind)) {
                 list.end(IncidentKind::Problem(*kind), subject, *until_ms);
             }
             !has_ended
         });
     }
 
-    /// Rule 177: a planned problem that keeps coming back does not get ten minutes each time.
+    /// Updates the budgets of planned problems, so that one that keeps coming back does not get ten minutes each time.
     fn count_planned_time(&mut self, status: &Status, now_ms: i64) {
         let before_ms = self.observed_ms.replace(now_ms).unwrap_or(now_ms);
-        // A clock may have been set.
+        // Limit the step, because the clock may have been set.
         let step_ms = distance_ms(now_ms, before_ms).min(SETTLE_MS);
         let planned = status.safety.problems.iter().filter(|problem| problem.is_planned);
         let planned: BTreeSet<_> = planned.map(|one| (one.kind, one.subject.clone())).collect();
@@ -114,8 +141,10 @@ impl Observer {
         }
     }
 
-    fn note_sightings(&mut self, status: &Status, now_ms: i64) {
-        let mut present = BTreeMap::<Key, Incident>::new();
+    /// Updates the sightings: the problems in the status exist, apart from planned ones within their budget, and all
+    /// others are gone.
+    fn update_sightings(&mut self, status: &Status, now_ms: i64) {
+        let mut present = BTreeMap::<ProblemKey, Incident>::new();
         // The worst problem of a kind and subject comes first, and gives the level and the next step.
         for problem in &status.safety.problems {
             let SafetyProblem { kind, subject, level, text, next_step, .. } = problem;
@@ -123,6 +152,7 @@ impl Observer {
             if problem.is_planned && planned_ms < PLANNED_MS {
                 continue;
             }
+            // A planned problem that has used up its budget is backdated, and gets the usual advice in place of "wait".
             let (since_ms, next_step) = if problem.is_planned {
                 let usual = SafetyProblem::new(*kind, subject, text);
                 (now_ms.saturating_sub(PLANNED_MS), usual.next_step)
@@ -148,16 +178,17 @@ impl Observer {
         }
     }
 
-    fn begin_incidents(&self, voice: Voice, now_ms: i64, receivers: &[String], list: &mut List) {
+    /// Opens an incident for each sighting that has none, and updates the text and level of those that are open.
+    fn begin_incidents(&self, scope: Voice, now_ms: i64, receivers: &[String], list: &mut List) {
         for ((kind, subject), Sighting { last, gone_ms }) in &self.sightings {
-            let Some(seen) = last.as_ref().filter(|seen| voice.covers(seen.kind, seen.level))
+            let Some(seen) = last.as_ref().filter(|seen| scope.covers(seen.kind, seen.level))
             else {
                 continue;
             };
             // Even the shortest loss of a member is shown, but not the time that a start takes to connect.
             let is_loss = *kind == ProblemKind::MemberLost && self.reached.contains(subject);
             let is_brief =
-                !is_loss && distance_ms(gone_ms.unwrap_or(now_ms), seen.since_ms) < NOTICE_MS;
+                !is_loss && distance_ms(gone_ms.unwrap_or(now_ms), seen.since_ms) < BRIEF_MS;
             let entry = Entry { is_brief, ..seen.clone().into() }.for_receivers(receivers);
             match list.open(seen.kind, subject) {
                 Some(open) if gone_ms.is_none() => {
@@ -172,10 +203,11 @@ impl Observer {
                         list.merge([known]);
                     }
                 }
-                // Under load, a member often lacks the newest blocks for a moment.
+                // Under load, a member often lacks the newest content of large files for a moment.
                 None if is_brief && *kind == ProblemKind::FilesMissing => {}
+                // A problem that has gone already is still recorded, unless an ended incident covers it.
                 None if gone_ms.is_none()
-                    || list.last_end_ms(seen.kind, subject) < Some(seen.since_ms) =>
+                    || list.last_end_ms(seen.kind, subject).is_none_or(|ms| ms < seen.since_ms) =>
                 {
                     list.begin(entry);
                 }
@@ -184,11 +216,12 @@ impl Observer {
         }
     }
 
-    /// An incident of another node, or of an earlier process, ends unless this node sees its problem too.
-    fn expect_ends(&mut self, voice: Voice, now_ms: i64, list: &List) {
+    /// Adopts the open incidents of another node, or of an earlier process, as problems that have just gone. They then
+    /// end unless this node sees them too.
+    fn adopt_open_incidents(&mut self, scope: Voice, now_ms: i64, list: &List) {
         for incident in list.incidents().filter(|incident| incident.is_open()) {
             if let IncidentKind::Problem(kind) = incident.kind
-                && voice.may_end(kind)
+                && scope.may_end(kind)
             {
                 let unseen = Sighting { last: None, gone_ms: Some(now_ms) };
                 self.sightings.entry((kind, incident.subject.clone())).or_insert(unseen);
@@ -197,7 +230,8 @@ impl Observer {
     }
 }
 
-/// A text whose numbers have changed still says the same.
+/// Whether an open incident needs the description of `seen`: because the level is worse, or because the words have
+/// changed and the last change is not recent. A change of only the numbers in the text does not count.
 fn is_outdated(open: &Entry, seen: &Incident, now_ms: i64) -> bool {
     let words = |text: &str| one_line(text).replace(char::is_numeric, "");
     seen.level > open.incident.level
@@ -207,8 +241,9 @@ fn is_outdated(open: &Entry, seen: &Incident, now_ms: i64) -> bool {
                 || seen.next_step != open.incident.next_step))
 }
 
-/// Rule 176: a problem that cannot be seen at present is not over. The full disk of a member that is down may still be full.
-fn is_hidden(kind: ProblemKind, subject: &str, problems: &[SafetyProblem]) -> bool {
+/// Whether another problem of the same subject keeps this one from being seen. The full disk of a member that is down may
+/// still be full.
+fn is_masked(kind: ProblemKind, subject: &str, problems: &[SafetyProblem]) -> bool {
     use ProblemKind::{
         ApplicationDown, ApplicationFailed, BackupFailing, MemberLost, MemberNotReady,
     };
@@ -219,6 +254,7 @@ fn is_hidden(kind: ProblemKind, subject: &str, problems: &[SafetyProblem]) -> bo
         );
         is_absence && other.kind != kind
     };
+    // The subject of a problem between members lists their names with "and".
     let concerns = |other: &SafetyProblem| subject.split(" and ").any(|one| one == other.subject);
     kind != MemberLost && problems.iter().any(|other| hides(other) && concerns(other))
 }
@@ -238,11 +274,11 @@ mod tests {
 
     impl Node {
         /// Looks once a second.
-        fn sees(&mut self, seconds: u32, voice: Option<Voice>, problems: &[(ProblemKind, &str)]) {
+        fn sees(&mut self, seconds: u32, scope: Option<Voice>, problems: &[(ProblemKind, &str)]) {
             for _ in 0..seconds {
                 self.observer.observe(
                     &status(problems, "running"),
-                    voice,
+                    scope,
                     self.now_ms,
                     &[],
                     &mut self.list,
@@ -279,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn rule_175_a_node_without_a_quorum_neither_begins_nor_ends_what_it_cannot_know() {
+    fn a_node_without_a_quorum_neither_begins_nor_ends_what_it_cannot_know() {
         let mut node = Node::default();
         node.sees(10, LEADS, &[(BackupFailing, "a")]);
         node.sees(
@@ -291,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn rule_176_the_problem_of_a_member_that_is_lost_is_not_over() {
+    fn the_problem_of_a_member_that_is_lost_is_not_over() {
         let mut node = Node::default();
         node.sees(10, LEADS, &[(MemberUnfit, "n2")]);
         node.sees(20, LEADS, &[(MemberLost, "n2")]);

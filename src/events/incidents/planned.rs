@@ -1,4 +1,18 @@
-//! Rule 177: which problems follow from planned or ordinary work. Nobody is told of them, unless that takes too long.
+//! Decides which problems follow from planned or ordinary work, so that nobody is alerted by a reboot or an update.
+//!
+//! A *problem* is an item of a node's status, such as a lost member or an application without a standby. It has a kind
+//! and a subject, the name of what it concerns. The node passes each one through [`PlannedWork::explain`] before it
+//! shows the status. A problem that is marked as planned causes no notification, unless it lasts too long.
+//!
+//! The evidence comes from the status, and from the history of *incidents*. A node that shuts down in an orderly way
+//! opens a `MemberStopped` incident, and ends it when it is back. A *release* (an update, rollback or restore of an
+//! application) is recorded too. A *guard* is the process that supervises an application on one machine.
+//!
+//! # Rules
+//!
+//! - **A planned stop excuses little.** It keeps quiet only the problems that it can cause, on that member, and for ten
+//!   minutes of an hour. Without it, a machine that never returns from its reboot would go unreported, and so would one
+//!   that restarts for ever.
 
 use super::{List, distance_ms};
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
@@ -20,40 +34,48 @@ const CONNECT_MS: i64 = 10_000;
 /// How long the members may take to report that they follow a new leader.
 const ELECTION_MS: i64 = 3000;
 
-/// How long the guards may take to bring the earlier release back, after one was taken back.
+/// How long the guards may take to start the earlier release again, after a failed one was rolled back.
 const INSTALL_MS: i64 = 30_000;
 
-/// A problem that is younger may be the beginning of planned work: a shutdown stops the guards before the node.
+/// A problem that is younger than this may be the first sign of planned work: a shutdown stops the guards before the
+/// node.
 const PRELUDE_MS: i64 = 30_000;
 
-const WAIT: &str = "nothing; this is ordinary work, and you are told if it takes too long";
+/// The advice that replaces the next step of a planned problem.
+const WAIT_ADVICE: &str = "nothing; this is ordinary work, and you are told if it takes too long";
 
-/// What decides whether a problem is planned.
+/// The evidence from which a node decides whether a problem is planned.
+// RENAME Work -> PlannedWork
 pub struct Work<'a> {
     pub status: &'a Status,
+    /// The history of incidents.
     pub list: &'a List,
+    /// The last change of the Raft leader.
     pub last_change: Option<&'a LeaderChange>,
     pub now_ms: i64,
 }
 
 impl Work<'_> {
-    /// Marks a planned problem, and replaces the advice that would be wrong while something starts.
+    /// Returns the problem with `is_planned` decided. A planned problem, or one of a node that is still connecting,
+    /// also gets a milder level and the advice to wait.
     pub fn explain(&self, problem: SafetyProblem) -> SafetyProblem {
         let is_planned =
-            !self.is_known_fault(&problem) && (problem.is_planned || self.causes(&problem));
+            !self.is_known_fault(&problem) && (problem.is_planned || self.is_caused_by_work(&problem));
         let is_starting = match problem.kind {
+            // The subject of `MembersCut` names two members that cannot reach each other.
             Kind::MembersCut | Kind::MemberNotReady | Kind::FilesMissing => {
                 problem.subject.split(" and ").any(|member| self.is_connecting(member))
             }
             _ => false,
         };
-        // Writes wait without a quorum, whatever the reason is. A script can wait for the end of a release by its level.
+        // Two failures stay `Failing` although they are planned. Writes wait without a quorum, whatever the reason is.
+        // And a script can wait for the end of a release by watching the level.
         let is_released =
             |it: &ApplicationStatus| it.name == problem.subject && is_being_released(it);
         let keeps_level = problem.level == SafetyLevel::Failing
             && (problem.kind == Kind::NoQuorum || self.status.applications.iter().any(is_released));
         let (level, next_step) = if is_planned && !keeps_level {
-            (SafetyLevel::AtRisk, WAIT)
+            (SafetyLevel::AtRisk, WAIT_ADVICE)
         } else if is_starting {
             (SafetyLevel::AtRisk, "wait while the node starts")
         } else {
@@ -62,14 +84,17 @@ impl Work<'_> {
         SafetyProblem { level, next_step: next_step.to_owned(), is_planned, ..problem }
     }
 
-    /// Planned work does not excuse what was wrong before it.
+    /// Whether the problem has an open incident that is old, or that a message was sent about. Planned work does not
+    /// excuse what was wrong before it.
     fn is_known_fault(&self, problem: &SafetyProblem) -> bool {
         self.list.open(IncidentKind::Problem(problem.kind), &problem.subject).is_some_and(|open| {
             !open.told.is_empty() || self.age_ms(open.incident.since_ms) >= PRELUDE_MS
         })
     }
 
-    fn causes(&self, problem: &SafetyProblem) -> bool {
+    /// Whether work that is under way can have caused this problem: a planned stop, an orderly change of the leader, a
+    /// release, a standby that is still fetching what it needs, or a drained machine.
+    fn is_caused_by_work(&self, problem: &SafetyProblem) -> bool {
         let SafetyProblem { kind, subject, level, node, .. } = problem;
         let Status { quorum, witness, name, .. } = self.status;
         let has_new_leader = self.last_change.is_some_and(|change| {
@@ -82,20 +107,21 @@ impl Work<'_> {
             }
             (Kind::MembersCut, _) => subject.split(" and ").any(|member| self.is_stopped(member)),
             (Kind::MemberNotReady, _) => {
-                self.is_stopped(subject) || has_new_leader || (!quorum.ok && self.has_only_stops())
+                self.is_stopped(subject) || has_new_leader || (!quorum.ok && self.only_planned_stops())
             }
-            (Kind::NoQuorum, _) => has_new_leader || self.has_only_stops(),
-            (Kind::WitnessInUse, _) => self.has_only_stops(),
+            (Kind::NoQuorum, _) => has_new_leader || self.only_planned_stops(),
+            // The witness is the tie-breaker of a two-node cluster, and is in use while one of the two is away.
+            (Kind::WitnessInUse, _) => self.only_planned_stops(),
             (Kind::WitnessUnusable, _) => {
                 let answers = witness.as_ref().is_some_and(|witness| witness.reachable);
-                self.has_only_stops() && (answers || self.is_stopped(name))
+                self.only_planned_stops() && (answers || self.is_stopped(name))
             }
-            (Kind::FilesUnreadable, _) => *level != SafetyLevel::Failing && self.has_only_stops(),
-            // The leader's report is missing.
-            (Kind::BackupFailing, _) => !quorum.ok && self.has_only_stops(),
+            (Kind::FilesUnreadable, _) => *level != SafetyLevel::Failing && self.only_planned_stops(),
+            // The leader runs the backup, and without a quorum its report is missing.
+            (Kind::BackupFailing, _) => !quorum.ok && self.only_planned_stops(),
             (Kind::NoStandby, Some(one)) => {
                 let has_stop =
-                    node.as_ref().map_or(self.has_only_stops(), |it| self.is_stopped(it));
+                    node.as_ref().map_or(self.only_planned_stops(), |it| self.is_stopped(it));
                 has_stop
                     || is_being_released(one)
                     || one.machines.values().any(|findings| findings.is_fetching)
@@ -106,21 +132,23 @@ impl Work<'_> {
         }
     }
 
+    /// Whether an application is down only because it is being started, moved or released. It is not if an unplanned
+    /// outage is open, or if it waits with no machine that could take it and nothing planned explains that.
     fn is_being_changed(&self, application: &ApplicationStatus) -> bool {
-        let mut outages = self.alike(IncidentKind::ApplicationLost, &application.name);
+        let mut outages = self.incidents_of(IncidentKind::ApplicationLost, &application.name);
         if outages.any(|outage| outage.is_open() && outage.level != SafetyLevel::Safe) {
             return false;
         }
-        let mut releases = self.alike(IncidentKind::Release, &application.name);
+        let mut releases = self.incidents_of(IncidentKind::Release, &application.name);
         application.state != ApplicationState::Waiting
             || is_being_released(application)
             || !application.standbys.is_empty()
             || releases.any(|release| self.age_ms(release.since_ms) < INSTALL_MS)
-            || self.has_only_stops()
+            || self.only_planned_stops()
     }
 
-    /// Whether a member was stopped on purpose, and no other one is missing.
-    fn has_only_stops(&self) -> bool {
+    /// Whether at least one member was stopped on purpose, and all other members are reachable.
+    fn only_planned_stops(&self) -> bool {
         let members = || self.status.members.iter();
         members().any(|member| self.is_stopped(&member.name))
             && members().all(|member| member.reachable || self.is_stopped(&member.name))
@@ -130,7 +158,8 @@ impl Work<'_> {
     fn is_stopped(&self, member: &str) -> bool {
         let is_reachable = self.is_reachable(member);
         match planned_stop(member, self.list, self.now_ms) {
-            // A member that has returned and is gone again has failed. Its note of the return may come before the connection.
+            // A member that has returned and is unreachable has failed, unless the return is so recent that its news
+            // may have overtaken the connection.
             Some(Incident { until_ms: Some(until_ms), .. }) if !is_reachable => {
                 self.age_ms(*until_ms) < CONNECT_MS
             }
@@ -139,7 +168,10 @@ impl Work<'_> {
         }
     }
 
-    /// After a shutdown of all machines, the first ones that return do not know of the stops that followed theirs.
+    /// Whether an unreachable member may have been stopped on purpose without the reachable ones knowing. After a
+    /// shutdown of all machines, the first ones that return have not heard of the stops that followed theirs. So all
+    /// reachable members must be back from planned stops that overlapped, and no stop of `member` may be known from
+    /// that time.
     fn may_have_missed_stop_of(&self, member: &str) -> bool {
         let Status { members, quorum, .. } = self.status;
         let present = members.iter().filter(|member| member.reachable);
@@ -148,16 +180,18 @@ impl Work<'_> {
         let stops = stops.unwrap_or_default();
         let Some(last_stop_ms) = stops.iter().map(|stop| stop.since_ms).max() else { return false };
         let is_after_it = |stop: &Incident| stop.until_ms.is_none_or(|ms| ms > last_stop_ms);
+        // `age_ms` is `None` if there has been no quorum since this node started. One that was lost again is a fault.
         (quorum.ok || quorum.age_ms.is_none())
             && stops.into_iter().all(is_after_it)
-            && !self.alike(IncidentKind::MemberStopped, member).any(is_after_it)
+            && !self.incidents_of(IncidentKind::MemberStopped, member).any(is_after_it)
     }
 
-    /// Whether this node has just started, or that member has just returned, for whatever reason it was away.
+    /// Whether a reachable member may still be connecting: this node has just started, or the member has just returned,
+    /// for whatever reason it was away.
     fn is_connecting(&self, member: &str) -> bool {
         let has_started =
             self.status.uptime_seconds.saturating_mul(1000) < CONNECT_MS.unsigned_abs();
-        let mut losses = self.alike(IncidentKind::Problem(Kind::MemberLost), member);
+        let mut losses = self.incidents_of(IncidentKind::Problem(Kind::MemberLost), member);
         let has_returned =
             losses.any(|it| it.until_ms.is_none_or(|ms| self.age_ms(ms) < CONNECT_MS));
         self.is_reachable(member) && (has_started || has_returned)
@@ -167,7 +201,8 @@ impl Work<'_> {
         self.status.members.iter().any(|one| one.name == member && one.reachable)
     }
 
-    fn alike(&self, kind: IncidentKind, subject: &str) -> impl Iterator<Item = &Incident> {
+    /// Returns the incidents of this kind and subject, open or not.
+    fn incidents_of(&self, kind: IncidentKind, subject: &str) -> impl Iterator<Item = &Incident> {
         self.list.incidents().filter(move |one| one.kind == kind && one.subject == subject)
     }
 
@@ -176,12 +211,14 @@ impl Work<'_> {
     }
 }
 
+/// Whether a release of the application has gone far enough to interrupt it.
 fn is_being_released(application: &ApplicationStatus) -> bool {
     application.operation.as_ref().is_some_and(|it| it.phase != OperationPhase::Preparing)
 }
 
-/// The member's last stop, if that lasts or has just ended, and all of its stops in the last hour have taken less than ten
-/// minutes. Each earlier one counts with the time for its return, so a loop of restarts uses the ten minutes up.
+/// Returns the member's last planned stop, if it still excuses problems. It must be open or have just ended, and all the
+/// member's stops in the last hour must have taken less than ten minutes. Each earlier stop also counts with
+/// [`RETURN_MS`], so a loop of restarts uses the ten minutes up.
 pub(super) fn planned_stop<'a>(member: &str, list: &'a List, now_ms: i64) -> Option<&'a Incident> {
     let since_end_ms = |stop: &Incident| stop.until_ms.map_or(0, |ms| distance_ms(now_ms, ms));
     let length_ms = |stop: &Incident| distance_ms(stop.until_ms.unwrap_or(now_ms), stop.since_ms);
@@ -195,7 +232,8 @@ pub(super) fn planned_stop<'a>(member: &str, list: &'a List, now_ms: i64) -> Opt
     (used_ms < PLANNED_MS && since_end_ms(last) < RETURN_MS).then_some(last)
 }
 
-/// Whether an incident was only the beginning of a shutdown, which stops the guards before the node.
+/// Whether an incident was only the first sign of a shutdown, which stops the guards before the node: a short problem
+/// of an application that ended when a member's planned stop began.
 pub fn is_prelude(incident: &Incident, list: &List) -> bool {
     let (IncidentKind::Problem(Kind::NoStandby | Kind::ApplicationDown), Some(until_ms)) =
         (incident.kind, incident.until_ms)

@@ -1,4 +1,4 @@
-//! What the tests of incidents and messages share.
+//! Fixtures that the tests of incidents and messages share.
 
 use serde_json::json;
 

@@ -1,4 +1,7 @@
-//! Hands a message to a command, as a mail on its standard input. All functions block.
+//! Delivers a notification by running a configured command, such as `sendmail`, with a mail on its standard input.
+//!
+//! The sandbox of the daemon's systemd service breaks mail programs, so there the command runs in a transient unit of its
+//! own. The arguments may contain passwords, and are kept out of errors and of the journal. All functions block.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -13,18 +16,19 @@ use super::Message;
 use super::formats::header_text;
 use litefs_py_base::text::printable;
 
-/// `litefs-py.service` sets this variable, because no mail program works in its sandbox.
+/// The variable that asks for transient units. `litefs-py.service` sets it, because no mail program works in its sandbox.
 const TRANSIENT_UNITS_VARIABLE: &str = "LITEFS_PY_NOTIFY_IN_UNITS";
 
-/// `systemd-run --wait` needs it (`connect_bus` in systemd's run.c).
+/// The socket of the system's D-Bus, which `systemd-run --wait` needs (`connect_bus` in systemd's run.c).
 const SYSTEM_BUS: &str = "/run/dbus/system_bus_socket";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const OUTPUT_BYTES_MAX: usize = 300;
 
-/// RFC 5322 allows 998 in a line, and Exim and dma refuse a mail with a longer one.
+/// The longest line of a mail's body. RFC 5322 allows 998 bytes, and Exim and dma refuse a mail with a longer line.
 const LINE_BYTES_MAX: usize = 900;
 
+/// Why the command has not delivered the message.
 #[derive(Debug, thiserror::Error)]
 pub enum CommandError {
     #[error("cannot run it: {0}")]
@@ -35,24 +39,26 @@ pub enum CommandError {
     Timeout(Duration),
 }
 
+/// Runs the command line `words` with the message as its input, and waits for it. It is killed after `timeout`.
 pub fn run(words: &[String], message: &Message, timeout: Duration) -> Result<(), CommandError> {
     let has_own_unit = std::env::var_os(TRANSIENT_UNITS_VARIABLE).is_some()
         && rustix::process::geteuid().is_root()
         && Path::new(SYSTEM_BUS).exists();
-    let mut command = if has_own_unit { in_own_unit(words, timeout) } else { directly(words)? };
-    // A pipe would stay open in a child that goes on delivering.
+    let mut command = if has_own_unit { in_own_unit(words, timeout) } else { plain_command(words)? };
+    // Collect stderr in a memory file. A pipe would stay open in a background child that goes on delivering.
     let errors = File::from(memfd_create("errors", MemfdFlags::CLOEXEC).map_err(io::Error::from)?);
     command.env_remove("NOTIFY_SOCKET");
     command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(errors.try_clone()?);
     let mut child = command.spawn()?;
-    // The input fits into the pipe. A program that ends without reading it has only its exit code to say.
+    // The mail fits into the pipe, so this does not block. If the program exits without reading it, its exit code
+    // decides.
     let _ = child.stdin.take().map(|mut stdin| stdin.write_all(mail(words, message).as_bytes()));
     let deadline = Instant::now() + timeout;
     while Instant::now() < deadline {
         match child.try_wait()? {
             Some(status) if status.success() => return Ok(()),
             Some(status) => {
-                return Err(CommandError::Exited { status, output: end_of(&errors, words)? });
+                return Err(CommandError::Exited { status, output: output_tail(&errors, words)? });
             }
             None => std::thread::sleep(POLL_INTERVAL),
         }
@@ -62,17 +68,18 @@ pub fn run(words: &[String], message: &Message, timeout: Duration) -> Result<(),
     Err(CommandError::Timeout(timeout))
 }
 
-fn directly(words: &[String]) -> io::Result<Command> {
+fn plain_command(words: &[String]) -> io::Result<Command> {
     let (program, arguments) = words.split_first().ok_or(io::ErrorKind::NotFound)?;
     let mut command = Command::new(program);
     command.args(arguments);
     Ok(command)
 }
 
+/// Wraps the command line in `systemd-run`, which runs it outside of the daemon's sandbox.
 fn in_own_unit(words: &[String], timeout: Duration) -> Command {
     let mut command = Command::new("systemd-run");
     command.args(["--quiet", "--pipe", "--wait", "--collect"]);
-    // The default is the command line, which would bring its passwords into the journal.
+    // The default description is the command line, which would put its passwords into the journal.
     command.arg("--description=A message of litefs-py");
     // Exim and dma deliver in a child that outlives `sendmail`, and that systemd would kill (systemd.kill(5)).
     command.arg("--property=KillMode=process");
@@ -83,8 +90,8 @@ fn in_own_unit(words: &[String], timeout: Duration) -> Command {
     command
 }
 
-/// The end of a command's output, in one line. Its arguments are left out, because they may be secrets.
-fn end_of(output: &File, words: &[String]) -> io::Result<String> {
+/// Returns the end of a command's output, in one line. Its arguments are masked, because they may be secrets.
+fn output_tail(output: &File, words: &[String]) -> io::Result<String> {
     let argument_bytes: usize = words.iter().map(String::len).sum();
     let mut bytes = vec![0; OUTPUT_BYTES_MAX + argument_bytes];
     let offset = output.metadata()?.len().saturating_sub(bytes.len() as u64);
@@ -98,6 +105,7 @@ fn end_of(output: &File, words: &[String]) -> io::Result<String> {
     Ok(printable(&end.split_whitespace().collect::<Vec<_>>().join(" ")))
 }
 
+/// Formats the message as a mail in plain text.
 fn mail(words: &[String], message: &Message) -> String {
     let recipients = recipients(words).join(", ");
     let to = if recipients.is_empty() { String::new() } else { format!("To: {recipients}\n") };
@@ -109,7 +117,7 @@ fn mail(words: &[String], message: &Message) -> String {
     )
 }
 
-/// The addresses that a `sendmail` gets. Its options `-f`, `-F` and `-r` name the sender.
+/// Finds the recipients' addresses among the arguments of a `sendmail`. Its options `-f`, `-F` and `-r` name the sender.
 fn recipients(words: &[String]) -> Vec<&str> {
     let is_sendmail = words.first().is_some_and(|program| program.ends_with("/sendmail"));
     let is_address = |word: &str| {
@@ -121,7 +129,7 @@ fn recipients(words: &[String]) -> Vec<&str> {
     pairs.map(|[_, word]| word.as_str()).collect()
 }
 
-/// Each continuation begins with a space, so that no mail program takes it for a command.
+/// Breaks a long line at spaces. Each continuation begins with a space, so that no mail program takes it for a command.
 fn folded(mut line: &str) -> String {
     let mut lines = String::new();
     while line.len() > LINE_BYTES_MAX {

@@ -1,4 +1,8 @@
-//! The request that each kind of receiver takes for a message. This module does no I/O.
+//! Builds the HTTP request with which each supported service (ntfy, Slack, Mattermost, Discord, Telegram, Gotify, or
+//! plain JSON) receives a notification. `delivery` sends it. This module does no I/O.
+//!
+//! A message can quote text that users control, such as the name of a file. So each format escapes or switches off the
+//! service's markup and mentions, and keeps to its size limit.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -17,7 +21,7 @@ const DISCORD_BYTES_MAX: usize = 2000;
 /// An encoded word of RFC 2047 has at most 75 characters, which leaves room for this many bytes.
 const ENCODED_WORD_BYTES_MAX: usize = 45;
 
-/// What a POST has besides the receiver's URL.
+/// The parts of a POST request, apart from the receiver's URL.
 #[derive(Debug, Default)]
 pub struct Post {
     pub query: Vec<(&'static str, &'static str)>,
@@ -26,8 +30,8 @@ pub struct Post {
 }
 
 impl Post {
-    /// A message can quote the name of a file, so no receiver may take its text for markup.
-    pub fn of(format: Format, message: &Message) -> Self {
+    /// Builds the request that carries a message in this format.
+    pub fn new(format: Format, message: &Message) -> Self {
         let Message { title, text, level, .. } = message;
         let whole = format!("{title}\n\n{text}");
         // Gotify's app for Android makes a sound from priority 4 on, and also vibrates from 8 on (its README).
@@ -76,10 +80,11 @@ impl Post {
     }
 }
 
-/// Slack reads `&`, `<` and `>` as markup, such as `<!channel>` (its page "Formatting message text").
+/// Escapes text for Slack, which reads `&`, `<` and `>` as markup, such as `<!channel>` (its page "Formatting message
+/// text").
 ///
 /// Mattermost takes a word that begins with `@` for a mention, even after a backslash (`ProcessText` in its
-/// `mention_parser_standard.go`). A space without width ends that word.
+/// `mention_parser_standard.go`). A zero-width space ends that word.
 fn slack_text(text: &str) -> String {
     let mut escaped = String::new();
     let mut previous = ' ';
@@ -96,7 +101,8 @@ fn slack_text(text: &str) -> String {
     escaped
 }
 
-/// Escapes emphasis, code, tables and links. Brackets alone are no link, and each title has some.
+/// Escapes Markdown's emphasis, code, tables and links. Brackets alone are no link, and stay, because each title has
+/// some.
 fn markdown_text(text: &str) -> String {
     let mut escaped = String::new();
     for character in text.chars() {
@@ -108,6 +114,7 @@ fn markdown_text(text: &str) -> String {
     escaped
 }
 
+/// Cuts a text to at most `bytes_max` bytes, including the ellipsis that then ends it.
 pub fn shortened(text: &str, bytes_max: usize) -> String {
     if text.len() <= bytes_max {
         return text.to_owned();
@@ -116,7 +123,8 @@ pub fn shortened(text: &str, bytes_max: usize) -> String {
     format!("{kept}…")
 }
 
-/// A header has only ASCII. Mail programs and ntfy both decode the words of RFC 2047.
+/// Encodes a text for a mail or HTTP header, which may have only ASCII. Mail programs and ntfy both decode the encoded
+/// words of RFC 2047.
 pub fn header_text(mut text: &str) -> String {
     if text.is_ascii() && !text.contains("=?") {
         return text.to_owned();
@@ -136,7 +144,7 @@ mod tests {
 
     fn field(format: Format, name: &str, text: &str) -> String {
         let message = Message { text: text.to_owned(), ..Message::test("app", "n1") };
-        let body: Value = serde_json::from_str(&Post::of(format, &message).body).unwrap();
+        let body: Value = serde_json::from_str(&Post::new(format, &message).body).unwrap();
         body[name].as_str().unwrap().replace("[app] Test from n1\n\n", "")
     }
 

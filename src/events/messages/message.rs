@@ -1,4 +1,8 @@
-//! The words of a message.
+//! Composes the title and the text of a notification for the cluster's owner.
+//!
+//! One [`Message`] reports one or more *incidents*: problems that have begun or are over, and momentary ones such as a
+//! failover. Each gets a paragraph on what has happened, what that means, and what to do. The worst incident gives the
+//! title.
 
 use std::cmp::Reverse;
 use std::fmt::Write as _;
@@ -14,7 +18,7 @@ const PARAGRAPHS_BYTES_MAX: usize = 1750;
 
 const TITLE_BYTES_MAX: usize = 100;
 
-/// A receiver with `json` gets it as it is.
+/// One notification. A receiver with the format `json` gets this struct serialised as it is.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Message {
     pub cluster: String,
@@ -22,13 +26,15 @@ pub struct Message {
     pub node: String,
     /// The worst level of its incidents that are not over.
     pub level: SafetyLevel,
-    /// One line.
+    /// A single line: the cluster's name, and the worst incident.
     pub title: String,
     pub text: String,
     pub incidents: Vec<Incident>,
 }
 
 impl Message {
+    /// Composes the message about these incidents, the worst first. Those that do not fit into the text are only counted.
+    // RENAME of -> from_incidents
     pub fn of(mut incidents: Vec<Incident>, status: &Status) -> Self {
         let level_of = |one: &Incident| if is_over(one) { SafetyLevel::Safe } else { one.level };
         incidents.sort_by_key(|one| (Reverse(level_of(one)), Reverse(one.level), one.kind));
@@ -52,6 +58,7 @@ impl Message {
         Self { cluster: cluster.clone(), node: name.clone(), level, title, text, incidents }
     }
 
+    /// Composes the message with which an operator tests a receiver.
     pub fn test(cluster: &str, node: &str) -> Self {
         Self {
             cluster: cluster.to_owned(),
@@ -64,6 +71,7 @@ impl Message {
     }
 }
 
+/// Whether the incident has lasted for some time, and has ended.
 fn is_over(incident: &Incident) -> bool {
     !incident.is_open() && !incident.is_momentary()
 }
@@ -78,17 +86,21 @@ fn headline(incident: &Incident) -> String {
     format!("{prefix}{}", incident.text)
 }
 
-/// Each begins with a word of ours, so that no text is taken for a command of a mail program.
+/// Describes one incident. The paragraph begins with a fixed word, so that a mail program cannot take foreign text at the
+/// start of a line for a command.
 fn paragraph(incident: &Incident) -> String {
     let Incident { text, since_ms, until_ms, next_step, .. } = incident;
     let since = utc_seconds(since_ms.unsigned_abs() / 1000);
-    if let Some(until_ms) = until_ms.filter(|_| is_over(incident)) {
+    if let Some(until_ms) = until_ms
+        && is_over(incident)
+    {
         let lasted = time(until_ms.abs_diff(*since_ms).div_ceil(1000));
         return format!("This is over: {text}. It began at {since}, and lasted {lasted}.");
     }
     let meaning = match incident.kind {
         IncidentKind::Problem(kind) => kind.describe().meaning,
         IncidentKind::Failover => "Its clients have lost their connections.",
+        // The only other kind that is reported is a failed release or restore.
         _ => "The change has not worked.",
     };
     let when = if incident.is_open() { "Since" } else { "At" };

@@ -1,7 +1,8 @@
-//! The messages that tell a person of incidents. The [`Situation`] decides which are due, [`Message`] words them, and
-//! [`deliver`] sends them.
+//! The messages that notify a person of incidents.
+//!
+//! The [`MessageScheduler`] decides which [`Topic`]s are due for a receiver, [`Message`] puts them into words, and
+//! [`deliver`] sends them: as an HTTP request in one of the `formats`, or as a mail to a `command`.
 
-mod answer;
 mod command;
 mod delivery;
 mod formats;
@@ -9,9 +10,7 @@ mod message;
 mod schedule;
 #[cfg(test)]
 mod tests;
-mod topic;
 
 pub use delivery::{DeliveryError, call_heartbeat, deliver, read_url};
 pub use message::Message;
-pub use schedule::{Addressee, Situation};
-pub use topic::Topic;
+pub use schedule::{Addressee, Situation, Topic};

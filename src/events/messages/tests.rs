@@ -1,4 +1,4 @@
-//! Runs the rule for telling on three simulated nodes, with the observer and the marking of planned work.
+//! Runs the policy for notifications on three simulated nodes, with the observer and the marking of planned work.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -325,7 +325,7 @@ fn a_reboot_of_each_machine_in_turn_and_then_of_all_sends_nothing() {
 }
 
 #[test]
-fn rule_177_a_reboot_is_quiet_for_ten_minutes_and_hides_nothing_else() {
+fn a_reboot_is_quiet_for_ten_minutes_and_hides_nothing_else() {
     let mut cluster = Cluster::new();
     cluster.stop(1);
     assert_eq!(cluster.run(599), NOTHING);
@@ -342,7 +342,7 @@ fn rule_177_a_reboot_is_quiet_for_ten_minutes_and_hides_nothing_else() {
 }
 
 #[test]
-fn rule_177_a_loop_of_restarts_uses_the_ten_minutes_up_and_excuses_no_other_member() {
+fn a_loop_of_restarts_uses_the_ten_minutes_up_and_excuses_no_other_member() {
     let restart = |cluster: &mut Cluster, rounds| {
         for _ in 0..rounds {
             cluster.stop(0);

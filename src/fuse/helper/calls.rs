@@ -1,7 +1,12 @@
-//! The calls that may wait for the mount, and how the daemon passes them to its helper.
+//! The system calls that may wait for the daemon's own FUSE mount, and how the daemon passes them to its *helper*.
 //!
-//! Each one is a packet on the helper's standard input. Its first descriptor is a pipe for the errno. The connection's
-//! descriptors follow only if the call needs them, so that the helper does not keep a dead mount alive.
+//! SIGKILL does not end a thread that waits for a FUSE request. If the daemon made such a call itself and was killed,
+//! it would wait for ever for its own dead workers. So a child process, the helper, makes each [`Call`], and the daemon
+//! waits only for a pipe. [`Helper`] is the daemon's side, and [`receive`] is the helper's.
+//!
+//! Each [`HelperCommand`] is one packet on the helper's standard input, a `SOCK_SEQPACKET` socket, with descriptors
+//! attached. For a call, the first descriptor is the pipe for the resulting errno. The descriptors of `/dev/fuse` follow
+//! only if the call needs them, because any copy of them keeps a dead mount alive.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -20,25 +25,28 @@ use rustix::net::{
 use serde::{Deserialize, Serialize};
 
 use crate::device::Device;
-use crate::ring::stay_on;
+use crate::ring::pin_to_core;
 
-/// This is enough for any path, and for a batch of notifications.
+/// The largest packet. It is enough for any path, and for a batch of notifications.
 const PACKET_BYTES_MAX: usize = 16 << 10;
 const DESCRIPTORS_MAX: usize = 16;
 
+/// A system call that may wait for a request to the mount.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Call {
     /// Sends these notifications to the kernel.
     Notify(Vec<Vec<u8>>),
     /// syncfs(2) for the mount at this path.
     WriteBack(OsString),
+    /// stat(2) for this path.
     Stat(OsString),
-    /// statfs(2) on this core. The kernel never caches that, and takes no lock for it.
+    /// statfs(2) for this path, on this core, only to cause a request in that core's `io_uring` queue. The kernel never
+    /// caches statfs, and takes no lock for it.
     Prod(OsString, usize),
 }
 
 impl Call {
-    /// Makes the call in this process.
+    /// Makes the call in this process. Of several notifications, all are sent, and the first error is returned.
     pub fn make(&self, devices: &[Device]) -> io::Result<()> {
         match self {
             Self::Notify(messages) => {
@@ -50,13 +58,14 @@ impl Call {
                 outcome
             }
             Self::WriteBack(path) => {
-                // It fails if the write of any file has failed. The programs of that file are told by their own calls.
+                // This fails if the write of any file has failed. The programs that use that file learn it from their
+                // own calls.
                 let _ = rustix::fs::syncfs(File::open(path)?);
                 Ok(())
             }
             Self::Stat(path) => fs::metadata(path).map(drop),
             Self::Prod(path, core) => {
-                stay_on(*core)?;
+                pin_to_core(*core)?;
                 Ok(rustix::fs::statfs(path.as_os_str()).map(drop)?)
             }
         }
@@ -71,22 +80,23 @@ pub(crate) struct Helper {
 }
 
 impl Helper {
-    /// Runs the subcommand `mount-helper` of this program, even if an upgrade has replaced its file.
+    /// Starts the subcommand `mount-helper` of this very executable, even if an upgrade has replaced its file.
     pub fn start(
         mount: &std::path::Path,
         resume_timeout: Duration,
         uses_io_uring: bool,
     ) -> io::Result<Self> {
-        let (ours, its) =
+        let (ours, theirs) =
             socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
         let mut child = Command::new("/proc/self/exe")
             .arg0("litefs-py")
             .arg("mount-helper")
-            // These are no arguments, so that `pkill -f` with a node's directory does not kill the helper as well.
+            // These are not passed as arguments, so that `pkill -f` with a node's directory does not kill the helper as
+            // well.
             .env(MOUNT_VARIABLE, mount)
             .env(TIMEOUT_VARIABLE, resume_timeout.as_secs().to_string())
             .envs(uses_io_uring.then_some((IO_URING_VARIABLE, "1")))
-            .stdin(its)
+            .stdin(theirs)
             .process_group(0)
             .spawn()?;
         let pid = child.id();
@@ -98,12 +108,12 @@ impl Helper {
         Ok(Self { socket: ours, pid })
     }
 
-    /// Has the helper make the call. Returns `None` if it could not.
+    /// Asks the helper to make the call, and waits for its result. Returns `None` if the helper could not make it.
     pub fn call(&self, call: &Call, devices: &[Device]) -> Option<io::Result<()>> {
-        let (mut answer, answering) = io::pipe().ok()?;
+        let (mut answer, answer_writer) = io::pipe().ok()?;
         let devices = if matches!(call, Call::Notify(_)) { devices } else { &[] };
-        self.send(Some(call), answering.as_fd(), devices).ok()?;
-        drop(answering);
+        self.send(Some(call), answer_writer.as_fd(), devices).ok()?;
+        drop(answer_writer);
         let mut errno = [0; 4];
         answer.read_exact(&mut errno).ok()?;
         Some(match i32::from_ne_bytes(errno) {
@@ -112,11 +122,12 @@ impl Helper {
         })
     }
 
-    /// Has the helper refuse all requests when this process dies.
+    /// Asks the helper to watch this process, and to fail all requests of the mount once it is dying.
     pub fn watch(&self, devices: &[Device]) -> io::Result<()> {
         self.send(None, File::open("/proc/self/stat")?.as_fd(), devices)
     }
 
+    /// Sends one packet. With a call, `file` is the pipe for its result. Without one, it is the `stat` file to watch.
     fn send(
         &self,
         call: Option<&Call>,
@@ -137,20 +148,23 @@ impl Helper {
     }
 }
 
+/// The environment variable that tells the helper the mount point.
 pub const MOUNT_VARIABLE: &str = "LITEFS_PY_HELPER_MOUNT";
-/// How many seconds the next daemon may take to resume the mount.
+/// The environment variable with the seconds that the next daemon may take to resume the mount.
 pub const TIMEOUT_VARIABLE: &str = "LITEFS_PY_HELPER_TIMEOUT";
-/// It is set if the requests come over `io_uring`.
+/// The environment variable that is set if the requests come over `io_uring`.
 pub const IO_URING_VARIABLE: &str = "LITEFS_PY_HELPER_IO_URING";
 
 /// A packet, as the helper receives it.
-pub(super) enum Order {
+pub(super) enum HelperCommand {
+    /// Make this call, and write its errno, or 0, to `answer`.
     Call { call: Call, answer: File, devices: Vec<Device> },
+    /// Watch the daemon through its `/proc/<pid>/stat`, and fail the requests on these devices when it dies.
     Watch { stat: File, devices: Vec<Device> },
 }
 
 /// Waits for the next packet. Returns `None` if it is incomplete, or if the daemon has closed the socket.
-pub(super) fn receive(socket: impl AsFd) -> io::Result<Option<Order>> {
+pub(super) fn receive(socket: impl AsFd) -> io::Result<Option<HelperCommand>> {
     let mut packet = vec![0; PACKET_BYTES_MAX];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
     let mut ancillary = RecvAncillaryBuffer::new(&mut space);
@@ -162,10 +176,10 @@ pub(super) fn receive(socket: impl AsFd) -> io::Result<Option<Order>> {
         return Ok(None);
     };
     let file = sent.next().map(File::from);
-    let devices = sent.map(Device::of).collect();
+    let devices = sent.map(Device::from_fd).collect();
     Ok(match (postcard::from_bytes(&packet), file) {
-        (Ok(Some(call)), Some(answer)) => Some(Order::Call { call, answer, devices }),
-        (Ok(None), Some(stat)) => Some(Order::Watch { stat, devices }),
+        (Ok(Some(call)), Some(answer)) => Some(HelperCommand::Call { call, answer, devices }),
+        (Ok(None), Some(stat)) => Some(HelperCommand::Watch { stat, devices }),
         _ => None,
     })
 }

@@ -1,28 +1,43 @@
-//! The helper's own process.
+//! The main loop of `litefs-py mount-helper`, a child process that keeps a killed daemon from hanging on its own FUSE
+//! mount.
+//!
+//! SIGKILL does not end a thread that waits for a FUSE request, and that thread keeps the connection open. So while the
+//! daemon lives, the helper makes those of its system calls that may wait for the mount, each on a thread. When the
+//! daemon dies, there are two cases:
+//!
+//! - Normally the next daemon resumes the mount, and answers the requests that these calls wait for. If none has come by
+//!   a deadline, the helper fails the requests itself, so that it can exit and the mount can end.
+//! - A daemon that maps files of its own mount can wait for it in a page fault, which no helper can take over. It asks
+//!   to be *watched*, and the helper fails all requests as soon as that daemon is dying.
+//!
+//! [`refuse_until`] fails requests with ENOTCONN, as the kernel does after an abort of the connection.
 
 use std::fs::File;
-use std::io::{self, Write};
+use std::{io, thread};
+use std::io::{Write, IoSlice};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::{Arc, Weak};
-use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::event::PollFlags;
 use rustix::mount::{UnmountFlags, unmount};
 
-use super::calls::{self, Call, IO_URING_VARIABLE, MOUNT_VARIABLE, Order, TIMEOUT_VARIABLE};
-use super::refusing::refuse_until;
+use super::calls;
+use super::calls::{Call, IO_URING_VARIABLE, MOUNT_VARIABLE, HelperCommand, TIMEOUT_VARIABLE};
 use crate::device::{Device, wait_for_input};
+use crate::body::header;
+use crate::request::{RESENT, unique_of};
 
-/// A daemon that is stuck in its exit closes no descriptor and sends no signal, so the helper has to poll.
+/// How often a watched daemon is checked. One that is stuck in its exit closes no descriptor and sends no signal.
 const WATCH_INTERVAL: Duration = Duration::from_millis(100);
+/// How often the helper checks whether its calls have ended, once the daemon is gone.
 const END_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The devices of a call. They are closed when it has ended.
-type Running = Weak<Vec<Device>>;
+/// A call in progress, as a weak reference to its descriptors of `/dev/fuse`. It expires when the call has ended.
+type RunningCall = Weak<Vec<Device>>;
 
-/// Serves the daemon at standard input, and returns when it is gone and all calls have ended.
+/// Serves the daemon's commands from standard input, and returns when the daemon is gone and all calls have ended.
 ///
 /// # Errors
 /// No daemon has started this process, or the requests of a dead daemon cannot be refused.
@@ -33,7 +48,7 @@ pub fn run() -> io::Result<()> {
     let seconds = seconds.parse().map_err(|_| not_by_a_node())?;
     // With a name of its own, it survives `killall litefs-py`.
     let _ = rustix::thread::set_name(c"mount-helper");
-    let mut running: Vec<Running> = Vec::new();
+    let mut running: Vec<RunningCall> = Vec::new();
     let mut watched: Option<(File, Vec<Device>)> = None;
     while !watched.as_ref().is_some_and(|(stat, _)| is_dying(stat)) {
         let events = wait_for_input(io::stdin(), watched.as_ref().map(|_| WATCH_INTERVAL));
@@ -41,11 +56,11 @@ pub fn run() -> io::Result<()> {
             continue;
         }
         match calls::receive(io::stdin())? {
-            Some(Order::Call { call, answer, devices }) => {
+            Some(HelperCommand::Call { call, answer, devices }) => {
                 running.retain(|call| call.strong_count() > 0);
-                running.push(start(call, answer, devices));
+                running.push(start_call(call, answer, devices));
             }
-            Some(Order::Watch { stat, devices }) => watched = Some((stat, devices)),
+            Some(HelperCommand::Watch { stat, devices }) => watched = Some((stat, devices)),
             None if is_daemon_gone() => break,
             None => {}
         }
@@ -59,8 +74,11 @@ pub fn run() -> io::Result<()> {
     while !is_over() {
         // If no daemon has come, a notification that waits is all that keeps the connection open.
         let holding = running.iter().filter_map(Weak::upgrade).find(|devices| !devices.is_empty());
-        if let Some(devices) = holding.filter(|_| Instant::now() >= deadline) {
-            // Nobody but a daemon can answer the requests of a ring. Only root has one, and may abort the connection.
+        if let Some(devices) = holding
+            && Instant::now() >= deadline
+        {
+            // Only a daemon can answer requests that came over `io_uring`. But only root uses that, and root may abort
+            // the connection with a forced unmount.
             if std::env::var_os(IO_URING_VARIABLE).is_some()
                 && !devices.iter().any(Device::has_ended)
             {
@@ -73,8 +91,8 @@ pub fn run() -> io::Result<()> {
     Ok(())
 }
 
-/// Each call has a thread, because one may wait for a request whose answer needs another.
-fn start(call: Call, mut answer: File, devices: Vec<Device>) -> Running {
+/// Starts a call on a thread of its own, because one call may wait for a request whose answer needs another.
+fn start_call(call: Call, mut answer: File, devices: Vec<Device>) -> RunningCall {
     let devices = Arc::new(devices);
     let running = Arc::downgrade(&devices);
     // Without a thread the pipe is closed, and the daemon makes the call itself.
@@ -87,11 +105,13 @@ fn start(call: Call, mut answer: File, devices: Vec<Device>) -> Running {
     running
 }
 
+/// Whether the daemon's end of the socket is closed.
 fn is_daemon_gone() -> bool {
     wait_for_input(io::stdin(), Some(Duration::ZERO)).contains(PollFlags::HUP)
 }
 
-/// `proc_pid_stat(5)`: the ninth field has the flags of the main thread, which are in `include/linux/sched.h`.
+/// Whether the process with this `stat` file is exiting or was killed. The ninth field has the flags of its main thread
+/// (`proc_pid_stat(5)`), which are defined in `include/linux/sched.h`.
 fn is_dying(stat: &File) -> bool {
     const PF_EXITING: u32 = 0x4;
     const PF_SIGNALED: u32 = 0x400;
@@ -102,4 +122,75 @@ fn is_dying(stat: &File) -> bool {
     let flags = text.rsplit_once(") ").and_then(|(_, fields)| fields.split(' ').nth(6));
     let flags = flags.and_then(|flags| flags.parse::<u32>().ok());
     flags.is_some_and(|flags| flags & (PF_EXITING | PF_SIGNALED) != 0)
+}
+
+/// The size of the buffer for reading requests, which is more than the largest one.
+const BUFFER_BYTES: usize = 2 << 20;
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const ROUND_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The kernel numbers its requests in these steps (`FUSE_REQ_ID_STEP`).
+const UNIQUE_STEP: u64 = 2;
+
+/// How many earlier requests are answered in the first round. Each round goes twice as far back, up to the maximum.
+const DEPTH_MIN: u64 = 64;
+const DEPTH_MAX: u64 = 1 << 20;
+
+/// Fails all requests until `is_over`, or until the mount has ended.
+///
+/// New requests are read and refused. Those that the dead daemon had read cannot be read again before Linux 6.9. But
+/// their numbers (`unique`) are just below that of the next request, and the kernel harmlessly rejects an answer to a
+/// number that it does not wait for (`fuse_dev_do_write`). So all of these numbers are answered, in rounds that go
+/// further back.
+pub(super) fn refuse_until(
+    devices: &[Device],
+    mount: &Path,
+    is_over: impl Fn() -> bool,
+) -> io::Result<()> {
+    let Some(first) = devices.first().filter(|first| !is_over() && !first.has_ended()) else {
+        return Ok(());
+    };
+    let own = first.clone_connection()?;
+    own.set_nonblocking()?;
+    // This causes a request, in case no program makes one.
+    let mount = mount.to_owned();
+    let statfs_thread = thread::Builder::new().spawn(move || rustix::fs::statfs(mount).is_ok())?;
+    let mut buffer = vec![0; BUFFER_BYTES];
+    let mut first_unique = None;
+    let mut depth = DEPTH_MIN;
+    let mut next_round = Instant::now();
+    while !(own.has_ended() || is_over() && statfs_thread.is_finished()) {
+        wait_for_input(&own, Some(POLL_INTERVAL));
+        if let Some(unique) =
+            own.read(&mut buffer).ok().and_then(|len| unique_of(buffer.get(..len)?))
+        {
+            refuse(&own, unique);
+            // Keep the first number, because programs that retry would push the daemon's requests out of reach. Skip
+            // interrupts, which have the odd number after that of their request, and resent requests.
+            if first_unique.is_none() && unique.is_multiple_of(UNIQUE_STEP) && unique < RESENT {
+                first_unique = Some(unique);
+            }
+        }
+        let Some(anchor) = first_unique else { continue };
+        if Instant::now() < next_round {
+            continue;
+        }
+        // A worker may have read a few more requests before it died.
+        let last = anchor + DEPTH_MIN * UNIQUE_STEP;
+        let numbers = (0..DEPTH_MIN + depth).map_while(|back| last.checked_sub(back * UNIQUE_STEP));
+        // An answer to 0 would be a notification.
+        for unique in numbers.filter(|unique| *unique > 0) {
+            for device in devices {
+                refuse(device, unique);
+                refuse(device, unique | RESENT);
+            }
+        }
+        depth = (depth * 2).min(DEPTH_MAX);
+        next_round = Instant::now() + ROUND_INTERVAL;
+    }
+    Ok(())
+}
+
+fn refuse(device: &Device, unique: u64) {
+    let _ = device.write(&[IoSlice::new(&header(unique, -libc::ENOTCONN, 0).0)]);
 }

@@ -1,9 +1,22 @@
-//! The memory in which the kernel puts requests and finds answers.
+//! The shared memory through which FUSE over `io_uring` delivers requests and takes answers.
 //!
-//! The kernel remembers a slot by its address, and uses that in whichever process answers. So the memory is a file, which
-//! every daemon maps at the same address. Only the pages that were used take room.
+//! The kernel has one *queue* of requests for each core. The daemon registers buffers with a queue, here called *slots*
+//! (the kernel's ring entries). The kernel writes a request into a slot, and later reads the answer from the same place.
+//! [`Buffers`] owns the memory of all slots, and hands each [`Slot`] to the thread of one queue.
 //!
-//! A daemon can be killed between any two instructions. A slot therefore has either an intact request, or a complete answer.
+//! ```text
+//! | kernel's header | our own fields | ... | payload (up to max_write) | spare room |
+//! 0                 512                    HEAD_BYTES
+//! ```
+//!
+//! A mount outlives its daemon, and the kernel remembers a slot by its address in whichever process answers. So the
+//! memory is a memfd that the next daemon inherits, and maps at the same address. Only the pages that were used take
+//! room.
+//!
+//! A daemon can be killed between any two instructions, and the kernel never resends these requests. So answering has two
+//! steps. [`Slot::store_answer`] writes the answer beside the request, and marks it as complete with one atomic store.
+//! [`Slot::publish_answer`] then overwrites the request, and can be repeated. The next daemon therefore finds either an
+//! intact request or a complete answer in each slot.
 //!
 //! `unsafe` is needed to map the file, and to share it with the kernel.
 #![allow(unsafe_code)]
@@ -22,17 +35,18 @@ use rustix::process::{Resource, getrlimit};
 use crate::body::header;
 use crate::request::RESENT;
 
-/// Whether a daemon has had a request before.
+/// Whether a request is new, or was left by a previous daemon that may have carried it out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Delivery {
     First,
     Resent,
 }
 
-/// At 128 GiB. The smallest address space of aarch64 has 512 GiB, and neither the loader nor an allocator chooses this part.
+/// The address of the mapping, at 128 GiB. The smallest address space of aarch64 has 512 GiB, and neither the loader
+/// nor an allocator chooses this part.
 const ADDRESS: usize = 1 << 37;
 
-/// So many requests can wait for their answers at once, for example for a lock.
+/// The number of slots, and so of requests that can wait for their answers at once, for example for a lock.
 const SLOTS_MAX: usize = 16_384;
 
 /// A slot begins with `struct fuse_uring_req_header`, and has its payload after this many bytes.
@@ -42,10 +56,12 @@ const KERNEL_HEAD_BYTES: usize = 288;
 /// The payload is followed by room for an answer that would otherwise overwrite the request.
 const SPARE_BYTES: usize = 60 << 10;
 
-/// So much of a slot is mapped in advance. A process that is being killed cannot map further pages for the kernel.
+/// How much of a slot is faulted in in advance. The kernel cannot fault in further pages of a process that is being
+/// killed.
 const MAPPED_BYTES: usize = HEAD_BYTES + (8 << 10);
 
-/// The fields of `struct fuse_uring_req_header`, which begins with a `struct fuse_in_header`.
+/// Offsets in `struct fuse_uring_req_header`. It has a `struct fuse_in_header`, the fixed arguments of the operation, the
+/// number of the request (`commit_id`), and the length of the payload.
 const UNIQUE_AT: usize = 8;
 const ARGUMENT_AT: usize = 128;
 const ARGUMENT_BYTES_MAX: usize = 128;
@@ -53,15 +69,17 @@ const COMMIT_ID_AT: usize = 264;
 const PAYLOAD_LEN_AT: usize = 272;
 const IN_HEADER_BYTES: usize = 40;
 
-/// Our own fields: the slot's queue plus one, the last request that has an answer, and where that answer is.
+/// Offsets of our own fields: the slot's queue plus one (0 in an unused slot), the number of the last request that has an
+/// answer, and that answer's errno and the place of its body.
 const QUEUE_AT: usize = 512;
 const ANSWERED_ID_AT: usize = 520;
 const ERROR_AT: usize = 528;
 const BODY_OFFSET_AT: usize = 532;
 const BODY_LEN_AT: usize = 536;
-/// The two `struct iovec` with which the slot is registered.
+/// The offset of the two `struct iovec`, for header and payload, with which the slot is registered.
 const VECTORS_AT: usize = 544;
 
+/// The mapping of all slots, and their allocator.
 #[derive(Debug)]
 pub(super) struct Buffers {
     file: OwnedFd,
@@ -69,11 +87,12 @@ pub(super) struct Buffers {
     slots: Mutex<Slots>,
 }
 
+/// Which slots are allocated.
 #[derive(Debug, Default)]
 struct Slots {
     /// The slots below this number belong to a queue.
     used: usize,
-    /// The queues of the previous daemon's slots, until their threads have taken them.
+    /// The queue of each slot of the previous daemon, by the slot's number, until the thread of that queue takes it.
     inherited: BTreeMap<usize, usize>,
 }
 
@@ -88,6 +107,7 @@ const fn slot_bytes(payload_bytes: u32) -> usize {
 }
 
 impl Buffers {
+    /// Creates and maps new memory, for slots with payloads of up to `payload_bytes`.
     pub fn create(payload_bytes: u32) -> io::Result<Self> {
         let len = (SLOTS_MAX * slot_bytes(payload_bytes)) as u64;
         // A larger file would raise SIGXFSZ.
@@ -99,6 +119,7 @@ impl Buffers {
         Self::map(file, payload_bytes)
     }
 
+    /// Maps the memory, and finds the slots that a previous daemon has used.
     pub fn map(file: OwnedFd, payload_bytes: u32) -> io::Result<Self> {
         let slot_bytes = slot_bytes(payload_bytes);
         let len = SLOTS_MAX * slot_bytes;
@@ -130,14 +151,14 @@ impl Buffers {
         self.file.as_fd()
     }
 
-    /// The slots that the previous daemon had in this queue.
+    /// Hands out the slots that the previous daemon had in this queue.
     pub fn take_inherited(&self, queue: usize) -> Vec<Slot<'_>> {
         let inherited = &mut self.slots.lock().inherited;
-        let own = inherited.extract_if(.., |_, its| *its == queue);
+        let own = inherited.extract_if(.., |_, slot_queue| *slot_queue == queue);
         own.map(|(number, _)| Slot::new(self, number, queue)).collect()
     }
 
-    /// Returns `None` if all slots are used.
+    /// Allocates a slot for this queue. Returns `None` if all slots are used.
     pub fn take_new(&self, queue: usize) -> Option<Slot<'_>> {
         // The lock is kept until the slot names its queue, so that the used slots have no gap.
         let mut slots = self.slots.lock();
@@ -156,6 +177,7 @@ impl Drop for Buffers {
 }
 
 impl<'a> Slot<'a> {
+    /// Faults in the slot's first pages, and writes the fields that never change.
     fn new(buffers: &'a Buffers, number: usize, queue: usize) -> Self {
         let mut slot = Self { number, buffers };
         for byte in slot.bytes()[..MAPPED_BYTES].iter_mut().step_by(HEAD_BYTES) {
@@ -188,25 +210,28 @@ impl<'a> Slot<'a> {
         self.bytes()[at..].first_chunk().copied().unwrap_or([0; BYTES])
     }
 
+    /// Reads a `u32` field as a length.
     fn len_at(&mut self, at: usize) -> usize {
         u32::from_ne_bytes(self.field(at)) as usize
     }
 
-    /// Where its two `struct iovec` are.
+    /// The address of the slot's two `struct iovec`, for registering it.
     pub fn vectors_address(&self) -> u64 {
         (self.address() + VECTORS_AT) as u64
     }
 
-    /// The number of its last request, or 0.
+    /// The number of the slot's last request, or 0 if it never had one.
     pub fn request_id(&mut self) -> u64 {
         u64::from_ne_bytes(self.field(COMMIT_ID_AT))
     }
 
+    /// Whether [`Self::store_answer`] has completed for the last request.
     pub fn has_answer(&mut self) -> bool {
         self.request_id() == u64::from_ne_bytes(self.field(ANSWERED_ID_AT))
     }
 
-    /// The request in one piece, as `/dev/fuse` would give it. Its headers are copied in front of its payload.
+    /// Returns the request in one piece, as a read of `/dev/fuse` would. For that, its header and fixed arguments are
+    /// copied to just before its payload.
     pub fn message(&mut self, delivery: Delivery) -> &[u8] {
         let len = self.len_at(0);
         let payload_len = self.len_at(PAYLOAD_LEN_AT);
@@ -223,14 +248,16 @@ impl<'a> Slot<'a> {
         self.bytes().get(start..HEAD_BYTES + payload_len).unwrap_or_default()
     }
 
-    /// Stores an answer without touching the request.
-    pub fn keep_answer(&mut self, error: i32, body: &[u8]) {
+    /// Stores an answer without touching the request. An answer that does not fit becomes EIO.
+    pub fn store_answer(&mut self, error: i32, body: &[u8]) {
+        // Put the body after the request's payload, and so far back that `publish_answer` never overwrites its own
+        // source.
         let offset = match self.len_at(PAYLOAD_LEN_AT) {
             0 => 0,
             payload_len => payload_len.max(body.len()),
         };
         if HEAD_BYTES + offset + body.len() > self.buffers.slot_bytes {
-            return self.keep_answer(-libc::EIO, &[]);
+            return self.store_answer(-libc::EIO, &[]);
         }
         self.put(HEAD_BYTES + offset, body);
         self.put(ERROR_AT, &error.to_ne_bytes());
@@ -243,8 +270,8 @@ impl<'a> Slot<'a> {
         compiler_fence(Ordering::SeqCst);
     }
 
-    /// Puts the kept answer where the kernel reads it. That can be repeated.
-    pub fn show_answer(&mut self) {
+    /// Copies the stored answer to where the kernel reads it, which destroys the request. It can be repeated.
+    pub fn publish_answer(&mut self) {
         let start = HEAD_BYTES + self.len_at(BODY_OFFSET_AT);
         let len = self.len_at(BODY_LEN_AT);
         if start != HEAD_BYTES {
@@ -272,15 +299,15 @@ mod tests {
         slot.put(COMMIT_ID_AT, &id.to_ne_bytes());
     }
 
-    /// Rule 128: the kernel resends no request of a ring, so a lost one would hang forever.
+    /// The kernel resends no request of a ring, so the caller of a lost one would hang forever.
     #[test]
     fn the_next_daemon_finds_each_request_or_its_answer() {
         let first = Buffers::create(1 << 20).unwrap();
         let [mut waiting, mut answered, _unused] = [1, 1, 0].map(|it| first.take_new(it).unwrap());
         put_request(&mut waiting, 10, b"photos\0");
         put_request(&mut answered, 12, b"a\0");
-        answered.keep_answer(0, b"the entry of a");
-        answered.show_answer();
+        answered.store_answer(0, b"the entry of a");
+        answered.publish_answer();
         let memory = first.file.try_clone().unwrap();
         drop(first);
 
@@ -292,7 +319,7 @@ mod tests {
         let Operation::Make { name, mode, .. } = request.operation else { panic!() };
         assert_eq!((name.to_str(), mode), (Some("photos"), libc::S_IFDIR | 0o750));
         assert!(answered.has_answer());
-        answered.show_answer();
+        answered.publish_answer();
         assert_eq!(answered.field(HEAD_BYTES), *b"the entry of a");
         assert_eq!(answered.field::<16>(0)[..], header(12, 0, 14).0);
         assert!(next.take_inherited(1).is_empty());

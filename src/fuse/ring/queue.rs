@@ -1,9 +1,15 @@
-//! The thread of one core's queue.
+//! The event loop of the thread that serves one core's queue of FUSE requests over `io_uring`.
 //!
-//! A slot is *available* while the kernel may put a request into it. A request that finds none joins the queue's *backlog*.
-//! The kernel looks at the backlog only when a slot is answered, and not when one is registered
-//! (`fuse_uring_do_register`). So after registering slots, this thread has requests made on its core, until an answered
-//! slot stays available (Rule 130).
+//! A *slot* is a buffer for one request, and then for its answer. The thread gives a new slot to the kernel with the
+//! command REGISTER, and an answered one with COMMIT. The slot is then *available*, and the command completes when the
+//! kernel has put the next request into it. Handlers may answer from any thread, by putting the answer into this
+//! queue's *mailbox*.
+//!
+//! A request that finds no available slot joins the kernel's *backlog* for the queue. The kernel takes one from there
+//! only when a slot is committed, and not when one is registered (`fuse_uring_do_register`). If all old slots wait for
+//! a lock, its unlock could stay in the backlog for ever. So after registering slots, the thread *prods* the queue: it
+//! causes a harmless request on its core, only to commit a slot. It repeats that until a committed slot stays
+//! available, which shows that the backlog is empty.
 
 use std::collections::HashMap;
 use std::io;
@@ -25,24 +31,28 @@ const COMMIT: u32 = 2;
 /// A queue begins with this many slots, and doubles them whenever none is available.
 const SLOTS_MIN: usize = 4;
 
-/// The completions that are not those of slots.
+/// The `user_data` of the two polls: of the mailbox's eventfd, and of `Uring::anchor`, which never completes. A slot's
+/// command has the slot's number.
 const WOKEN: u64 = u64::MAX;
 const ANCHOR: u64 = u64::MAX - 1;
 
+/// The state of the thread that serves one core's queue.
 pub(crate) struct Queue<'a> {
     rings: &'a Rings,
     core: usize,
     device: BorrowedFd<'a>,
     uring: &'a mut Uring,
+    /// The slots of this queue, by their numbers.
     slots: HashMap<usize, Slot<'a>>,
-    /// It includes the slots whose commands have only been pushed.
+    /// How many slots are available, including those whose commands are not submitted yet.
     available: usize,
+    /// Whether slots were registered, and the backlog has not been seen empty since.
     may_have_backlog: bool,
-    /// Whether a request is on its way that was caused after the last registration. An earlier one may have found no
-    /// slot, and then waits in the backlog itself.
+    /// Whether a prod is under way that began after the last registration. Each registration starts a new flag, because
+    /// an earlier prod may have found no slot, and then waits in the backlog itself.
     is_prodding: Arc<AtomicBool>,
-    /// The slots that were answered since the last completions, and after the last registration.
-    answered: Vec<usize>,
+    /// The slots that were committed in this round of the loop.
+    committed: Vec<usize>,
 }
 
 impl<'a> Queue<'a> {
@@ -61,12 +71,12 @@ impl<'a> Queue<'a> {
             available: 0,
             may_have_backlog: false,
             is_prodding: Arc::default(),
-            answered: Vec::new(),
+            committed: Vec::new(),
         }
     }
 
     /// Serves until the mount ends or the rings are stopped. `handle` gets each request with the number of its slot.
-    /// `prod` has to cause a request on this core without waiting for it, unless its flag says that one is on its way.
+    /// `prod` has to cause a request on this core without waiting for it, unless the flag that it gets is set already.
     pub fn run(
         &mut self,
         handle: impl Fn(usize, &[u8]),
@@ -78,29 +88,36 @@ impl<'a> Queue<'a> {
         self.resume(&handle)?;
         let mut completions = Vec::new();
         loop {
+            // Set this before emptying the mailbox, so that whoever adds a later answer wakes this thread.
             mailbox.is_asleep.store(true, Ordering::SeqCst);
-            self.give_answers()?;
+            self.commit_answers()?;
             if self.rings.is_stopped() {
                 return self.uring.enter(0);
             }
             if self.available == 0 {
                 self.grow()?;
             }
-            if self.may_have_backlog && self.answered.is_empty() {
+            if self.may_have_backlog && self.committed.is_empty() {
                 // The new slots have to be there when the request comes.
                 self.uring.enter(0)?;
                 prod(&self.is_prodding);
             }
-            let is_testing = self.may_have_backlog && !self.answered.is_empty();
-            self.uring.enter((!is_testing).into())?;
+            // A slot that was just committed is refilled at once if there is a backlog. Do not block, in order to see
+            // that.
+            let is_testing_backlog = self.may_have_backlog && !self.committed.is_empty();
+            let min_completions = u32::from(!is_testing_backlog);
+            self.uring.enter(min_completions)?;
             mailbox.is_asleep.store(false, Ordering::SeqCst);
             completions
                 .extend(self.uring.ring.completion().map(|it| (it.user_data(), it.result())));
-            let has_stayed = |slot: &usize| completions.iter().all(|(tag, _)| *tag != *slot as u64);
-            // Completions that found no room are not in the list yet.
-            let is_complete = !self.uring.ring.submission().cq_overflow();
-            self.may_have_backlog &= !(is_complete && self.answered.iter().any(has_stayed));
-            self.answered.clear();
+            let stayed_available =
+                |slot: &usize| completions.iter().all(|(tag, _)| *tag != *slot as u64);
+            // After an overflow of the completion queue, some completions are not in the list yet.
+            let has_all_completions = !self.uring.ring.submission().cq_overflow();
+            if has_all_completions && self.committed.iter().any(stayed_available) {
+                self.may_have_backlog = false;
+            }
+            self.committed.clear();
             for (tag, result) in completions.drain(..) {
                 if !self.complete(tag, result, &handle)? {
                     return Ok(());
@@ -109,8 +126,8 @@ impl<'a> Queue<'a> {
         }
     }
 
-    /// Takes over the slots of the previous daemon. Rule 128: the kernel resends none of their requests, so the callers
-    /// would hang forever.
+    /// Takes over the slots that a previous daemon has left in the shared memory. The kernel resends none of their
+    /// requests, so their callers would hang forever otherwise.
     fn resume(&mut self, handle: &impl Fn(usize, &[u8])) -> io::Result<()> {
         for mut slot in self.rings.buffers.take_inherited(self.core) {
             let number = slot.number;
@@ -122,15 +139,15 @@ impl<'a> Queue<'a> {
             } else if has_answer {
                 self.commit(number)?;
             } else {
-                self.hand_over(number, Delivery::Resent, handle);
+                self.dispatch(number, Delivery::Resent, handle);
             }
         }
         self.may_have_backlog = true;
-        self.answered.clear();
+        self.committed.clear();
         Ok(())
     }
 
-    /// Returns whether the mount still exists.
+    /// Handles one completion. Returns whether the mount still exists.
     fn complete(
         &mut self,
         tag: u64,
@@ -140,12 +157,13 @@ impl<'a> Queue<'a> {
         if tag == WOKEN {
             let Mailbox { wake, ping, .. } = &self.rings.mailboxes[self.core];
             let _ = rustix::io::read(wake, &mut [0; 8]);
+            // Show the daemon's watchdog that this thread is alive.
             ping.store(0, Ordering::SeqCst);
             self.uring.poll(wake.as_raw_fd(), WOKEN)?;
         } else if tag != ANCHOR {
             self.available -= 1;
             match -result {
-                0 => self.hand_over(tag as usize, Delivery::First, handle),
+                0 => self.dispatch(tag as usize, Delivery::First, handle),
                 // The previous daemon has given this answer already, and the kernel has dropped the slot since.
                 libc::ENOENT => self.register(tag as usize)?,
                 libc::ENOTCONN | libc::ECONNABORTED => return Ok(false),
@@ -155,22 +173,25 @@ impl<'a> Queue<'a> {
         Ok(true)
     }
 
-    fn hand_over(&mut self, number: usize, delivery: Delivery, handle: &impl Fn(usize, &[u8])) {
+    /// Passes the request in a slot to the handler.
+    fn dispatch(&mut self, number: usize, delivery: Delivery, handle: &impl Fn(usize, &[u8])) {
         let Some(slot) = self.slots.get_mut(&number) else { return };
         handle(number, slot.message(delivery));
     }
 
-    fn give_answers(&mut self) -> io::Result<()> {
+    /// Commits the answers that are in the mailbox.
+    fn commit_answers(&mut self) -> io::Result<()> {
         let answers = std::mem::take(&mut *self.rings.mailboxes[self.core].answers.lock());
         for answer in answers {
             if let Some(slot) = self.slots.get_mut(&answer.slot) {
-                slot.keep_answer(answer.error, &answer.body);
+                slot.store_answer(answer.error, &answer.body);
                 self.commit(answer.slot)?;
             }
         }
         Ok(())
     }
 
+    /// Doubles the number of slots, as far as the shared memory has room.
     fn grow(&mut self) -> io::Result<()> {
         for _ in 0..self.slots.len().max(SLOTS_MIN) {
             let Some(slot) = self.rings.buffers.take_new(self.core) else { break };
@@ -189,13 +210,13 @@ impl<'a> Queue<'a> {
 
     fn commit(&mut self, number: usize) -> io::Result<()> {
         let Some(slot) = self.slots.get_mut(&number) else { return Ok(()) };
-        slot.show_answer();
+        slot.publish_answer();
         let id = slot.request_id();
-        self.answered.push(number);
+        self.committed.push(number);
         self.submit(COMMIT, number, id)
     }
 
-    /// Both commands make the slot available, and complete when it has its next request.
+    /// Pushes REGISTER or COMMIT for a slot. `id` is the number of the request that a COMMIT answers.
     fn submit(&mut self, command: u32, number: usize, id: u64) -> io::Result<()> {
         let Some(slot) = self.slots.get(&number) else { return Ok(()) };
         // `struct fuse_uring_cmd_req`.

@@ -1,14 +1,21 @@
-//! What the threads of one connection share: the memory of the slots, and a mailbox for each queue.
+//! The state that all threads share when a FUSE connection gets its requests over `io_uring`.
+//!
+//! The kernel has one *queue* of requests for each core, and the daemon serves each with a thread that is pinned to
+//! that core. [`Rings`] owns the memory of the *slots*, the buffers for requests and their answers, which the next
+//! daemon inherits together with the mount. Only a queue's own thread may submit to its `io_uring`, so other threads
+//! pass answers and wake-ups to it through a [`Mailbox`].
+//!
+//! The functions at the end find the machine's cores, and check that this process can run on all of them.
 
-use std::io;
+use std::{io, fs, thread};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use rustix::event::{EventfdFlags, eventfd};
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use super::buffers::Buffers;
-use super::cores;
 use super::uring::Uring;
 
 /// An answer on its way to the thread of its queue, which alone may give it to the kernel.
@@ -25,6 +32,7 @@ pub(super) struct Mailbox {
     pub answers: Mutex<Vec<Answer>>,
     /// The thread waits in the kernel, or is about to.
     pub is_asleep: AtomicBool,
+    /// The eventfd that wakes the thread.
     pub wake: OwnedFd,
     /// The number of the ping that the thread has not seen yet, or 0.
     pub ping: AtomicU64,
@@ -51,31 +59,33 @@ impl Mailbox {
 pub(crate) struct Rings {
     pub(super) buffers: Buffers,
     pub(super) mailboxes: Vec<Mailbox>,
-    /// The ring of each queue, until the threads are started.
+    /// The `io_uring` of each queue, until the threads are started.
     urings: Mutex<Vec<Uring>>,
+    /// The number of the last ping.
     pings: AtomicU64,
     is_stopped: AtomicBool,
-    /// It becomes readable when the threads have to end.
+    /// An eventfd that becomes readable when the threads have to end. The thread that reads `/dev/fuse` polls it.
     stop: OwnedFd,
 }
 
 impl Rings {
-    /// Fails if this process could not serve the queues. That has to be known before INIT is answered, because the kernel
-    /// then holds all requests back until each queue has a slot.
+    /// Sets up the queues for a new mount. Fails if this process could not serve them. That has to be known before INIT
+    /// is answered, because the kernel then holds all requests back until each queue has a slot.
     pub fn create(payload_bytes: u32) -> io::Result<Self> {
-        cores::require_all_allowed()?;
-        Self::with(Buffers::create(payload_bytes)?)
+        require_all_cores_allowed()?;
+        Self::with_buffers(Buffers::create(payload_bytes)?)
     }
 
     /// Continues with the memory of the previous daemon. Fails if this process could not serve the queues.
     pub fn inherit(memory: OwnedFd, payload_bytes: u32) -> io::Result<Self> {
-        Self::with(Buffers::map(memory, payload_bytes)?)
+        Self::with_buffers(Buffers::map(memory, payload_bytes)?)
     }
 
-    fn with(buffers: Buffers) -> io::Result<Self> {
-        // Rule 130 needs a request on each core, or the calls that already wait there would hang.
-        cores::require_all_reachable()?;
-        let queues = cores::possible()?;
+    fn with_buffers(buffers: Buffers) -> io::Result<Self> {
+        // A thread gets the kernel to deliver waiting requests by causing one more on the same core. On a core that the
+        // daemon cannot run on, they would hang.
+        require_all_cores_reachable()?;
+        let queues = possible_cores()?;
         Ok(Self {
             buffers,
             mailboxes: queues.iter().map(|_| Mailbox::new()).collect::<Result<_, _>>()?,
@@ -86,16 +96,17 @@ impl Rings {
         })
     }
 
-    /// Gives away the ring of each queue, in the order of the cores.
+    /// Hands out the `io_uring` of each queue, in the order of the cores.
     pub fn take_urings(&self) -> Vec<Uring> {
         std::mem::take(&mut self.urings.lock())
     }
 
-    /// The descriptor that the next daemon needs.
+    /// The descriptor of the slots' memory, which the next daemon needs.
     pub fn memory(&self) -> BorrowedFd<'_> {
         self.buffers.file()
     }
 
+    /// Passes an answer to the thread of its queue, and wakes that if it sleeps.
     pub fn answer(&self, queue: usize, answer: Answer) {
         let Some(mailbox) = self.mailboxes.get(queue) else { return };
         mailbox.answers.lock().push(answer);
@@ -104,16 +115,17 @@ impl Rings {
         }
     }
 
-    /// Has the thread of a queue look at it again.
+    /// Wakes the thread of a queue, so that it runs its loop once more.
     pub fn wake(&self, queue: usize) {
         self.mailboxes.get(queue).into_iter().for_each(Mailbox::wake);
     }
 
-    /// Pings the thread of each core that is online, because the kernel does not say whether requests wait for one. Returns
-    /// the number of the oldest earlier ping that a thread has not seen.
+    /// Pings the thread of each core that is online, to find one that is stuck: the kernel does not say whether
+    /// requests wait for it. Returns the number of the oldest earlier ping that a thread has not seen, or `None` if all
+    /// are responsive.
     pub fn ping(&self) -> Option<u64> {
         let number = self.pings.fetch_add(1, Ordering::Relaxed) + 1;
-        let online = cores::online().unwrap_or_else(|_| (0..self.mailboxes.len()).collect());
+        let online = online_cores().unwrap_or_else(|_| (0..self.mailboxes.len()).collect());
         let mailboxes = online.into_iter().filter_map(|core| self.mailboxes.get(core));
         let unseen = mailboxes.filter_map(|mailbox| {
             let sent = mailbox.ping.compare_exchange(0, number, Ordering::SeqCst, Ordering::SeqCst);
@@ -134,7 +146,83 @@ impl Rings {
         self.is_stopped.load(Ordering::SeqCst)
     }
 
+    /// A descriptor that becomes readable after [`Self::stop`].
     pub fn stop_signal(&self) -> BorrowedFd<'_> {
         self.stop.as_fd()
+    }
+}
+
+/// The most cores that `io_uring` is used with, because each core that the machine could ever have needs a thread.
+const CORES_MAX: usize = 256;
+
+/// Parses a list of cores such as `0-3,6` (`Documentation/admin-guide/cputopology.rst`).
+fn parse_core_list(list: &str) -> Option<Vec<usize>> {
+    let mut cores = Vec::new();
+    for part in list.trim().split(',') {
+        let (first, last) = part.split_once('-').unwrap_or((part, part));
+        cores.extend(first.parse::<usize>().ok()?..=last.parse().ok()?);
+    }
+    Some(cores)
+}
+
+fn read_core_list(which: &str) -> io::Result<Vec<usize>> {
+    let list = fs::read_to_string(format!("/sys/devices/system/cpu/{which}"))?;
+    let cores = parse_core_list(&list);
+    let cores = cores.ok_or_else(|| io::Error::other(format!("the {which} cores are {list:?}")))?;
+    if cores.iter().any(|core| *core >= CORES_MAX) {
+        return Err(io::Error::other(format!("the machine has more than {CORES_MAX} cores")));
+    }
+    Ok(cores)
+}
+
+/// Lists the cores that the machine could ever have. The kernel wants a queue for each (`fuse_uring_create`), although
+/// with hotplug most of them may be offline.
+pub(super) fn possible_cores() -> io::Result<Vec<usize>> {
+    read_core_list("possible")
+}
+
+pub(super) fn online_cores() -> io::Result<Vec<usize>> {
+    read_core_list("online")
+}
+
+/// Pins the calling thread to one core. It fails for a core that is offline, or outside the process's cpuset.
+pub(crate) fn pin_to_core(core: usize) -> io::Result<()> {
+    let mut only = CpuSet::new();
+    only.set(core);
+    Ok(sched_setaffinity(None, &only)?)
+}
+
+/// Fails if the process's CPU affinity excludes a core that is online.
+pub(super) fn require_all_cores_allowed() -> io::Result<()> {
+    let allowed = sched_getaffinity(None)?;
+    if online_cores()?.into_iter().all(|core| allowed.is_set(core)) {
+        Ok(())
+    } else {
+        Err(io::Error::other("the node may not run on all cores"))
+    }
+}
+
+/// Fails if a cpuset or a seccomp filter keeps the process off a core that is online. The cores are tried on a separate
+/// thread, so that the caller's affinity, which new threads inherit, stays as it is.
+pub(super) fn require_all_cores_reachable() -> io::Result<()> {
+    let visit = |core| {
+        pin_to_core(core).map_err(|error| {
+            io::Error::new(error.kind(), format!("the node cannot run on core {core}: {error}"))
+        })
+    };
+    let visitor =
+        thread::Builder::new().spawn(move || online_cores()?.into_iter().try_for_each(visit))?;
+    visitor.join().map_err(|_| io::Error::other("the thread that tries the cores panicked"))?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_list_of_cores_has_ranges_and_single_numbers() {
+        assert_eq!(parse_core_list("0-2,5,7-8\n"), Some(vec![0, 1, 2, 5, 7, 8]));
+        assert_eq!(parse_core_list("0\n"), Some(vec![0]));
+        assert_eq!(parse_core_list("\n"), None);
     }
 }

@@ -13,12 +13,14 @@ use io_uring::{EnterFlags, IoUring, cqueue, opcode};
 const SUBMISSIONS: u32 = 32;
 const COMPLETIONS: u32 = 128;
 
-/// It has to outlive its thread, because the kernel loses the requests that arrive while a ring is being closed.
+/// The `io_uring` instance of one queue. It has to outlive its thread, because the kernel loses the requests that arrive
+/// while a ring is being closed.
 pub(crate) struct Uring {
     pub(super) ring: IoUring<Entry128, cqueue::Entry>,
-    /// Rule 129: a ring that is only polled, and never ready. A poll of a ring makes the kernel cancel all commands of an
-    /// exiting thread at once (`io_req_track_inflight`, `io_uring_cancel_generic`). Otherwise the slots stay available for
-    /// some milliseconds, and their requests are neither delivered nor failed (`fuse_uring_send_in_task`).
+    /// A second ring that is only polled, and never ready. A pending poll of a ring makes the kernel cancel all
+    /// commands of an exiting thread at once (`io_req_track_inflight`, `io_uring_cancel_generic`). Otherwise the slots
+    /// stay available for some milliseconds, and their requests are neither delivered nor failed
+    /// (`fuse_uring_send_in_task`).
     pub(super) anchor: IoUring,
 }
 
@@ -29,7 +31,8 @@ impl fmt::Debug for Uring {
 }
 
 impl Uring {
-    /// Without `CAP_IPC_LOCK`, Linux 6.18 counts each ring against `RLIMIT_MEMLOCK` (`io_uring_create`).
+    /// Creates a disabled ring. Without `CAP_IPC_LOCK`, Linux 6.18 counts each one against `RLIMIT_MEMLOCK`
+    /// (`io_uring_create`).
     pub(super) fn new() -> io::Result<Self> {
         let mut builder = IoUring::builder();
         builder.setup_single_issuer().setup_defer_taskrun().setup_submit_all().setup_r_disabled();
@@ -39,11 +42,12 @@ impl Uring {
         })
     }
 
-    /// Makes the calling thread the only one that may use it (`io_register_enable_rings`).
-    pub fn claim(&self) -> io::Result<()> {
+    /// Enables the ring, and makes the calling thread the only one that may use it (`io_register_enable_rings`).
+    pub fn enable(&self) -> io::Result<()> {
         self.ring.submitter().register_enable_rings()
     }
 
+    /// Adds an entry to the submission queue. If that is full, the earlier entries are submitted first.
     pub(super) fn push(&mut self, entry: &Entry128) -> io::Result<()> {
         // SAFETY: an entry refers only to descriptors and to slots, and the connection keeps both.
         while unsafe { self.ring.submission().push(entry) }.is_err() {
@@ -52,6 +56,7 @@ impl Uring {
         Ok(())
     }
 
+    /// Pushes a one-shot poll for input on `file`, whose completion has `tag`.
     pub(super) fn poll(&mut self, file: RawFd, tag: u64) -> io::Result<()> {
         let poll = opcode::PollAdd::new(Fd(file), libc::POLLIN.cast_unsigned().into());
         self.push(&poll.build().user_data(tag).into())

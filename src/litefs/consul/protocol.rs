@@ -1,7 +1,12 @@
-//! The part of Consul's HTTP API that LiteFS uses: its requests, and the answers to them.
+//! The part of Consul's HTTP API that LiteFS uses: parses its requests into [`Request`], and formats each [`Reply`].
 //!
-//! `testdata` has recorded requests of LiteFS. A key is recognised only by its end, because LiteFS builds it from its
-//! configuration.
+//! LiteFS elects its primary with Consul. Each process creates a *session*, and tries to acquire a lock on one key with
+//! it. That lock is the *lease*: its holder is the primary, and has to renew the session. The others read the key to
+//! find the primary. A second key stores the id of the cluster. The daemon plays Consul's part, and `super::server`
+//! decides on the requests that this module parses.
+//!
+//! A key is recognised only by its suffix, because LiteFS builds it from its configuration. `testdata` has recorded
+//! requests of LiteFS.
 
 use axum::extract::{DefaultBodyLimit, Path, Query};
 use axum::http::StatusCode;
@@ -17,11 +22,14 @@ use serde_json::json;
 pub enum Request {
     /// LiteFS registers its node. The daemon ignores that.
     Register,
+    /// LiteFS reads the id of the cluster.
     ClusterId,
+    /// The first primary stores the id that it has generated for the cluster.
     SetClusterId(String),
     /// LiteFS asks which node is primary.
     Primary,
     CreateSession,
+    /// LiteFS asks for the lease, in order to become the primary.
     Acquire {
         session: String,
     },
@@ -43,11 +51,12 @@ pub enum Reply {
     Done,
     /// The lease was not granted, or not released.
     Refused,
-    /// A value of the key-value store, if it exists.
+    /// The value of a key, or `None` if the key does not exist.
     Value(Option<String>),
+    /// The id of a new session.
     Session(String),
     Renewed,
-    /// LiteFS stops being primary at once.
+    /// The session no longer exists, so LiteFS stops being primary at once.
     SessionEnded,
     /// The request is unknown.
     NotFound,
@@ -62,7 +71,7 @@ const TEXT_MAX: usize = 64;
 /// The largest request body. LiteFS sends a few hundred bytes.
 const BODY_MAX: usize = 16 << 10;
 
-/// The end of the key that has the cluster's id. Any other key has the primary.
+/// The suffix of the key that stores the cluster's id. Any other key is taken for that of the lease.
 const CLUSTER_ID_KEY: &str = "/clusterid";
 
 type Parsed = Result<Extension<Request>, Reply>;
@@ -73,12 +82,14 @@ struct LeaseQuery {
     release: Option<String>,
 }
 
-/// Only parses: the response to a request of LiteFS has that [`Request`] as an extension. Any other response is a refusal.
+/// Returns routes that only parse. The response to a valid request carries its [`Request`] as an extension, for the
+/// server's middleware to decide on. Any other response is a refusal, and is sent as it is.
 pub fn routes() -> Router {
-    let renew =
-        async |Path(session)| Parsed::Ok(Extension(Request::Renew { session: checked(session)? }));
+    let renew = async |Path(session)| {
+        Parsed::Ok(Extension(Request::Renew { session: validate_id(session)? }))
+    };
     let destroy = async |Path(session)| {
-        Parsed::Ok(Extension(Request::Destroy { session: checked(session)? }))
+        Parsed::Ok(Extension(Request::Destroy { session: validate_id(session)? }))
     };
     Router::new()
         .route("/v1/catalog/register", put(async || Extension(Request::Register)))
@@ -100,23 +111,23 @@ async fn write_key(
     body: String,
 ) -> Parsed {
     Ok(Extension(match (query.acquire, query.release) {
-        _ if key.ends_with(CLUSTER_ID_KEY) => Request::SetClusterId(checked(body)?),
-        (Some(session), None) => Request::Acquire { session: checked(session)? },
-        (None, Some(session)) => Request::Release { session: checked(session)? },
+        _ if key.ends_with(CLUSTER_ID_KEY) => Request::SetClusterId(validate_id(body)?),
+        (Some(session), None) => Request::Acquire { session: validate_id(session)? },
+        (None, Some(session)) => Request::Release { session: validate_id(session)? },
         _ => return Err(Reply::NotFound),
     }))
 }
 
-/// Accepts text that may go into the replicated log: short, and only letters, digits and hyphens.
-fn checked(text: String) -> Result<String, Reply> {
-    let fits = (1..=TEXT_MAX).contains(&text.len())
+/// Accepts only text that is safe to store in the Raft log: short, and made of letters, digits and hyphens.
+fn validate_id(text: String) -> Result<String, Reply> {
+    let is_valid = (1..=TEXT_MAX).contains(&text.len())
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-    if fits { Ok(text) } else { Err(Reply::NotFound) }
+    if is_valid { Ok(text) } else { Err(Reply::NotFound) }
 }
 
 impl Reply {
-    /// The status and the body. Consul's client uses nothing else.
-    fn write(self) -> (StatusCode, String) {
+    /// Returns the HTTP status and body that Consul would send. Consul's client library looks at nothing else.
+    fn status_and_body(self) -> (StatusCode, String) {
         match self {
             Reply::Done => (StatusCode::OK, "true".into()),
             Reply::Refused => (StatusCode::OK, "false".into()),
@@ -137,11 +148,11 @@ impl Reply {
 
 impl IntoResponse for Reply {
     fn into_response(self) -> Response {
-        self.write().into_response()
+        self.status_and_body().into_response()
     }
 }
 
-/// The value that tells LiteFS who is primary: its name, and the socket that leads to it.
+/// Formats the value of the lease's key, which tells a replica the primary's name and the socket that leads to it.
 pub fn primary(hostname: &str, socket: &str) -> String {
     let url = format!("http://{socket}");
     json!({"hostname": hostname, "advertise-url": url}).to_string()
@@ -183,13 +194,16 @@ mod tests {
         let value = primary("n1", "node-1.sock");
         assert_eq!(value, r#"{"advertise-url":"http://node-1.sock","hostname":"n1"}"#);
         let kept = Reply::Value(Some("LFSC".into()));
-        assert_eq!(kept.write(), (StatusCode::OK, r#"[{"Value":"TEZTQw=="}]"#.into()));
-        assert_eq!(Reply::Session("x".into()).write(), (StatusCode::OK, r#"{"ID":"x"}"#.into()));
-        assert_eq!(Reply::Refused.write(), (StatusCode::OK, "false".into()));
-        assert_eq!(Reply::Renewed.write(), (StatusCode::OK, "[{}]".into()));
-        assert_eq!(Reply::SessionEnded.write().0, 404);
-        assert_eq!(Reply::Value(None).write().0, 404);
-        assert_eq!(Reply::Unavailable(String::new()).write().0, 500);
+        assert_eq!(kept.status_and_body(), (StatusCode::OK, r#"[{"Value":"TEZTQw=="}]"#.into()));
+        assert_eq!(
+            Reply::Session("x".into()).status_and_body(),
+            (StatusCode::OK, r#"{"ID":"x"}"#.into())
+        );
+        assert_eq!(Reply::Refused.status_and_body(), (StatusCode::OK, "false".into()));
+        assert_eq!(Reply::Renewed.status_and_body(), (StatusCode::OK, "[{}]".into()));
+        assert_eq!(Reply::SessionEnded.status_and_body().0, 404);
+        assert_eq!(Reply::Value(None).status_and_body().0, 404);
+        assert_eq!(Reply::Unavailable(String::new()).status_and_body().0, 500);
     }
 
     /// No request can put long or unprintable text into the log.

@@ -1,13 +1,13 @@
-//! The server that stands in for Consul. It listens on a private socket, for the LiteFS of this
-//! node only.
+//! The HTTP server that stands in for Consul. It listens on a private socket, for the LiteFS of this node only.
 //!
-//! LiteFS's requests have no time limit of their own. A request that hangs would leave a primary
-//! writable for ever. So every request is answered within [`timing::answer`], whatever the Raft
-//! group does, with the safe answer if there is no better one (bounded-answer, one-primary): a
-//! lease is granted only if that is certain, and a session that was not confirmed for too long has
-//! ended.
+//! LiteFS becomes the primary, the only node that takes writes, by acquiring a *lease* for a Consul session, and stays
+//! that while it renews the session. This server keeps the lease in the daemons' Raft log. Our patch of LiteFS adds two
+//! routes: `/candidate` asks whether the node may become primary, and `/promote` makes it the primary.
 //!
-//! Our patch makes LiteFS also ask here whether its node is a candidate, and to promote it.
+//! LiteFS's requests have no timeout of their own, and one that hangs would leave a primary writable for ever. So every
+//! request is answered within [`timing::answer`], whatever the Raft group does (bounded-answer). In doubt, the answer is
+//! the one that cannot lead to two primaries (one-primary): a lease is granted only when the log has granted it, and a
+//! session that no quorum has confirmed for too long has ended.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,11 +47,13 @@ pub async fn serve(listener: UnixListener, litefs: Arc<Litefs>) {
     }
 }
 
+/// Answers `/candidate`: 200 if this node may become the primary, and 409 otherwise.
 fn check_candidate(litefs: &Litefs) -> Result<(), Refusal> {
     let why = "this node is a learner, or has litefs.candidate: false";
     if litefs.is_candidate() { Ok(()) } else { Err((StatusCode::CONFLICT, why)) }
 }
 
+/// Answers `/promote` once this node is the primary.
 async fn promote(State(litefs): State<Arc<Litefs>>) -> Result<(), Refusal> {
     check_candidate(&litefs)?;
     let why = "this node has not become the primary in time; its log says why";
@@ -59,6 +61,8 @@ async fn promote(State(litefs): State<Arc<Litefs>>) -> Result<(), Refusal> {
     promoted.map_err(|_| (StatusCode::SERVICE_UNAVAILABLE, why))
 }
 
+/// The middleware around the routes of `protocol`, which only parse: decides on the parsed request, within the time
+/// limit.
 async fn respond(State(litefs): State<Arc<Litefs>>, request: HttpRequest, parse: Next) -> Response {
     let within = timing::answer(litefs.settings.ttl);
     let answered = async {
@@ -76,6 +80,7 @@ async fn respond(State(litefs): State<Arc<Litefs>>, request: HttpRequest, parse:
 }
 
 impl Litefs {
+    /// Carries out a request. `within` limits the wait for the Raft leader.
     async fn decide(self: &Arc<Self>, request: Request, within: Duration) -> Reply {
         match request {
             Request::Register => Reply::Done,
@@ -102,12 +107,14 @@ impl Litefs {
         }
     }
 
-    /// Answers which node is primary. Until the databases were compared with the primary's, it answers that none is
-    /// (nothing-discarded).
+    /// Tells a replica which node is the primary, and opens a tunnel to that node's LiteFS.
+    ///
+    /// LiteFS overwrites databases that differ from the primary's. So the answer is "none" until `crate::attachment` has
+    /// saved those, and has allowed the present *tenure*, the serial number of this primary.
     async fn primary_reply(&self) -> Reply {
         let state = self.raft.state();
         let allowed = *self.attachment.allowed.lock();
-        let holder = state.lease().holder().filter(|holder| holder.node != self.me);
+        let holder = state.lease().holder().filter(|holder| holder.node != self.node_id);
         let Some(holder) = holder.filter(|holder| allowed == Some(holder.tenure)) else {
             return Reply::Value(None);
         };
@@ -117,15 +124,17 @@ impl Litefs {
         }
     }
 
-    /// Requests the lease. Grants it only if the log says so (one-primary).
+    /// Proposes to the Raft log that this session gets the lease. Replies `Done` only if the log has granted it.
     async fn acquire(&self, session: String, within: Duration) -> Reply {
         let state = self.raft.state();
         let lease = state.lease();
-        let holds = |holder: &Holder| holder.node == self.me && holder.session == session;
+        let holds = |holder: &Holder| holder.node == self.node_id && holder.session == session;
+        // LiteFS was told that this session has ended, but the log does not show that yet.
         let ended =
             self.lease.confirmation.lock().has_ended(&session) && lease.holder().is_some_and(holds);
-        let may_write = self.has_engine() && self.is_eligible() && !self.is_retiring();
-        if ended || !may_write || !lease.is_free_for(self.me, &session) {
+        // The cluster's data must belong to LiteFS, and this node must be a voting candidate that is not shutting down.
+        let may_write = self.is_cluster_engine() && self.is_eligible() && !self.is_retiring();
+        if ended || !may_write || !lease.is_free_for(self.node_id, &session) {
             return Reply::Refused;
         }
         if lease.holder().is_some_and(holds) {
@@ -133,15 +142,16 @@ impl Litefs {
             return Reply::Done;
         }
         let requested = session.clone();
-        let asked = Instant::now();
+        let requested_at = Instant::now();
+        // Stays in the set if the outcome is unknown, so that `release` also ends a lease that was granted too late.
         self.lease.requested.lock().insert(requested.clone());
         let ttl_ms = u64::try_from(self.settings.ttl.as_millis()).unwrap_or(u64::MAX);
-        let node = self.me;
+        let node = self.node_id;
         let now_ms = unix_ms();
         let change = LeaseChange::Acquire { node, session, ttl_ms, now_ms };
         match self.propose(change, within).await {
             Ok(Ok(())) => {
-                self.lease.confirmation.lock().grant(&requested, asked);
+                self.lease.confirmation.lock().grant(&requested, requested_at);
                 Reply::Done
             }
             Ok(Err(_)) => {
@@ -158,17 +168,17 @@ impl Litefs {
 
     /// Releases the lease if the session has it, or may have it.
     async fn release(&self, session: String, within: Duration) -> Reply {
-        // LiteFS stops being primary now, before the next status shows it.
+        // LiteFS has stopped being primary. Update the cached status without waiting for the next poll.
         self.process.status.lock().primary = false;
         let requested = self.lease.requested.lock().contains(&session);
         let state = self.raft.state();
         let holder = state.lease().holder().filter(|holder| holder.session == session);
-        // After a switchover, another node has it.
-        let others = holder.is_some_and(|holder| holder.node != self.me);
-        if others || (!requested && holder.is_none()) {
+        // A switchover passes the session on to another node, whose lease must not be ended from here.
+        let held_by_other_node = holder.is_some_and(|holder| holder.node != self.node_id);
+        if held_by_other_node || (!requested && holder.is_none()) {
             return Reply::Refused;
         }
-        let node = self.me;
+        let node = self.node_id;
         let now_ms = unix_ms();
         let change =
             LeaseChange::End { node, session: session.clone(), end: End::Released, now_ms };
@@ -179,11 +189,11 @@ impl Litefs {
         if matches!(done, Ok(Ok(()))) { Reply::Done } else { Reply::Refused }
     }
 
-    /// The safe answer to a request that took too long.
+    /// Returns the safe answer to a request that could not be decided in time.
     fn late_reply(&self, request: &Request) -> Reply {
         match request {
             Request::Acquire { .. } | Request::Release { .. } => Reply::Refused,
-            Request::Renew { session } => self.end_holding(session),
+            Request::Renew { session } => self.mark_session_ended(session),
             _ => Reply::Unavailable("no answer in time".to_owned()),
         }
     }

@@ -1,18 +1,24 @@
-//! A database in the data directory of a LiteFS that was stopped.
+//! Reads and writes whole databases in the data directory of a LiteFS that is not running.
 //!
-//! A LiteFS that was killed may leave a database that differs from its last LTX file. LiteFS
-//! repairs that when it starts again. Until then such a database is refused here.
+//! `litefs-py convert` uses this to move data between LiteFS and the built-in engine: [`LitefsDatabase`] reads a
+//! database, and [`make_for_litefs`] writes one.
+//!
+//! LiteFS keeps each database in `dbs/<name>/`, with one *LTX file* (the changed pages) for each transaction. The last
+//! LTX file states the database's *position*: its transaction id, and the checksum that its pages must have. A LiteFS
+//! that was killed may leave a database that differs from that. LiteFS repairs it when it starts again, and until then
+//! it is refused here.
 
-use std::fs;
-use std::io;
+use std::fs::File;
+use std::io::BufWriter;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
-use super::ltx_files::last_ltx;
-use litefs_py_base::{DatabaseName, Position};
-use litefs_py_logic::ltx::WalSpan;
+use super::inspect::{last_ltx, ltx_name};
+use litefs_py_base::{Checksum, DatabaseName, Position, Txid, durable};
+use litefs_py_logic::ltx::{EncoderV1, Header, WalSpan};
 use litefs_py_store::{SqliteFile, SqliteFileError};
 
-/// One database in the directory `dbs`.
+/// A database in LiteFS's data directory.
 pub struct LitefsDatabase {
     pub name: DatabaseName,
     /// The position in its last LTX file.
@@ -45,7 +51,7 @@ impl LitefsDatabase {
         Ok(found)
     }
 
-    /// The database in this directory. `None`: it was deleted, or nothing was ever committed to it.
+    /// Reads the database in `dbs/<name>`. Returns `None` if it was deleted, or nothing was ever committed to it.
     pub(super) fn in_directory(directory: PathBuf) -> Result<Option<Self>, SqliteFileError> {
         let damaged = |why: String| SqliteFileError::Damaged { path: directory.clone(), why };
         let name = directory.file_name().unwrap_or_default().to_string_lossy();
@@ -56,6 +62,7 @@ impl LitefsDatabase {
             let why = "it has no LTX file, so it is damaged or was not written by LiteFS";
             return if empty { Ok(None) } else { Err(damaged(why.to_owned())) };
         };
+        // `commit` is the size in pages after the transaction, and LiteFS records a deletion as size 0.
         if ends.commit == 0 {
             return Ok(None);
         }
@@ -94,6 +101,51 @@ impl LitefsDatabase {
         );
         Err(SqliteFileError::Damaged { path: self.directory.clone(), why })
     }
+}
+
+/// The size of the buffer for writing an LTX file, in bytes.
+const WRITE_BUFFER: usize = 1 << 20;
+
+/// Writes a database into `directory` as LiteFS expects it: the database file, and one LTX file with all its pages that
+/// ends at `position`. Returns the checksum of the database file that was written.
+///
+/// # Errors
+/// A file could not be written, or, if `check` is set, SQLite found the database damaged.
+pub fn make_for_litefs(
+    database: &SqliteFile,
+    directory: &Path,
+    position: Position,
+    timestamp_ms: i64,
+    check: bool,
+) -> Result<Checksum, SqliteFileError> {
+    let ltx = directory.join("ltx");
+    fs::create_dir_all(&ltx).map_err(SqliteFileError::io("create", &ltx))?;
+    let checksum = database.copy_to(&directory.join("database"), position.checksum, check)?;
+    let path = ltx.join(ltx_name(Txid(1), position.txid));
+    let failed = |source| SqliteFileError::Ltx { path: path.clone(), source };
+    let header = Header {
+        page_size: database.page_size(),
+        commit: database.pages(),
+        min_txid: Txid(1),
+        max_txid: position.txid,
+        timestamp_ms,
+        pre_apply: Checksum(0),
+        node_id: 0,
+        wal: WalSpan::default(),
+    };
+    let file = File::create_new(&path).map_err(SqliteFileError::io("create", &path))?;
+    let mut snapshot =
+        EncoderV1::new(BufWriter::with_capacity(WRITE_BUFFER, file), header).map_err(failed)?;
+    database.each_page(|pgno, page| snapshot.page(pgno, page).map_err(failed))?;
+    let (file, _) = snapshot.finish(position.checksum).map_err(failed)?;
+    let file = file
+        .into_inner()
+        .map_err(|error| SqliteFileError::io("write", &path)(error.into_error()))?;
+    file.sync_all().map_err(SqliteFileError::io("sync", &path))?;
+    for changed in [&ltx, directory] {
+        durable::sync_directory(changed).map_err(SqliteFileError::io("sync", changed))?;
+    }
+    Ok(checksum)
 }
 
 #[cfg(test)]

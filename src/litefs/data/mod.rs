@@ -4,26 +4,29 @@
 //! clusterid
 //! dbs/<name>/database, journal, wal, shm, ltx/<min TXID>-<max TXID>.ltx
 //! ```
-//! LiteFS writes one LTX file for each transaction. The last one says at which position the
-//! database is and what its checksum must be. LiteFS compares the two when it starts, and so does
-//! this module.
+//! LiteFS writes one LTX file, with the changed pages, for each transaction. The last one states the database's
+//! *position*: its transaction id and the checksum that it must have. LiteFS compares that checksum with the database
+//! when it starts, and so does this module.
 //!
-//! Everything here blocks while it reads or writes files.
+//! - `inspect` reads positions, sizes and the cluster id, also while LiteFS runs.
+//! - [`LitefsDatabase`] and [`make_for_litefs`] read and write whole databases, for `litefs-py convert`.
+//! - [`set_litefs_aside`] saves a copy of a database that LiteFS is about to overwrite.
+//! - [`finish_litefs_commits`] recovers the commits that a killed LiteFS left without an LTX file.
+//!
+//! All functions here do blocking I/O.
 
-mod cluster_id;
 mod database;
 mod inspect;
-mod ltx_files;
 mod set_aside;
 mod unfinished_commits;
-mod writer;
 
-pub use cluster_id::{litefs_cluster_id, write_litefs_cluster_id};
-pub use database::LitefsDatabase;
-pub use inspect::{LitefsShape, litefs_checksum_at, litefs_positions, litefs_shape};
+pub use database::{LitefsDatabase, make_for_litefs};
+pub use inspect::{
+    LitefsShape, litefs_checksum_at, litefs_cluster_id, litefs_positions, litefs_shape,
+    write_litefs_cluster_id,
+};
 pub use set_aside::set_litefs_aside;
 pub use unfinished_commits::finish_litefs_commits;
-pub use writer::make_for_litefs;
 
 /// A data directory that LiteFS 0.5 wrote.
 #[cfg(test)]

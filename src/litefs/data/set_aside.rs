@@ -1,4 +1,8 @@
-//! Copies a database of LiteFS aside before LiteFS overwrites it (nothing-discarded).
+//! Saves a copy of a database before LiteFS overwrites it, so that no transaction is silently lost (nothing-discarded).
+//!
+//! The daemon calls this when a replica's database has diverged from that of a new primary, or when LiteFS cannot open
+//! it. The copy is *set aside*: it goes into a directory from which the operator can list and export it. It has the
+//! database, its WAL, and its LTX files (LiteFS's record of each transaction).
 
 use std::fs::{self, File};
 use std::io;
@@ -8,9 +12,9 @@ use litefs_py_base::durable;
 use litefs_py_base::{DatabaseName, Position};
 use litefs_py_store::{ForeignDatabase, Stamp, play_back};
 
-/// Copies a database that gets no transactions at the moment into the directory `aside`, durably.
-/// There it is listed and exported like every other database that was set aside. Returns the new
-/// directory. `None`: a copy of this position exists already.
+/// Durably copies a database from LiteFS's data `directory` into a new directory below `aside`, and returns that one.
+/// Returns `None` if a copy at this `position` (transaction id and checksum) exists already. No transaction may be
+/// committed during the copy. The reason `why` and the Unix time `seconds` are stored with it.
 ///
 /// # Errors
 /// A file could not be copied, or changed during the copy. Nothing is left in `aside` then.
@@ -47,7 +51,8 @@ pub fn set_litefs_aside(
     })
 }
 
-/// The stamps of the WAL and the journal. An empty file has none, because readers create and remove empty WALs all the time.
+/// Returns the [`Stamp`]s of the WAL and the journal: file metadata that shows whether they have changed. An empty file
+/// counts as missing, because readers create and remove empty WALs all the time.
 fn stamps(directory: &Path) -> io::Result<[Option<Stamp>; 2]> {
     let stamps = [Stamp::of(&directory.join("wal"))?, Stamp::of(&directory.join("journal"))?];
     Ok(stamps.map(|stamp| stamp.filter(|stamp| stamp.bytes > 0)))

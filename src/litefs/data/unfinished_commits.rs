@@ -1,15 +1,16 @@
-//! Finishes commits that SQLite had acknowledged when LiteFS was killed (nothing-discarded).
+//! Recovers the commits that SQLite had acknowledged when LiteFS was killed.
 //!
-//! In WAL mode SQLite acknowledges a commit as soon as it is in the WAL. LiteFS writes the LTX file
-//! later, when the write lock is released. If LiteFS is killed in between, it cuts the commit off
-//! the WAL at its next start (`syncWALToLTX`), and the application loses a transaction that it was
-//! told is committed.
+//! LiteFS replicates each transaction as an *LTX file*, which has the changed pages, the byte range of the WAL that they
+//! came from, and the database's new *position* (transaction id and checksum). In WAL mode, SQLite acknowledges a commit
+//! as soon as it is in the WAL, but LiteFS writes the LTX file later, when the write lock is released. If LiteFS is
+//! killed in between, it cuts the commit off the WAL at its next start (`syncWALToLTX`), and the application loses a
+//! transaction that it was told is committed.
 //!
-//! So the daemon writes the missing LTX file itself, before it starts LiteFS again and before any
-//! node asks for this one's position. It takes what SQLite would find in the WAL.
+//! So the daemon writes the missing LTX file itself, from what SQLite would find in the WAL. It does so before it starts
+//! LiteFS again, and before an election asks for this node's positions.
 //!
-//! If another node became primary in the meantime, the two histories differ from here on. The
-//! database is then set aside, like every other one that has diverged.
+//! If another node has become primary in the meantime, the two histories differ from here on. The daemon then saves a
+//! copy of the database for the operator, as it does for every database that has diverged.
 
 use std::fs;
 use std::io::{self, BufWriter, Write};
@@ -17,7 +18,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use super::database::LitefsDatabase;
-use super::ltx_files::ltx_name;
+use super::inspect::ltx_name;
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::durable;
 use litefs_py_base::{DatabaseName, Position, Txid};
@@ -47,6 +48,7 @@ pub fn finish_litefs_commits(directory: &Path) -> Vec<(DatabaseName, Position)> 
     finished
 }
 
+/// Writes the missing LTX file of the database in `directory`. Returns `None` if its WAL has no commit without one.
 fn finish(directory: &Path) -> Result<Option<(DatabaseName, Position)>, SqliteFileError> {
     let Some(database) = LitefsDatabase::in_directory(directory.to_owned())? else {
         return Ok(None);
@@ -54,15 +56,18 @@ fn finish(directory: &Path) -> Result<Option<(DatabaseName, Position)>, SqliteFi
     let known = database.wal;
     let end = known.offset.saturating_add(known.size);
     let [main, wal, journal] = database.parts();
-    // Usually the WAL ends there, or continues with frames from before it was last restarted.
+    // Usually the WAL ends where the last LTX file does, or continues with frames from before it was last restarted.
     if known.size == 0 || !wal_continues(&wal, end, known)? {
         return Ok(None);
     }
+    // Two views of the database: as of the last LTX file, and with every commit in the WAL.
     let before = SqliteFile::open_until(&main, &wal, &journal, Some(known))?;
     let after = SqliteFile::open_parts(&main, &wal, &journal)?;
     if before.wal_end() != end || after.wal_end() <= end {
         return Ok(None); // the transaction was not committed
     }
+    // The checksum is the XOR of those of all pages, apart from SQLite's lock-byte page. So toggle the old version of
+    // each changed or truncated page out of it, and the new version in.
     let base = database.position;
     let mut checksum = base.checksum;
     let pages = after.pages_since(end);
@@ -111,7 +116,7 @@ fn wal_continues(wal: &Path, offset: u64, known: WalSpan) -> Result<bool, Sqlite
     Ok(FrameHeader::parse(&head).salts.0 == known.salts())
 }
 
-/// Writes the LTX file atomically.
+/// Writes the LTX file atomically, with the content that `pages` have in `after`.
 fn write(
     path: &Path,
     header: Header,

@@ -1,4 +1,11 @@
-//! Changes and renews the lease, through the leader of the Raft group.
+//! Changes and renews the primary's lease through the Raft leader.
+//!
+//! The node whose Consul-style *session* holds the *lease* runs the LiteFS primary. The lease is part of the Raft state
+//! machine, so acquiring or ending it is a log entry. A renewal is not: the leader only confirms its leadership with a
+//! quorum, and notes the time in memory.
+//!
+//! [`Litefs::propose`] and [`Litefs::renew`] can be called on any node, and forward the request to the leader. Their
+//! `_here` counterparts are the leader's side.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,8 +14,8 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::calls::{ChangeCall, RenewCall, Renewal};
 use crate::error::LeaseError;
-use crate::messages::{ChangeCall, RenewCall, Renewal};
 use crate::node::Litefs;
 use litefs_py_base::clock::unix_ms;
 use litefs_py_logic::cluster::{Change, End, LeaseChange, Refused};
@@ -18,14 +25,15 @@ use litefs_py_mesh::Call;
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 impl Litefs {
-    /// The term in which this node leads the Raft group. `None`: it does not lead, or has not
-    /// applied all earlier entries yet.
-    pub(crate) fn leading(&self) -> Option<u64> {
+    /// Returns the term in which this node leads the Raft group, or `None` if it does not lead or has not applied all
+    /// entries of earlier terms yet.
+    pub(crate) fn leading_term(&self) -> Option<u64> {
         let leadership = *self.raft.leadership().borrow();
         (leadership.me_leading && leadership.first_entry_applied).then_some(leadership.term)
     }
 
-    /// Changes the lease through the leader. Retries until `within` has passed.
+    /// Changes the lease through the leader. Retries until `within` has passed. The inner result is the state machine's
+    /// decision.
     ///
     /// # Errors
     /// The outcome is not known. The change may still be committed.
@@ -45,7 +53,8 @@ impl Litefs {
         self.ask_leader::<ChangeCall>(&change, within, here).await
     }
 
-    /// Asks the leader, or calls `here` if this node is the leader. Retries until `within` has passed.
+    /// Sends the request to the leader, or calls `here` with the remaining time if this node is the leader. Retries until
+    /// `within` has passed.
     async fn ask_leader<'a, C: Call>(
         &self,
         request: &C::Request,
@@ -58,7 +67,7 @@ impl Litefs {
             let leader = self.raft.leadership().borrow().leader;
             let outcome = match leader {
                 None => Err(LeaseError::NoLeader),
-                Some(leader) if leader == self.me => here(left).await,
+                Some(leader) if leader == self.node_id => here(left).await,
                 Some(leader) => {
                     C::call(&self.mesh, leader, request, left).await.map_err(LeaseError::Call)
                 }
@@ -76,10 +85,11 @@ impl Litefs {
         &self,
         change: LeaseChange,
     ) -> Result<Result<(), Refused>, LeaseError> {
-        if !self.has_engine() {
+        // A cluster whose data belongs to the built-in engine must never have a LiteFS primary.
+        if !self.is_cluster_engine() {
             return Err(Refused::OtherEngine.into());
         }
-        // Rule 185: a node that was just demoted may not know that yet.
+        // Only a voter may take the lease. A node that was just demoted to a learner may not know that yet.
         if let LeaseChange::Acquire { node, .. } = &change
             && !self.raft.membership().borrow().voters.contains(node)
         {
@@ -100,14 +110,14 @@ impl Litefs {
         .await
     }
 
-    /// Renews a session on the leader. A quorum must first confirm that it still leads. Otherwise
-    /// another leader may have given the lease to another node (one-primary).
+    /// Renews a session on the leader, and returns false if it has ended. A quorum must first confirm that this node
+    /// still leads (Raft's read index), because another leader may have given the lease to another node.
     pub(crate) async fn renew_here(
         &self,
         session: &str,
         within: Duration,
     ) -> Result<bool, LeaseError> {
-        let term = self.leading().ok_or(LeaseError::NotLeader)?;
+        let term = self.leading_term().ok_or(LeaseError::NotLeader)?;
         let read = self.raft.read_index(within).await?;
         let mut applied = self.raft.applied();
         let caught_up = applied.wait_for(|at| at.is_some_and(|at| at.index >= read.index));
@@ -117,20 +127,23 @@ impl Litefs {
         }
         let state = self.raft.state();
         let holds = state.lease().holder().is_some_and(|holder| holder.session == session);
-        if self.leading() != Some(term) {
+        if self.leading_term() != Some(term) {
             return Err(LeaseError::NotLeader);
         }
         Ok(holds && self.lease.renewals.lock().renew(term, session, Instant::now()))
     }
 
-    /// Ends this node's session, if it has one, because LiteFS has ended or released it.
+    /// Ends this node's lease, if it has one, because LiteFS has exited or released it. `end` is the reason. Returns
+    /// false if the leader did not answer in time, in which case the lease expires by itself.
     pub(crate) async fn end_session(self: &Arc<Self>, end: End, within: Duration) -> bool {
         let state = self.raft.state();
-        let Some(holder) = state.lease().holder().filter(|holder| holder.node == self.me) else {
+        let Some(holder) = state.lease().holder().filter(|holder| holder.node == self.node_id)
+        else {
             return true;
         };
+        // A node that shuts down does not wait for a quorum that it cannot reach.
         let within = if self.is_retiring() && self.lacks_quorum() { RETRY_DELAY } else { within };
-        let node = self.me;
+        let node = self.node_id;
         let session = holder.session.clone();
         let change = LeaseChange::End { node, session, end, now_ms: unix_ms() };
         let done = self.propose(change, within).await;

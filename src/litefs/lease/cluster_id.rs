@@ -1,9 +1,9 @@
 //! Gives LiteFS the cluster id from the log, if no node has it.
 //!
 //! The first primary generates the id, sends it to the daemon, and stores it only after a successful answer
-//! (`monitorLeaseAsPrimary`, store.go). The id can reach the log although that request times out, or LiteFS is killed. A
-//! LiteFS without the id never becomes primary, and only a primary passes the id on (`monitorLease`), so the cluster would
-//! stay without one (converges).
+//! (`monitorLeaseAsPrimary`, store.go). The id can reach the log although that request times out, or LiteFS is killed.
+//! A LiteFS without the id never becomes primary, and only a primary passes the id on (`monitorLease`), so the cluster
+//! would stay without one for ever.
 
 use std::io;
 
@@ -23,10 +23,10 @@ impl Litefs {
         if !membership.members.keys().all(lacks_id) {
             return Ok(false);
         }
-        // The node that gets the id becomes primary (caught-up).
+        // The node that gets the id becomes primary, so it must be the one that an election would choose.
         let voters = &membership.voters;
         let election = Election { voters, answers: &answers, cluster_id: None, waited: true };
-        if choose(&election, None) != Choice::Node(self.me) {
+        if choose(&election, None) != Choice::Node(self.node_id) {
             return Ok(false);
         }
         let directory = self.settings.directory.clone();
@@ -39,6 +39,6 @@ impl Litefs {
     fn missing_cluster_id(&self) -> Option<String> {
         let state = self.raft.state();
         let is_missing = state.lease().holder().is_none() && self.seen().cluster_id.is_empty();
-        state.lease().cluster_id().filter(|_| is_missing).map(str::to_owned)
+        if is_missing { state.lease().cluster_id().map(str::to_owned) } else { None }
     }
 }

@@ -1,28 +1,29 @@
-//! Chooses the node that becomes primary. Pure.
+//! Chooses the node that becomes LiteFS's next primary. The Raft leader calls [`choose`] while nobody holds the
+//! primary's lease. This module does no I/O.
 //!
-//! A quorum of the voters must have reported their positions, and no node that answered may have
-//! a later position of any database than the chosen one (caught-up). LiteFS replicates each
-//! database separately, so it can happen that no node has the latest position of all of them. Then
-//! the node with the most transactions is chosen, but only after the others had time to come back.
-//! Transactions that only another node has are set aside there (nothing-discarded).
+//! LiteFS replicates asynchronously, so the wrong choice loses transactions. Each node reports the *position* (last
+//! transaction id and checksum) of each of its databases. A quorum of the voters must have reported, and no node that
+//! answered may be ahead of the chosen one in any database (caught-up). LiteFS replicates each database separately, so
+//! it can happen that no node is ahead in all of them. Then the node with the most transactions is chosen, but only
+//! after the others had time to come back. A node that has other transactions keeps a copy of them for the operator.
 //!
 //! The number of transactions alone does not decide. A primary on the minority side of a network partition keeps
-//! committing, and may come back with more transactions than the new primary. So a node that has followed the later
-//! primary counts as further ahead.
+//! committing, and may come back with more transactions than the new primary. So each node also reports its *tenure*,
+//! the serial number of the last primary that it has followed or been. As with Raft's terms, a later tenure wins.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::positions::{LitefsStatus, holds_all_of, total};
 use litefs_py_base::{NodeId, QuorumSet};
 
-/// What the leader knows when it chooses.
+/// The inputs of one election.
 pub struct Election<'a> {
     pub voters: &'a BTreeSet<NodeId>,
-    /// The nodes that answered, including learners.
+    /// The status of each node that answered, including learners.
     pub answers: &'a BTreeMap<NodeId, LitefsStatus>,
     /// The cluster's id in LiteFS, once it has one.
     pub cluster_id: Option<&'a str>,
-    /// All nodes had time to come back.
+    /// Whether the missing nodes had enough time to come back, so that a node may be chosen that lacks transactions.
     pub waited: bool,
 }
 
@@ -36,36 +37,41 @@ pub enum Choice {
     Nobody,
 }
 
-/// Chooses a node. `preferred` is preferred if it can be chosen.
-pub fn choose(asked: &Election<'_>, preferred: Option<NodeId>) -> Choice {
-    if !QuorumSet::of(asked.voters.iter().copied()).is_met(|id| asked.answers.contains_key(&id)) {
+/// Chooses the next primary. `preferred` wins among the nodes that have all transactions.
+pub fn choose(election: &Election<'_>, preferred: Option<NodeId>) -> Choice {
+    let Election { voters, answers, waited, .. } = *election;
+    if !QuorumSet::of(voters.iter().copied()).is_met(|id| answers.contains_key(&id)) {
         return Choice::NoMajority;
     }
-    let fits = |id: &&NodeId| {
-        asked.voters.contains(id)
-            && asked
-                .answers
-                .get(id)
-                .is_some_and(|seen| seen.running && !seen.declines && has_cluster_id(asked, seen))
-    };
-    let able: Vec<&NodeId> = asked.answers.keys().filter(fits).collect();
-    let of = |id: &NodeId| asked.answers.get(id);
-    let furthest = |id: &&&NodeId| {
-        of(id)
-            .is_some_and(|ours| asked.answers.values().all(|other| is_caught_up_with(ours, other)))
-    };
-    let furthest: Vec<NodeId> = able.iter().filter(furthest).map(|id| **id).collect();
-    if let Some(id) = preferred.filter(|id| furthest.contains(id)).or(furthest.first().copied()) {
+    // `declines` is the setting `litefs.candidate: false`.
+    let eligible = answers.iter().filter(|(id, status)| {
+        voters.contains(id)
+            && status.running
+            && !status.declines
+            && has_cluster_id(election, status)
+    });
+    let caught_up: Vec<NodeId> = eligible
+        .clone()
+        .filter(|(_, status)| answers.values().all(|other| is_caught_up_with(status, other)))
+        .map(|(id, _)| *id)
+        .collect();
+    if let Some(id) = preferred
+        && caught_up.contains(&id)
+    {
         return Choice::Node(id);
     }
-    if !asked.waited {
+    if let Some(id) = caught_up.first() {
+        return Choice::Node(*id);
+    }
+    if !waited {
         return Choice::Nobody;
     }
-    let most =
-        able.into_iter().max_by_key(|id| of(id).map(|seen| (seen.tenure, total(&seen.positions))));
-    most.map_or(Choice::Nobody, |id| Choice::Node(*id))
+    // A node without a tenure has never followed a primary, and `None` sorts first.
+    let best = eligible.max_by_key(|(_, status)| (status.tenure, total(&status.positions)));
+    best.map_or(Choice::Nobody, |(id, _)| Choice::Node(*id))
 }
 
+/// Whether `one` has a later tenure than `other`, or the same tenure and all its transactions.
 fn is_caught_up_with(one: &LitefsStatus, other: &LitefsStatus) -> bool {
     match one.tenure.cmp(&other.tenure) {
         std::cmp::Ordering::Greater => true,
@@ -74,10 +80,9 @@ fn is_caught_up_with(one: &LitefsStatus, other: &LitefsStatus) -> bool {
     }
 }
 
-/// LiteFS does not become primary with another cluster's id, or without one if the cluster has an
-/// id.
-fn has_cluster_id(asked: &Election<'_>, seen: &LitefsStatus) -> bool {
-    asked.cluster_id.is_none_or(|id| id == seen.cluster_id)
+/// Whether the node has the cluster's id, if there is one. LiteFS does not become primary with another id or none.
+fn has_cluster_id(election: &Election<'_>, status: &LitefsStatus) -> bool {
+    election.cluster_id.is_none_or(|id| id == status.cluster_id)
 }
 
 #[cfg(test)]
@@ -107,7 +112,7 @@ mod tests {
         choose(&asked, preferred.map(NodeId))
     }
 
-    /// caught-up.
+    /// No transaction that a quorum has reported is lost without waiting for the other nodes (caught-up).
     #[test]
     fn the_most_advanced_voter_of_a_quorum_is_chosen() {
         let behind = seen(&[("a", 4)]);

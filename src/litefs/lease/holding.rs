@@ -1,13 +1,16 @@
-//! Renews the lease while this node's LiteFS is primary, and tells LiteFS to stop when no quorum
-//! confirms it.
+//! The primary's side of the lease: renews it, and tells LiteFS to stop writing when no quorum confirms it.
 //!
-//! LiteFS renews its session at the node's Consul server every half of [`timing::LITEFS_TTL`]. It may keep writing as
-//! long as the last renewal that a quorum confirmed was requested less than [`timing::confirmed`] ago (one-primary).
-//! After that it is told that its session has ended, and stops writing within milliseconds. By its own timeouts alone
-//! it would write for seconds longer, and all of that would be lost.
+//! LiteFS is the primary while its Consul-style *session* holds the *lease*, which the daemons keep in their Raft log.
+//! Two loops renew it, independently of each other:
 //!
-//! While the Raft group elects a new leader, nothing changes for LiteFS, because that takes less
-//! time.
+//! - [`keep_lease`] renews it with the Raft leader, and notes each success in a [`Confirmation`].
+//! - LiteFS renews it at this daemon's Consul stand-in, every half of [`timing::LITEFS_TTL`].
+//!   [`Litefs::renewal_reply`] answers from that [`Confirmation`].
+//!
+//! LiteFS may keep writing as long as the last renewal that a quorum confirmed was requested less than
+//! [`timing::confirmed`] ago. After that it is told that its session has ended, and stops writing within milliseconds, so
+//! there are never two primaries (one-primary). By its own timeouts alone it would write for seconds longer, and all of
+//! that would be lost. An election of a new Raft leader takes less time than that, so LiteFS does not notice it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,20 +33,20 @@ const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 impl Litefs {
-    /// Answers a renewal of LiteFS.
+    /// Answers LiteFS's request to renew a session. `within` limits the wait for the Raft leader.
     pub(crate) async fn renewal_reply(&self, session: &str, within: Duration) -> Reply {
-        if !self.has_engine() {
-            return self.end_holding(session);
+        // The cluster's data belongs to the built-in engine, so LiteFS must not write.
+        if !self.is_cluster_engine() {
+            return self.mark_session_ended(session);
         }
         let fresh = timing::confirmed(self.settings.ttl);
         let state = self.raft.state();
-        if state.lease().holder().is_none_or(|holder| holder.node != self.me) {
-            // After a switchover, LiteFS renews the session before it acquires the lease.
+        if state.lease().holder().is_none_or(|holder| holder.node != self.node_id) {
+            // After a switchover, the new primary's LiteFS renews the inherited session before it acquires the lease.
             return match self.renew(session, within).await {
                 Ok(true) => Reply::Renewed,
                 Ok(false) => Reply::SessionEnded,
-                // It has lost the lease, and must stop writing now, not only when its own timeout
-                // is over.
+                // LiteFS has lost the lease, and must stop writing at once, not only when its own timeout is over.
                 Err(_) if self.seen().primary => Reply::SessionEnded,
                 Err(error) => Reply::Unavailable(error.to_string()),
             };
@@ -54,7 +57,7 @@ impl Litefs {
         if self.lease.confirmation.lock().is_fresh(session, fresh, Instant::now()) {
             return Reply::Renewed;
         }
-        match self.renew_and_note(session, within).await {
+        match self.renew_and_record(session, within).await {
             Ok(true) => return Reply::Renewed,
             Ok(false) => tracing::warn!("the lease has ended: LiteFS must stop being primary"),
             Err(error) => tracing::warn!(
@@ -62,20 +65,21 @@ impl Litefs {
                 "no quorum has confirmed the lease for {fresh:?}: LiteFS must stop being primary"
             ),
         }
-        self.end_holding(session)
+        self.mark_session_ended(session)
     }
 
-    /// Tells LiteFS that the session has ended. From now on it is told nothing else.
-    pub(crate) fn end_holding(&self, session: &str) -> Reply {
+    /// Marks the session as ended, so that no later renewal revives it, and returns the reply that says so.
+    pub(crate) fn mark_session_ended(&self, session: &str) -> Reply {
         self.lease.confirmation.lock().end(session);
         Reply::SessionEnded
     }
 
-    async fn renew_and_note(&self, session: &str, within: Duration) -> Result<bool, LeaseError> {
-        let asked = Instant::now();
+    /// Renews the session with the leader, and records a success. Returns false if the session has ended.
+    async fn renew_and_record(&self, session: &str, within: Duration) -> Result<bool, LeaseError> {
+        let requested_at = Instant::now();
         let renewed = self.renew(session, within).await?;
         if renewed {
-            self.lease.confirmation.lock().confirm(session, asked);
+            self.lease.confirmation.lock().confirm(session, requested_at);
         }
         Ok(renewed)
     }
@@ -87,7 +91,7 @@ pub async fn keep_lease(litefs: Arc<Litefs>) {
     loop {
         applied.mark_unchanged();
         let holder = litefs.raft.state().lease().holder().cloned();
-        let pause = match holder.filter(|holder| holder.node == litefs.me) {
+        let pause = match holder.filter(|holder| holder.node == litefs.node_id) {
             Some(holder) => litefs.renew_once(&holder).await,
             // Wait for the next log entry.
             None => Duration::MAX,
@@ -104,7 +108,8 @@ impl Litefs {
     async fn renew_once(self: &Arc<Self>, holder: &Holder) -> Duration {
         let session = &holder.session;
         if self.lease.confirmation.lock().has_ended(session) {
-            // If the process has ended, its supervisor ends the session.
+            // Release the lease once LiteFS confirms that it has stopped writing. If its process has exited, the
+            // supervisor does that.
             let stopped =
                 self.client.status(STATUS_TIMEOUT).await.is_ok_and(|status| !status.primary);
             if stopped {
@@ -112,13 +117,13 @@ impl Litefs {
             }
             return RETRY_DELAY;
         }
-        // LiteFS becomes primary a moment after it was granted the lease. After a handover it is
-        // not primary, and the lease expires if nobody takes it.
-        let granted = self.lease.confirmation.lock().granted;
-        let may_become_primary = Instant::now().duration_since(granted) < ACQUIRE_TIMEOUT;
+        // LiteFS becomes primary a moment after it was granted the lease. After it has handed the lease over, it is not
+        // primary, so the renewals stop, and the lease expires if nobody takes it.
+        let granted_at = self.lease.confirmation.lock().granted_at;
+        let may_become_primary = Instant::now().duration_since(granted_at) < ACQUIRE_TIMEOUT;
         let status = self.seen();
         if status.running && (status.primary || may_become_primary) {
-            match self.renew_and_note(session, timing::answer(self.settings.ttl)).await {
+            match self.renew_and_record(session, timing::answer(self.settings.ttl)).await {
                 Ok(true) => {}
                 Ok(false) => self.lease.confirmation.lock().end(session),
                 Err(error) => {
@@ -127,5 +132,106 @@ impl Litefs {
             }
         }
         timing::renew_each(self.settings.ttl)
+    }
+}
+
+/// The primary's note of how recently a quorum has confirmed the session that holds the lease.
+#[derive(Debug)]
+pub struct Confirmation {
+    session: String,
+    /// When the last confirmed renewal, or the lease itself, was requested.
+    confirmed_at: Option<Instant>,
+    /// When the lease was requested.
+    pub granted_at: Instant,
+    /// LiteFS was told that the session has ended, and must not be told otherwise.
+    ended: bool,
+}
+
+impl Default for Confirmation {
+    fn default() -> Self {
+        let session = String::new();
+        let granted_at = Instant::now();
+        Self { session, confirmed_at: None, granted_at, ended: false }
+    }
+}
+
+impl Confirmation {
+    /// Records that a quorum has confirmed a renewal that was requested at `requested_at`.
+    pub fn confirm(&mut self, session: &str, requested_at: Instant) {
+        if self.session != session {
+            *self = Self { session: session.to_owned(), ..Self::default() };
+        }
+        self.confirmed_at = self.confirmed_at.max(Some(requested_at));
+    }
+
+    /// Records that the log has granted the lease, which was requested at `requested_at`.
+    pub fn grant(&mut self, session: &str, requested_at: Instant) {
+        let session = session.to_owned();
+        *self = Self {
+            session,
+            confirmed_at: Some(requested_at),
+            granted_at: requested_at,
+            ended: false,
+        };
+    }
+
+    /// Whether the session was confirmed less than `within` ago, so that LiteFS may go on writing.
+    pub fn is_fresh(&self, session: &str, within: Duration, now: Instant) -> bool {
+        self.session == session
+            && !self.ended
+            && self.confirmed_at.is_some_and(|at| now.duration_since(at) < within)
+    }
+
+    /// Whether LiteFS was told that this session has ended.
+    pub fn has_ended(&self, session: &str) -> bool {
+        self.session == session && self.ended
+    }
+
+    /// Marks the session as ended. Only [`Self::grant`] makes it usable again.
+    pub fn end(&mut self, session: &str) {
+        *self = Self { session: session.to_owned(), ended: true, ..Self::default() };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const VALIDITY: Duration = Duration::from_millis(1500);
+    const TICK: Duration = Duration::from_millis(1);
+
+    /// one-primary: the time counts from the request, not from the answer. An ended session stays
+    /// ended.
+    #[test]
+    fn time_counts_from_the_request() {
+        let mut confirmation = Confirmation::default();
+        let requested_at = Instant::now();
+        assert!(!confirmation.is_fresh("", VALIDITY, requested_at), "nothing was confirmed");
+        confirmation.confirm("s", requested_at);
+        assert!(confirmation.is_fresh("s", VALIDITY, requested_at + VALIDITY - TICK));
+        assert!(!confirmation.is_fresh("s", VALIDITY, requested_at + VALIDITY));
+        assert!(!confirmation.is_fresh("t", VALIDITY, requested_at));
+        confirmation.confirm("s", requested_at + VALIDITY);
+        confirmation.confirm("s", requested_at);
+        assert!(
+            confirmation.is_fresh("s", VALIDITY, requested_at + VALIDITY + TICK),
+            "an older answer came later"
+        );
+        confirmation.end("s");
+        confirmation.confirm("s", requested_at + VALIDITY);
+        assert!(
+            confirmation.has_ended("s")
+                && !confirmation.is_fresh("s", VALIDITY, requested_at + VALIDITY)
+        );
+        confirmation.grant("s", requested_at + VALIDITY);
+        assert!(
+            confirmation.is_fresh("s", VALIDITY, requested_at + VALIDITY),
+            "it was handed over, and came back"
+        );
+        confirmation.confirm("t", requested_at + VALIDITY);
+        assert!(
+            confirmation.is_fresh("t", VALIDITY, requested_at + VALIDITY)
+                && !confirmation.has_ended("s")
+        );
     }
 }

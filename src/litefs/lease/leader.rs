@@ -1,5 +1,12 @@
-//! The leader's part in the lease: it ends a lease that is not renewed, and chooses the next
-//! primary when nobody holds it.
+//! The Raft leader's side of the lease: it ends a lease that is not renewed, and chooses the next primary.
+//!
+//! LiteFS's *primary*, the only node that takes writes, is the one whose Consul-style *session* holds the *lease* in the
+//! Raft log. It need not be the Raft leader. [`watch_lease`] runs on every node, and acts while that node leads:
+//!
+//! - While the lease has a holder, [`Renewals`] tracks when it was last renewed. After [`timing::lost`] without a
+//!   renewal, the holder has certainly stopped writing, and the leader ends the lease.
+//! - While the lease is vacant, the leader collects the latest transactions of all nodes, lets [`choose`] pick one, and
+//!   records that choice in the log. Only the chosen node's LiteFS can then acquire the lease.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,7 +15,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::election::{Choice, Election, choose};
-use crate::messages::StatusCall;
+use crate::calls::StatusCall;
 use crate::node::Litefs;
 use crate::positions::LitefsStatus;
 use crate::timing;
@@ -33,11 +40,11 @@ const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to wait for a node that has more transactions, before the others continue without them.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What the leader remembers between two checks.
+/// The leader's progress in filling a vacant lease, during one Raft term.
 #[derive(Default)]
 struct Vacancy {
     term: u64,
-    /// Since when nobody holds the lease.
+    /// When the lease was first found vacant. `None` while it has a holder.
     since: Option<Instant>,
     /// When a node was last chosen.
     chosen_at: Option<Instant>,
@@ -55,7 +62,7 @@ pub async fn watch_lease(litefs: Arc<Litefs>) {
         if checked.elapsed() > PAUSE_MIN {
             litefs.lease.renewals.lock().restart();
         }
-        if let Some(term) = litefs.leading() {
+        if let Some(term) = litefs.leading_term() {
             if vacancy.term != term {
                 vacancy = Vacancy { term, ..Vacancy::default() };
             }
@@ -71,13 +78,14 @@ pub async fn watch_lease(litefs: Arc<Litefs>) {
 }
 
 impl Litefs {
+    /// Ends the lease if it is overdue, or holds an election if it is vacant and no recent choice is pending.
     async fn check_lease(&self, vacancy: &mut Vacancy) {
         let state = self.raft.state();
         let Some(holder) = state.lease().holder() else {
             vacancy.since.get_or_insert_with(Instant::now);
             let chosen = state.lease().chosen().is_some();
             if !chosen || vacancy.chosen_at.is_none_or(|at| at.elapsed() > ACQUIRE_TIMEOUT) {
-                self.choose(vacancy).await;
+                self.hold_election(vacancy).await;
             }
             return;
         };
@@ -102,18 +110,19 @@ impl Litefs {
         }
     }
 
-    async fn choose(&self, vacancy: &mut Vacancy) {
+    /// Holds one election, and commits its result. Logs why there is none.
+    async fn hold_election(&self, vacancy: &mut Vacancy) {
         let answers = self.all_statuses().await;
         let membership = self.raft.membership().borrow().clone();
         let state = self.raft.state();
         let lease = state.lease();
         let waited = vacancy.since.is_some_and(|since| since.elapsed() > RETURN_TIMEOUT);
-        // In a new cluster, the node that has all the data may be the last one to start.
+        // Before the first primary of a cluster, wait for all voters: the one that has the data may start last.
         let all = membership.voters.iter().all(|voter| answers.contains_key(voter));
         if lease.tenures() == 0 && !all && !waited {
             return;
         }
-        let asked = Election {
+        let election = Election {
             voters: &membership.voters,
             answers: &answers,
             cluster_id: lease.cluster_id(),
@@ -121,7 +130,7 @@ impl Litefs {
         };
         // Prefer the last holder, because applications may still be connected to it.
         let last = lease.history().back().map(|tenure| tenure.node);
-        let why = match choose(&asked, lease.chosen().map(|chosen| chosen.node).or(last)) {
+        let why = match choose(&election, lease.chosen().map(|chosen| chosen.node).or(last)) {
             Choice::Node(node) => {
                 vacancy.chosen_at = Some(Instant::now());
                 if lease.chosen().is_some_and(|chosen| chosen.node == node) {
@@ -151,11 +160,11 @@ impl Litefs {
         }
     }
 
-    /// The status of LiteFS on all nodes that can be reached.
+    /// Fetches the status of LiteFS from all members, concurrently. Those that do not answer are left out.
     pub(crate) async fn all_statuses(&self) -> BTreeMap<NodeId, LitefsStatus> {
         let members = self.raft.membership().borrow().members.clone();
-        let asked = members.keys().map(async |id| {
-            let status = if *id == self.me {
+        let requests = members.keys().map(async |id| {
+            let status = if *id == self.node_id {
                 Some(self.current_status(STATUS_TIMEOUT).await)
             } else if self.mesh.peer_state(*id) != Some(PeerEventKind::Up) {
                 None
@@ -164,6 +173,122 @@ impl Litefs {
             };
             status.map(|status| (*id, status))
         });
-        futures::future::join_all(asked).await.into_iter().flatten().collect()
+        futures::future::join_all(requests).await.into_iter().flatten().collect()
+    }
+}
+
+/// How many checks in a row must find a session overdue before it ends. If the whole machine was
+/// paused, the first check finds the holder overdue, but it has renewed before the next one.
+const OVERDUE_CHECKS: u32 = 2;
+
+/// The leader's note of when the holder's session was last renewed.
+///
+/// It is kept only in memory, and starts empty in every term. That cannot end a session too early, because the previous
+/// leader confirmed no renewal after this one was elected.
+#[derive(Debug, Default)]
+pub struct Renewals {
+    term: u64,
+    /// The session, and the time from which its timeout counts.
+    renewed: Option<(String, Instant)>,
+    /// How many checks in a row have found the session overdue.
+    overdue: u32,
+    /// The session that is being ended. Its renewals are not confirmed any more.
+    ending: Option<String>,
+}
+
+impl Renewals {
+    /// Forgets everything if `term` is a new one.
+    fn enter_term(&mut self, term: u64) {
+        if self.term != term {
+            *self = Self { term, ..Self::default() };
+        }
+    }
+
+    /// Records a renewal, after a quorum has confirmed this leader. Returns false if the session is
+    /// being ended.
+    pub fn renew(&mut self, term: u64, session: &str, now: Instant) -> bool {
+        self.enter_term(term);
+        if self.ending.as_deref() == Some(session) {
+            return false;
+        }
+        self.renewed = Some((session.to_owned(), now));
+        self.overdue = 0;
+        true
+    }
+
+    /// Checks whether the session has not been renewed for longer than `after`. If it returns true,
+    /// the session can no longer be renewed, and the caller ends it in the log.
+    pub fn end_if_overdue(
+        &mut self,
+        term: u64,
+        session: &str,
+        after: Duration,
+        now: Instant,
+    ) -> bool {
+        self.enter_term(term);
+        match &self.renewed {
+            Some((known, at)) if known == session => {
+                if now.duration_since(*at) <= after {
+                    self.overdue = 0;
+                    return false;
+                }
+            }
+            // The session was granted just now, or this leader is new. Its time starts here.
+            _ => {
+                self.renewed = Some((session.to_owned(), now));
+                self.overdue = 0;
+                return false;
+            }
+        }
+        self.overdue += 1;
+        if self.overdue < OVERDUE_CHECKS {
+            return false;
+        }
+        self.ending = Some(session.to_owned());
+        true
+    }
+
+    /// Restarts the timeout, because this node may have been paused, and so unable to receive renewals.
+    pub fn restart(&mut self) {
+        self.renewed = None;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LONG: Duration = Duration::from_secs(3);
+    const BIT: Duration = Duration::from_millis(1);
+
+    /// one-primary: a renewed session is not ended, and one that is being ended is not renewed.
+    #[test]
+    fn a_session_is_renewed_or_ended_but_never_both() {
+        let mut renewals = Renewals::default();
+        let begun = Instant::now();
+        assert!(!renewals.end_if_overdue(1, "s", LONG, begun), "found just now");
+        let renewed = begun + LONG / 2;
+        assert!(renewals.renew(1, "s", renewed));
+        assert!(!renewals.end_if_overdue(1, "s", LONG, renewed + LONG));
+        let late = renewed + LONG + BIT;
+        assert!(!renewals.end_if_overdue(1, "s", LONG, late), "the machine may have been paused");
+        assert!(renewals.end_if_overdue(1, "s", LONG, late));
+        assert!(!renewals.renew(1, "s", renewed + LONG + BIT));
+        assert!(renewals.renew(1, "t", renewed + LONG + BIT), "another session can be renewed");
+    }
+
+    /// one-primary: a new leader counts from when it began, and so does one that was paused.
+    #[test]
+    fn a_new_term_restarts_the_timeout() {
+        let mut renewals = Renewals::default();
+        let begun = Instant::now();
+        assert!(renewals.renew(1, "s", begun));
+        assert!(!renewals.end_if_overdue(2, "s", LONG, begun + LONG * 2));
+        renewals.restart();
+        assert!(!renewals.end_if_overdue(2, "s", LONG, begun + LONG * 4));
+        let late = begun + LONG * 6;
+        let checks: Vec<bool> =
+            (0..OVERDUE_CHECKS).map(|_| renewals.end_if_overdue(2, "s", LONG, late)).collect();
+        assert_eq!(checks, [false, true]);
     }
 }

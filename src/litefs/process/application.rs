@@ -1,8 +1,20 @@
-//! Runs the application (`litefs.exec`), after the node's promotion and the commands of `litefs.before_exec`. It starts
-//! when the node has the primary's data, and stops before LiteFS does.
+//! Runs the user's application (`litefs.exec`) on a node that replicates with LiteFS.
 //!
-//! LiteFS could start it, too. But LiteFS joins the words of the command and splits them again, and
-//! removes the mount while the application stops.
+//! [`Application::run`] does what the `exec` section of LiteFS's own configuration does:
+//!
+//! 1. It waits until the node has the data of the *primary*, the node that takes all writes.
+//! 2. With `litefs.promote`, it makes this node the primary, so that migrations can write.
+//! 3. It runs the commands of `litefs.before_exec`, which are typically those migrations.
+//! 4. It runs the application. The node stops that before it stops LiteFS.
+//!
+//! LiteFS could start the application too. But it joins the words of the command and splits them again, and it removes
+//! the mount while the application is still stopping.
+//!
+//! # Rules
+//!
+//! - **No handover during a migration.** A primary that has promoted itself hands over to nobody until its commands of
+//!   `litefs.before_exec` have ended ([`BeforeExec::NeedsPrimary`]). Without it, nodes that start together would make
+//!   each other's migrations fail.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +22,6 @@ use std::time::Duration;
 use rustix::process::Signal;
 use tokio::time::sleep;
 
-use super::start::Start;
 use crate::node::Litefs;
 use crate::positions::holds_all_of;
 use crate::settings::Settings;
@@ -26,16 +37,18 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the primary may take to report its positions.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// A command line: the program and its arguments.
 type Words = Vec<String>;
 type MakeProgram = fn(&str, &Words) -> Result<Program, StartError>;
 
-/// The application of a node, with the commands before it.
+/// The supervisor of the node's application, and of the commands that run before it.
 pub struct Application {
     litefs: Arc<Litefs>,
     processes: supervision::Application<MakeProgram>,
 }
 
 impl Application {
+    /// Creates the supervisor. Nothing runs until [`Self::run`].
     #[must_use]
     pub fn new(litefs: &Arc<Litefs>) -> Self {
         let program: MakeProgram = |name, words| {
@@ -44,15 +57,15 @@ impl Application {
         Self { litefs: Arc::clone(litefs), processes: supervision::Application::new(program) }
     }
 
-    /// Runs the commands once the node is ready, and returns the exit code with which the node has to end. If there is
-    /// none, this never returns.
+    /// Runs the commands once the node is ready, and returns the exit code with which the node has to end. This never
+    /// returns if there is no application, or if a command has failed and `litefs.exit_on_error` is off.
     pub async fn run(&mut self) -> Result<i32, StartError> {
         let litefs = &self.litefs;
         let Settings { promote, before_exec, exec, exit_on_error, .. } = litefs.settings();
         if !promote && before_exec.is_empty() && exec.is_empty() {
             return std::future::pending().await;
         }
-        until_current(litefs).await;
+        wait_until_current(litefs).await;
         let is_candidate = litefs.is_candidate();
         let steps = before_exec.iter().filter(|step| is_candidate || !step.if_candidate);
         let migration = Migration { check: None, commands: steps.map(|it| &it.command).collect() };
@@ -70,9 +83,10 @@ impl Application {
     }
 }
 
-/// The turn of a node that makes itself the primary, and stays that until its commands have ended (Rule 186).
+/// The way in which a node gets exclusive write access for its migrations (a [`Turn`]): it becomes the primary.
 struct Promotion<'a> {
     litefs: &'a Arc<Litefs>,
+    /// Whether the node is to become the primary. Otherwise the commands run in whatever role it has.
     is_wanted: bool,
 }
 
@@ -83,29 +97,32 @@ impl Turn for Promotion<'_> {
         }
     }
 
-    /// LiteFS itself never repeats a command, so these need not expect that.
+    /// Always false, so that a failed command is not repeated. LiteFS never repeats one, so commands do not expect that.
     async fn is_lost(&mut self) -> bool {
         false
     }
 
     async fn end(&mut self, code: i32) {
-        *self.litefs.process.start.lock() = if code == 0 {
-            Start::NeedsNothing
+        *self.litefs.process.before_exec.lock() = if code == 0 {
+            BeforeExec::NeedsNothing
         } else {
             let why = format!("a command of litefs.before_exec has ended with exit code {code}");
             tracing::error!("{why}");
-            Start::Failed(why)
+            BeforeExec::Failed(why)
         };
     }
 }
 
-/// Waits until this node knows its role, and has what the primary had at some moment since the start. LiteFS does the same
-/// before its `exec` (`ReadyCh`, `cmd/litefs/mount_linux.go`).
-async fn until_current(litefs: &Litefs) {
+/// Waits until this node knows its role, and has all transactions that the primary had at some time since this call.
+/// LiteFS does the same before its `exec` (`ReadyCh`, `cmd/litefs/mount_linux.go`).
+async fn wait_until_current(litefs: &Litefs) {
     litefs.raft.catch_up().await;
+    // The primary's serial number (tenure), and its latest transactions. They are fetched again if the primary changes.
     let mut wanted = None;
     loop {
-        if let Some(holder) = litefs.lease().holder().filter(|_| litefs.is_ready()) {
+        if let Some(holder) = litefs.lease().holder()
+            && litefs.is_ready()
+        {
             match &wanted {
                 Some((tenure, positions)) if *tenure == holder.tenure => {
                     if holds_all_of(&litefs.seen().positions, positions) {
@@ -119,5 +136,24 @@ async fn until_current(litefs: &Litefs) {
             }
         }
         sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// What the commands of `litefs.before_exec` still require of the node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum BeforeExec {
+    /// Commands that write have not ended yet. Once this node is the primary, it stays that until they have.
+    NeedsPrimary,
+    /// The commands have succeeded, or do not depend on this node's role.
+    NeedsNothing,
+    /// A command has failed, and the node goes on without the application.
+    Failed(String),
+}
+
+impl BeforeExec {
+    /// Returns the state before any command has run.
+    pub fn initial(settings: &Settings) -> Self {
+        let writes = settings.promote && !settings.before_exec.is_empty();
+        if writes { Self::NeedsPrimary } else { Self::NeedsNothing }
     }
 }

@@ -1,10 +1,10 @@
-//! LiteFS's process: the daemon starts it under a guard, watches it, and starts it again when it
-//! ends.
+//! The child processes of a node that replicates with LiteFS.
+//!
+//! The [`supervisor`] finds the LiteFS `program`, starts it under the [`watchdog`], copies its `output` to the log, and
+//! starts it again when it exits. [`application`] runs the user's application once LiteFS is ready.
 
 pub mod application;
-mod exit;
-pub mod guard;
 mod output;
 mod program;
-pub mod start;
 pub mod supervisor;
+pub mod watchdog;

@@ -1,11 +1,13 @@
-//! Copies the output of LiteFS into the daemon's log.
+//! Passes on to the operator what the LiteFS child process reports: its output, and the meaning of its exit code.
 //!
-//! LiteFS reports these events only as text, so this module recognises them by their words.
+//! The supervisor runs [`log_output`] for stdout and stderr, which copies each line into the daemon's log. LiteFS reports
+//! events only as text, so their severity, and the name of a database that it cannot open, are recognised by their words.
 
 use std::sync::Arc;
 
 use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
 
+use super::watchdog::SILENT;
 use crate::node::Litefs;
 
 /// Longer lines are split.
@@ -17,7 +19,7 @@ pub async fn log_output(output: impl AsyncRead + Unpin, litefs: Option<Arc<Litef
     let log = |line: &[u8]| {
         let line = String::from_utf8_lossy(line);
         if let Some(litefs) = &litefs
-            && let Some(database) = cannot_open(&line)
+            && let Some(database) = unopenable_database(&line)
         {
             *litefs.process.unopenable.lock() = Some(database);
         }
@@ -42,8 +44,8 @@ pub async fn log_output(output: impl AsyncRead + Unpin, litefs: Option<Arc<Litef
     }
 }
 
-/// The database that LiteFS could not open, from its error message.
-fn cannot_open(line: &str) -> Option<String> {
+/// Extracts the name of a database that LiteFS could not open. Returns `None` for any other line.
+fn unopenable_database(line: &str) -> Option<String> {
     let (_, rest) = line.split_once("cannot open store: open databases: open database(\"")?;
     rest.split_once("\")").map(|(name, _)| name.to_owned())
 }
@@ -59,7 +61,7 @@ enum Severity {
 }
 
 impl Severity {
-    fn of(line: &str) -> Self {
+    fn from_line(line: &str) -> Self {
         let noise =
             ["cannot release consul key", "cannot acquire lease or find primary", "no primary"];
         let serious =
@@ -78,10 +80,27 @@ fn log_line(line: &str) {
     if line.is_empty() {
         return;
     }
-    match Severity::of(line) {
+    match Severity::from_line(line) {
         Severity::Noise => tracing::debug!(target: "litefs", "{line}"),
         Severity::Ordinary => tracing::info!(target: "litefs", "{line}"),
         Severity::Serious => tracing::warn!(target: "litefs", "{line}"),
+    }
+}
+
+/// Explains an exit code of LiteFS to users.
+pub fn explain_exit_code(code: i32) -> String {
+    match code {
+        0 => "it stopped normally".to_owned(),
+        1 => "it failed; see its last log lines for the error".to_owned(),
+        2 => "it rejects its configuration; its last log lines say why".to_owned(),
+        99 => {
+            "a transaction that SQLite had committed could not be applied, so LiteFS gave up; its \
+               databases are compared with the primary's before it continues"
+                .to_owned()
+        }
+        SILENT => "its guard ended it, because this daemon was paused or hung".to_owned(),
+        code if code > 128 => format!("signal {} ended it", code - 128),
+        code => format!("exit code {code}"),
     }
 }
 
@@ -93,14 +112,22 @@ mod tests {
     fn the_name_of_an_unopenable_database_is_parsed() {
         let said = "ERROR: cannot open store: open databases: open database(\"a b.db\"): recover ltx: \
                     database checksum 8 on TXID 6 does not match LTX post-apply checksum 9";
-        assert_eq!(cannot_open(said).as_deref(), Some("a b.db"));
-        assert_eq!(cannot_open("ERROR: cannot open store: else"), None);
+        assert_eq!(unopenable_database(said).as_deref(), Some("a b.db"));
+        assert_eq!(unopenable_database("ERROR: cannot open store: else"), None);
     }
 
     #[test]
     fn a_missing_primary_is_noise_even_as_an_error() {
-        assert_eq!(Severity::of("ERROR: no primary"), Severity::Noise);
-        assert_eq!(Severity::of("ERROR: cannot open store"), Severity::Serious);
-        assert_eq!(Severity::of("primary lease acquired"), Severity::Ordinary);
+        assert_eq!(Severity::from_line("ERROR: no primary"), Severity::Noise);
+        assert_eq!(Severity::from_line("ERROR: cannot open store"), Severity::Serious);
+        assert_eq!(Severity::from_line("primary lease acquired"), Severity::Ordinary);
+    }
+
+    #[test]
+    fn exit_codes_are_explained() {
+        assert!(explain_exit_code(99).contains("could not be applied"));
+        assert!(explain_exit_code(137).contains("signal 9"));
+        assert!(explain_exit_code(2).contains("configuration"));
+        assert!(explain_exit_code(SILENT).contains("paused"));
     }
 }

@@ -1,7 +1,15 @@
-//! Starts LiteFS, watches it, restarts it when it exits, and stops it with the node.
+//! Supervises the LiteFS child process: starts it, polls its health, restarts it when it exits, and stops it with the
+//! node.
 //!
-//! Before each start the databases are put in order: commits that LiteFS left unfinished are
-//! finished, and a database that LiteFS cannot open is set aside.
+//! [`supervise`] is a background task of the daemon, and repeats these steps:
+//!
+//! 1. [`Litefs::prepare`] writes LiteFS's configuration, and cleans up after the previous run. It recovers commits that
+//!    were left in a WAL. A database that LiteFS cannot open is *set aside*: moved to where the operator can export it.
+//! 2. [`Litefs::start_process`] starts LiteFS under the *watchdog*, an intermediate process that kills LiteFS unless
+//!    the daemon keeps writing heartbeats to its standard input. Requests to stop LiteFS go the same way.
+//! 3. [`Litefs::watch_process`] sends those heartbeats, while [`watch_health`] polls LiteFS and caches its status.
+//! 4. When LiteFS has exited, the daemon ends its *session*, which releases the *lease* if it was the primary. The other
+//!    nodes can then elect a new primary without waiting for a timeout.
 
 use std::ffi::OsString;
 use std::io;
@@ -16,10 +24,10 @@ use tokio::process::{Child, ChildStdin, Command};
 use tokio::task::{JoinError, JoinHandle};
 use tokio::time::{Instant, interval, sleep, timeout};
 
-use super::exit::explain;
-use super::guard::{ALIVE, BEAT, KILL, TERMINATE, end_leftover};
+use super::output::explain_exit_code;
 use super::output::log_output;
 use super::program::{ProgramError, find};
+use super::watchdog::{ALIVE, HEARTBEAT_INTERVAL, KILL, TERMINATE, kill_leftover};
 use crate::data::{finish_litefs_commits, litefs_positions, set_litefs_aside};
 use crate::error::SetAsideError;
 use crate::node::{Litefs, PreparedMountPoint};
@@ -32,7 +40,7 @@ use litefs_py_supervision::exit_code;
 
 /// The interval between requests for LiteFS's status.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The shorter interval for a while after the log has changed, because LiteFS soon shows the effect.
+/// The shorter interval for a while after each new Raft log entry, because LiteFS's role is then about to change.
 const CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const CHANGE_POLL_DURATION: Duration = Duration::from_secs(1);
 /// How long LiteFS may take to report its status. This is longer than any harmless pause of the machine.
@@ -86,29 +94,29 @@ enum RunError {
     Task(#[from] JoinError),
 }
 
-/// The path of this program, which also runs the guard.
+/// The path of the daemon's own executable, which also runs the watchdog.
 #[derive(Debug, Clone)]
-pub struct Launcher {
+pub struct OwnExecutable {
     pub program: PathBuf,
 }
 
 /// Keeps LiteFS running until the node stops.
-pub async fn supervise(litefs: &Arc<Litefs>, launcher: &Launcher) {
+pub async fn supervise(litefs: &Arc<Litefs>, executable: &OwnExecutable) {
     let stopping = &litefs.tasks.stopping;
     let mut backoff = Backoff::new(RESTART_DELAY.0, RESTART_DELAY.1);
     let mut is_first = true;
     while !stopping.is_cancelled() {
         let started = Instant::now();
-        let outcome = litefs.run_once(launcher, is_first).await;
+        let outcome = litefs.run_once(executable, is_first).await;
         is_first = false;
         let why = match outcome {
             Ok(code) if stopping.is_cancelled() => {
-                tracing::info!("LiteFS has ended: {}", explain(code));
+                tracing::info!("LiteFS has ended: {}", explain_exit_code(code));
                 break;
             }
             Ok(code) => {
-                tracing::warn!(code, "LiteFS has ended: {}", explain(code));
-                format!("LiteFS ended: {}", explain(code))
+                tracing::warn!(code, "LiteFS has ended: {}", explain_exit_code(code));
+                format!("LiteFS ended: {}", explain_exit_code(code))
             }
             Err(error) => {
                 let why = error.to_string();
@@ -129,28 +137,29 @@ pub async fn supervise(litefs: &Arc<Litefs>, launcher: &Launcher) {
     }
 }
 
-/// A running LiteFS and its guard.
-struct Guarded {
-    guard: Child,
-    /// The guard's standard input.
-    orders: ChildStdin,
+/// The handles of a running watchdog, whose child is LiteFS.
+struct WatchedProcess {
+    watchdog: Child,
+    /// The watchdog's standard input.
+    stdin: ChildStdin,
+    /// The tasks that copy stdout and stderr to the log. They end when the pipes are closed.
     outputs: Vec<JoinHandle<()>>,
 }
 
 impl Litefs {
-    /// Starts LiteFS and waits until it has ended. Returns its exit code.
+    /// Starts LiteFS and waits until it has exited. Returns its exit code. `is_first` is true for the daemon's first run.
     async fn run_once(
         self: &Arc<Self>,
-        launcher: &Launcher,
+        executable: &OwnExecutable,
         is_first: bool,
     ) -> Result<i32, RunError> {
         let (program, mount_point) = self.prepare(is_first).await?;
-        let mut guarded = self.start_process(launcher, &program).map_err(RunError::Process)?;
-        let end = self.watch_process(&mut guarded, mount_point).await;
-        // Closing the guard's input makes it kill LiteFS, if it still runs.
-        drop(guarded.orders);
-        let status = timeout(KILL_TIMEOUT, guarded.guard.wait()).await;
-        let outputs = futures::future::join_all(guarded.outputs.iter_mut());
+        let mut process = self.start_process(executable, &program).map_err(RunError::Process)?;
+        let end = self.watch_process(&mut process, mount_point).await;
+        // Closing the watchdog's input makes it kill LiteFS, if that still runs.
+        drop(process.stdin);
+        let status = timeout(KILL_TIMEOUT, process.watchdog.wait()).await;
+        let outputs = futures::future::join_all(process.outputs.iter_mut());
         let outputs_closed = timeout(KILL_TIMEOUT, outputs).await;
         {
             let mut status = self.process.status.lock();
@@ -158,13 +167,13 @@ impl Litefs {
             *status = LitefsStatus { positions, ..LitefsStatus::default() };
         }
         self.update_wal_indexes().await;
-        // The outputs are closed only when both the guard and LiteFS are gone.
+        // The outputs are closed only when both the watchdog and LiteFS are gone.
         let code = match (status, outputs_closed) {
             (Ok(Ok(status)), Ok(_)) => exit_code(status),
             (Ok(Err(error)), _) => return Err(RunError::Process(error)),
             _ => return Err(RunError::StillRunning),
         };
-        // This comes before another node can be chosen, so that this node counts with all commits that it has
+        // Recover before the lease is released, so that the next election sees all commits that this node has
         // acknowledged.
         self.finish_commits().await;
         self.end_session(end, RELEASE_TIMEOUT).await;
@@ -182,7 +191,7 @@ impl Litefs {
         let unmount = Arc::clone(&self.unmount);
         let prepare_mount_point = Arc::clone(&self.prepare_mount_point);
         let prepared = tokio::task::spawn_blocking(move || {
-            end_leftover(&settings.own.join("pid"), KILL_TIMEOUT).map_err(RunError::Process)?;
+            kill_leftover(&settings.own.join("pid"), KILL_TIMEOUT).map_err(RunError::Process)?;
             let (program, version) = find(settings.binary.as_deref())?;
             if is_first {
                 tracing::info!(program = %program.display(), version, "found LiteFS");
@@ -203,32 +212,32 @@ impl Litefs {
             Ok::<_, RunError>((program, mount_point))
         });
         let prepared = prepared.await??;
-        // If the daemon ended together with LiteFS, nobody has done this yet.
+        // If the previous daemon died together with LiteFS, nobody has done these two steps yet.
         self.finish_commits().await;
         self.end_session(End::Died, RELEASE_TIMEOUT).await;
         self.set_unopenable_aside().await?;
         Ok(prepared)
     }
 
-    /// Finishes commits that LiteFS had acknowledged when it ended.
+    /// Recovers the commits that SQLite had acknowledged, but that LiteFS had not recorded when it exited.
     async fn finish_commits(&self) {
         let mut is_recovered = self.attachment.is_recovered.lock().await;
         let directory = self.settings.directory.clone();
         let finish = tokio::task::spawn_blocking(move || finish_litefs_commits(&directory));
         for (database, position) in finish.await.unwrap_or_default() {
-            // nothing-discarded: the primary lacks this commit, so the databases have to be compared again.
+            // The primary lacks this commit. Compare the databases again before LiteFS may replicate and overwrite it.
             *self.attachment.allowed.lock() = None;
             tracing::warn!(%database, %position, "finished the commit that LiteFS had answered when it ended");
         }
         *is_recovered = true;
     }
 
-    /// Sets a database aside that LiteFS cannot open, if the primary has it, too (converges,
-    /// nothing-discarded). Otherwise LiteFS would never start again.
+    /// Sets aside the database that the previous LiteFS could not open, if another node is the primary and has it too.
+    /// LiteFS then fetches it again. While the database is there, LiteFS cannot start.
     async fn set_unopenable_aside(self: &Arc<Self>) -> Result<(), RunError> {
         let Some(name) = self.process.unopenable.lock().take() else { return Ok(()) };
         let state = self.raft.state();
-        let holder = state.lease().holder().filter(|holder| holder.node != self.me);
+        let holder = state.lease().holder().filter(|holder| holder.node != self.node_id);
         let primary_has_it = match holder {
             Some(holder) => {
                 let positions = self.positions_of(holder.node, PRIMARY_TIMEOUT).await;
@@ -267,7 +276,12 @@ impl Litefs {
         Ok(())
     }
 
-    fn start_process(&self, launcher: &Launcher, program: &Path) -> io::Result<Guarded> {
+    /// Spawns the watchdog, with the command line of the LiteFS `program` as its arguments.
+    fn start_process(
+        &self,
+        executable: &OwnExecutable,
+        program: &Path,
+    ) -> io::Result<WatchedProcess> {
         let own = &self.settings.own;
         let silence = timing::silent_daemon(self.settings.ttl).as_millis().to_string();
         let arguments: [OsString; 6] = [
@@ -278,7 +292,7 @@ impl Litefs {
             own.join("pid").into(),
             "--".into(),
         ];
-        let mut command = Command::new(&launcher.program);
+        let mut command = Command::new(&executable.program);
         command
             .args(arguments)
             .arg(program)
@@ -299,23 +313,23 @@ impl Litefs {
                 command.env_remove(&variable);
             }
         }
-        let mut guard = command.spawn()?;
+        let mut watchdog = command.spawn()?;
         let missing = || io::Error::other("a pipe is missing");
-        let orders = guard.stdin.take().ok_or_else(missing)?;
+        let stdin = watchdog.stdin.take().ok_or_else(missing)?;
         let outputs = vec![
-            tokio::spawn(log_output(guard.stdout.take().ok_or_else(missing)?, self.this())),
-            tokio::spawn(log_output(guard.stderr.take().ok_or_else(missing)?, self.this())),
+            tokio::spawn(log_output(watchdog.stdout.take().ok_or_else(missing)?, self.this())),
+            tokio::spawn(log_output(watchdog.stderr.take().ok_or_else(missing)?, self.this())),
         ];
-        Ok(Guarded { guard, orders, outputs })
+        Ok(WatchedProcess { watchdog, stdin, outputs })
     }
 
     /// Waits until LiteFS ends, hangs, or has to stop. Returns why its session ends.
     async fn watch_process(
         self: &Arc<Self>,
-        guarded: &mut Guarded,
+        process: &mut WatchedProcess,
         mount_point: PreparedMountPoint,
     ) -> End {
-        let mut beat = interval(BEAT);
+        let mut beat = interval(HEARTBEAT_INTERVAL);
         let health = watch_health(Arc::clone(self), mount_point);
         tokio::pin!(health);
         let may_stop = async {
@@ -326,24 +340,24 @@ impl Litefs {
         let mut stop_sent: Option<Instant> = None;
         loop {
             tokio::select! {
-                _ = guarded.guard.wait() => return End::Died,
+                _ = process.watchdog.wait() => return End::Died,
                 _ = beat.tick() => {
-                    if guarded.orders.write_all(&[ALIVE]).await.is_err() {
+                    if process.stdin.write_all(&[ALIVE]).await.is_err() {
                         return End::Died;
                     }
                     if stop_sent.is_some_and(|at| at.elapsed() > STOP_TIMEOUT) {
                         tracing::warn!("LiteFS has not stopped in time; killing it");
-                        drop(guarded.orders.write_all(&[KILL]).await);
+                        drop(process.stdin.write_all(&[KILL]).await);
                         return End::Died;
                     }
                 }
                 () = &mut may_stop, if stop_sent.is_none() => {
                     stop_sent = Some(Instant::now());
-                    drop(guarded.orders.write_all(&[TERMINATE]).await);
+                    drop(process.stdin.write_all(&[TERMINATE]).await);
                 }
                 why = &mut health, if stop_sent.is_none() => {
                     tracing::error!(why, "killing LiteFS");
-                    drop(guarded.orders.write_all(&[KILL]).await);
+                    drop(process.stdin.write_all(&[KILL]).await);
                     return End::Hung;
                 }
             }
@@ -351,7 +365,8 @@ impl Litefs {
     }
 }
 
-/// Polls the status of LiteFS. Returns the reason when LiteFS has to be killed.
+/// Polls LiteFS, and caches its status, its lag and whether it has mounted. Returns only when LiteFS has to be killed,
+/// with the reason. `mount_point` is held until the mount exists.
 async fn watch_health(litefs: Arc<Litefs>, mount_point: PreparedMountPoint) -> String {
     let mut mount_point = Some(mount_point);
     let mut last_answer: Option<Instant> = None;
@@ -366,8 +381,7 @@ async fn watch_health(litefs: Arc<Litefs>, mount_point: PreparedMountPoint) -> S
                 let first_answer = *first_answer.get_or_insert_with(Instant::now);
                 *litefs.process.failure.lock() = None;
                 *litefs.process.status.lock() = status;
-                // Read the kernel's table, because a request to the mount itself can hang with
-                // LiteFS.
+                // Read the kernel's mount table, because a request to the mount itself hangs if LiteFS does.
                 let mount = litefs.settings.mount.clone();
                 let mounted = tokio::task::spawn_blocking(move || is_mounted(&mount));
                 let mounted = mounted.await.unwrap_or(true);
@@ -378,6 +392,7 @@ async fn watch_health(litefs: Arc<Litefs>, mount_point: PreparedMountPoint) -> S
                 if !mounted && first_answer.elapsed() > MOUNT_TIMEOUT {
                     return "something has removed its mount".to_owned();
                 }
+                // True means that the id was just written to LiteFS's directory, where it is read only at the start.
                 match litefs.restore_cluster_id().await {
                     Ok(false) => {}
                     Ok(true) => {
@@ -409,7 +424,7 @@ async fn watch_health(litefs: Arc<Litefs>, mount_point: PreparedMountPoint) -> S
             POLL_INTERVAL
         };
         tokio::select! {
-            // Every log entry is about the lease.
+            // With this engine, every log entry is about the lease, so poll faster for a while.
             changed = applied.changed(), if pause == POLL_INTERVAL => match changed {
                 Ok(()) => log_changed = Instant::now(),
                 Err(_) => return "the node is stopping".to_owned(),

@@ -1,5 +1,8 @@
-//! The keys of `litefs.yml`, as LiteFS 0.5 defines them (`cmd/litefs/config.go`). An unknown key is
-//! an error, as in LiteFS.
+//! The schema of LiteFS's configuration file, `litefs.yml`, as LiteFS 0.5 defines it (`cmd/litefs/config.go`).
+//!
+//! `litefs-py config import-litefs` parses the file into [`File`], which the parent module converts. Each struct is one
+//! section, and each field is LiteFS's key of that name. An unknown key is an error, as in LiteFS. Fields of the type
+//! `serde_json::Value` are not converted, so any value is accepted there.
 
 use serde::Deserialize;
 
@@ -11,6 +14,7 @@ pub enum GoDuration {
     Text(String),
 }
 
+/// The whole file.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct File {
@@ -36,6 +40,7 @@ pub enum Exec {
     Many(Vec<Command>),
 }
 
+/// An entry of the `exec` list. With `if_candidate`, it runs only on nodes that may become the primary.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Command {
@@ -44,6 +49,7 @@ pub struct Command {
     pub if_candidate: bool,
 }
 
+/// The `data` section: where LiteFS stores the databases, and how long it keeps their transaction files.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Data {
@@ -53,6 +59,7 @@ pub struct Data {
     pub retention_monitor_interval: Option<GoDuration>,
 }
 
+/// The `fuse` section: the mount.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Fuse {
@@ -61,6 +68,7 @@ pub struct Fuse {
     pub debug: Option<bool>,
 }
 
+/// The `http` section: LiteFS's API and replication server.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Http {
@@ -68,7 +76,7 @@ pub struct Http {
     pub snapshot_timeout: Option<GoDuration>,
 }
 
-/// These settings have no counterpart, so a file that uses the proxy is refused.
+/// The `proxy` section. litefs-py has no counterpart of LiteFS's HTTP proxy, so a file that uses it is refused.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Proxy {
@@ -86,6 +94,7 @@ pub struct Proxy {
     pub idle_timeout: Option<serde_json::Value>,
 }
 
+/// The `lease` section: how the primary is chosen, which is either `static` or by `consul`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Lease {
@@ -103,15 +112,18 @@ pub struct Lease {
 }
 
 impl Lease {
+    /// Whether the primary is fixed in the configuration.
     pub fn is_static(&self) -> bool {
         self.kind.as_deref() == Some("static")
     }
 
+    /// Whether this node may become the primary, which is LiteFS's default.
     pub fn is_candidate(&self) -> bool {
         self.candidate.unwrap_or(true)
     }
 }
 
+/// The `lease.consul` section.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Consul {
@@ -121,6 +133,7 @@ pub struct Consul {
     pub lock_delay: Option<GoDuration>,
 }
 
+/// The `backup` section: LiteFS's own backup client. A file that uses it is refused.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Backup {
@@ -132,6 +145,7 @@ pub struct Backup {
     pub auth_token: Option<serde_json::Value>,
 }
 
+/// The `log` section.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Log {
@@ -140,6 +154,7 @@ pub struct Log {
     pub debug: Option<bool>,
 }
 
+/// The `tracing` section: LiteFS's rotating trace file.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Tracing {

@@ -1,8 +1,12 @@
-//! Converts a `litefs.yml` into a configuration of litefs-py with `engine: litefs` (`litefs-py
-//! config import-litefs`).
+//! Converts LiteFS's `litefs.yml` into a configuration of litefs-py with `engine: litefs`, in which the daemon runs
+//! LiteFS and replaces Consul. `litefs-py config import-litefs` calls [`import_config`].
 //!
-//! A setting keeps its meaning, or the file is refused with the reason. Only what concerns timing or LiteFS's own log is
-//! dropped with a note. A timeout that the file leaves out gets the default of litefs-py, not that of LiteFS.
+//! A setting keeps its meaning, or the file is refused with the reason. Only what concerns timing or LiteFS's own log
+//! is dropped, with a note for the user. A timeout that the file leaves out gets the default of litefs-py, not that of
+//! LiteFS.
+//!
+//! `text` expands environment variables as LiteFS does, and `file` has the schema. [`Conversion`] has one method for each
+//! section, and collects all notes and errors, so that the user sees them at once.
 
 mod file;
 mod text;
@@ -18,10 +22,12 @@ use litefs_py_config::{
 /// The port for node-to-node traffic. The host comes from `lease.advertise-url`.
 const MESH_PORT: u16 = 4321;
 
-/// What a configuration needs and `litefs.yml` does not have.
+/// The facts that a configuration needs, and that `litefs.yml` does not have.
 #[derive(Debug, Clone)]
 pub struct ImportOptions {
+    /// The name of the cluster.
     pub cluster: String,
+    /// The number of this node.
     pub id: u64,
     /// The machine's name, for a file that does not name this node.
     pub hostname: String,
@@ -36,7 +42,7 @@ pub struct ImportOptions {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImportedConfig {
     pub config: Config,
-    /// Settings that the user should check, with the reason.
+    /// The settings that the user should check: the key in `litefs.yml`, and the reason.
     pub notes: Vec<(String, String)>,
 }
 
@@ -49,7 +55,7 @@ pub fn import_config(
     options: &ImportOptions,
     env: &dyn Fn(&str) -> Option<String>,
 ) -> Result<ImportedConfig, ConfigError> {
-    // LiteFS sets this one itself (`runMount`, cmd/litefs/main.go).
+    // LiteFS sets `HOSTNAME` itself if it is unset or empty (`runMount`, cmd/litefs/main.go).
     let variable = |name: &str| match env(name) {
         set if name == "HOSTNAME" => {
             set.filter(|it| !it.is_empty()).or(Some(options.hostname.clone()))
@@ -61,13 +67,13 @@ pub fn import_config(
     if options.expand_env {
         for name in text::unset(&text, &variable) {
             let why = "this environment variable is not set; give it the value that LiteFS has, which may be empty";
-            conversion.wrong(&format!("${name}"), why);
+            conversion.refuse(&format!("${name}"), why);
         }
         text = text::expand(&text, &variable, &mut Vec::new());
     }
     if litefs_py_base::text::lines(&text).all(|line| line == "---") {
         conversion
-            .wrong("fuse.dir", "the file has no settings; name the litefs.yml that LiteFS reads");
+            .refuse("fuse.dir", "the file has no settings; name the litefs.yml that LiteFS reads");
     }
     if !conversion.problems.is_empty() {
         return Err(ConfigError(conversion.problems));
@@ -95,44 +101,49 @@ struct Conversion {
 }
 
 impl Conversion {
+    /// Tells the user something about a setting, without failing the conversion.
     fn note(&mut self, key: &str, why: &str) {
         self.notes.push((key.to_owned(), why.to_owned()));
     }
 
-    fn note_if(&mut self, is: bool, key: &str, why: &str) {
-        if is {
+    fn note_if(&mut self, condition: bool, key: &str, why: &str) {
+        if condition {
             self.note(key, why);
         }
     }
 
-    fn wrong(&mut self, key: &str, why: &str) {
+    /// Records an error in a setting, which fails the conversion.
+    fn refuse(&mut self, key: &str, why: &str) {
         self.problems.push(Problem { at: None, message: format!("{key}: {why}") });
     }
 
-    fn wrong_if(&mut self, is: bool, key: &str, why: &str) {
-        if is {
-            self.wrong(key, why);
+    fn refuse_if(&mut self, condition: bool, key: &str, why: &str) {
+        if condition {
+            self.refuse(key, why);
         }
     }
 
-    fn duration(&mut self, key: &str, said: Option<&GoDuration>) -> Option<Duration> {
-        let read = match said? {
+    /// Parses the duration of a setting. Returns `None` if it is absent, or invalid, which is recorded as an error.
+    fn duration(&mut self, key: &str, configured: Option<&GoDuration>) -> Option<Duration> {
+        let read = match configured? {
             GoDuration::Nanoseconds(number) => Some(Duration::from_nanos(*number)),
             GoDuration::Text(text) => text::duration(text),
         };
         if read.is_none() {
-            self.wrong(key, "this is not a duration, such as 10s");
+            self.refuse(key, "this is not a duration, such as 10s");
         }
         read
     }
 
-    /// The node's name and address. The list of members has only this node.
+    /// Starts the configuration with the node's name and address. The list of members has only this node.
     fn node(&mut self, file: &File, options: &ImportOptions) -> Config {
-        // With a static lease, both keys name the primary (`NewStaticLeaser`, lease.go).
+        // With a static lease, `hostname` and `advertise-url` name the primary (`NewStaticLeaser`, lease.go). So they
+        // describe this node only if it is the candidate.
         let lease = file.lease.as_ref().filter(|lease| !lease.is_static() || lease.is_candidate());
-        let said = lease.and_then(|lease| lease.hostname.clone()).filter(|name| !name.is_empty());
-        let hostname = said.unwrap_or_else(|| options.hostname.clone());
-        let name = label(&hostname);
+        let configured =
+            lease.and_then(|lease| lease.hostname.clone()).filter(|name| !name.is_empty());
+        let hostname = configured.unwrap_or_else(|| options.hostname.clone());
+        let name = node_name(&hostname);
         self.note_if(
             name != hostname,
             "lease.hostname",
@@ -159,6 +170,7 @@ impl Conversion {
         config
     }
 
+    /// Converts the `data` section.
     fn data(&mut self, file: &File, config: &mut Config) {
         // The default is that of LiteFS (`DefaultDataDir`).
         let data = file.data.as_ref();
@@ -177,13 +189,14 @@ impl Conversion {
                 &mut config.litefs.retention_monitor_interval,
             ),
         ];
-        for (key, said, ours) in times {
-            if let Some(time) = self.duration(key, said.as_ref()) {
+        for (key, configured, ours) in times {
+            if let Some(time) = self.duration(key, configured.as_ref()) {
                 *ours = time;
             }
         }
     }
 
+    /// Converts the `fuse` section.
     fn mount(&mut self, file: &File, options: &ImportOptions, config: &mut Config) {
         let fuse = file.fuse.as_ref();
         let dir = fuse.and_then(|fuse| fuse.dir.clone()).filter(|dir| !dir.is_empty());
@@ -204,7 +217,7 @@ impl Conversion {
         self.note_if(debug, "fuse.debug", "LiteFS's log of FUSE calls is not available");
     }
 
-    /// The port of LiteFS's HTTP API.
+    /// Converts the `http` section.
     fn port(&mut self, file: &File, config: &mut Config) {
         let Some(http) = &file.http else { return };
         if let Some(time) = self.duration("http.snapshot-timeout", http.snapshot_timeout.as_ref()) {
@@ -216,7 +229,7 @@ impl Conversion {
         let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
         match port.parse() {
             Ok(port) => config.litefs.port = port,
-            Err(_) => self.wrong("http.addr", &format!("{address:?} has no port")),
+            Err(_) => self.refuse("http.addr", &format!("{address:?} has no port")),
         }
         self.note_if(
             !matches!(host, "localhost" | "127.0.0.1" | "[::1]"),
@@ -226,6 +239,7 @@ impl Conversion {
         );
     }
 
+    /// Converts the `lease` section.
     fn lease(&mut self, file: &File, config: &mut Config) {
         let Some(lease) = &file.lease else { return };
         match lease.kind.as_deref().unwrap_or_default() {
@@ -237,11 +251,11 @@ impl Conversion {
                 "only the machine with candidate: true becomes primary; let the others join with litefs-py token \
                  create --learner, or it writes only while most machines run",
             ),
-            other => self.wrong("lease.type", &format!("{other:?} is neither consul nor static")),
+            other => self.refuse("lease.type", &format!("{other:?} is neither consul nor static")),
         }
         config.litefs.candidate = lease.is_candidate();
         config.litefs.promote = lease.promote.unwrap_or_default();
-        self.wrong_if(
+        self.refuse_if(
             lease.databases.as_ref().is_some_and(|databases| !databases.is_empty()),
             "lease.databases",
             "every node gets all databases of its cluster; remove the filter, or make several clusters",
@@ -280,7 +294,8 @@ impl Conversion {
         );
     }
 
-    /// The last command is the application, and the others run before it (`execCmds`, `cmd/litefs/mount_linux.go`).
+    /// Converts `exec`. The last command is the application, and the others run before it (`execCmds`,
+    /// `cmd/litefs/mount_linux.go`).
     fn exec(&mut self, file: &File, config: &mut Config) {
         let litefs = &mut config.litefs;
         litefs.exit_on_error = file.exit_on_error.unwrap_or(true);
@@ -295,9 +310,10 @@ impl Conversion {
         litefs.exec = last.map_or_default(|last| last.command);
     }
 
+    /// Splits one command of `exec` into words.
     fn command(&mut self, Command { cmd, if_candidate }: &Command) -> StartCommand {
         let words = text::words(cmd);
-        self.wrong_if(
+        self.refuse_if(
             words.is_none(),
             "exec",
             &format!(
@@ -307,16 +323,16 @@ impl Conversion {
         StartCommand { command: words.unwrap_or_default(), if_candidate: *if_candidate }
     }
 
-    /// Settings that litefs-py deliberately has no counterpart for.
+    /// Refuses the settings that litefs-py deliberately has no counterpart for.
     fn not_supported(&mut self, file: &File, env: &dyn Fn(&str) -> Option<String>) {
-        self.wrong_if(
+        self.refuse_if(
             file.skip_sync == Some(true),
             "skip-sync",
             "litefs.exec starts when the node has the primary's data, never before; remove the setting, or start \
              the application as a service of its own",
         );
         let target = file.proxy.as_ref().and_then(|proxy| proxy.target.as_ref());
-        self.wrong_if(
+        self.refuse_if(
             target.is_some_and(|target| *target != ""),
             "proxy",
             "there is no such proxy, because it needs Fly.io's edge; remove the section, and send writes to the node \
@@ -325,11 +341,12 @@ impl Conversion {
         let backup = "LiteFS's backup client is not used, because it can make a primary overwrite itself; remove \
                       this, and make backups with litefs-py export";
         let kind = file.backup.as_ref().and_then(|backup| backup.kind.as_deref());
-        self.wrong_if(kind.is_some_and(|kind| !kind.is_empty()), "backup", backup);
+        self.refuse_if(kind.is_some_and(|kind| !kind.is_empty()), "backup", backup);
         let token = env("LITEFS_CLOUD_TOKEN").filter(|token| !token.trim().is_empty());
-        self.wrong_if(token.is_some(), "$LITEFS_CLOUD_TOKEN", backup);
+        self.refuse_if(token.is_some(), "$LITEFS_CLOUD_TOKEN", backup);
     }
 
+    /// Converts the `log` and `tracing` sections.
     fn logging(&mut self, file: &File, config: &mut Config) {
         if let Some(log) = &file.log {
             match log.format.as_deref() {
@@ -337,7 +354,7 @@ impl Conversion {
                 Some("json") => config.log.format = LogFormat::Json,
                 None | Some("") => {}
                 Some(other) => {
-                    self.wrong("log.format", &format!("{other:?} is neither text nor json"));
+                    self.refuse("log.format", &format!("{other:?} is neither text nor json"));
                 }
             }
             if log.debug == Some(true) {
@@ -362,9 +379,8 @@ impl Conversion {
     }
 }
 
-/// A valid node name: the first part of the host name, with a hyphen for every character that is
-/// not allowed.
-fn label(hostname: &str) -> String {
+/// Makes a valid node name from the first label of a host name, with a hyphen for every character that is not allowed.
+fn node_name(hostname: &str) -> String {
     let first = hostname.split('.').next().unwrap_or_default().to_ascii_lowercase();
     let name: String = first
         .chars()
@@ -375,7 +391,7 @@ fn label(hostname: &str) -> String {
     if name.is_empty() { "node".to_owned() } else { name.to_owned() }
 }
 
-/// `http://host:port` without its port.
+/// Extracts the host from a URL such as `http://host:port`. Returns `None` if it is empty.
 fn host_of(url: &str) -> Option<String> {
     let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
     let authority = rest.split(['/', '?', '#']).next()?;

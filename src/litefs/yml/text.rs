@@ -1,5 +1,7 @@
-//! Reads the text in `litefs.yml` as LiteFS does: environment variables, Go durations, and
-//! commands.
+//! Parses the small languages within `litefs.yml` as LiteFS does: environment variables, Go's durations, and command
+//! lines.
+//!
+//! `litefs-py config import-litefs` uses these functions, so that a converted setting has the value that LiteFS gave it.
 
 use std::time::Duration;
 
@@ -34,7 +36,7 @@ pub fn expand(text: &str, env: &dyn Fn(&str) -> Option<String>, unset: &mut Vec<
     expanded + rest
 }
 
-/// The variables that are not set, apart from those in comments.
+/// Lists the variables that the text uses and that are not set, apart from those in YAML comments.
 pub fn unset(text: &str, env: &dyn Fn(&str) -> Option<String>) -> Vec<String> {
     let mut unset = Vec::new();
     for line in text.lines().filter(|line| !line.trim_start().starts_with('#')) {
@@ -43,8 +45,8 @@ pub fn unset(text: &str, env: &dyn Fn(&str) -> Option<String>) -> Vec<String> {
     unset
 }
 
-/// The variable name at the beginning of the text, and its length in bytes with braces (Go:
-/// `getShellName`).
+/// Parses what follows a `$` (Go: `getShellName`). Returns the variable's name, or `None` if there is no valid one, and
+/// the number of bytes to skip, including braces.
 fn shell_name(text: &str) -> (Option<&str>, usize) {
     let Some(first) = text.bytes().next() else { return (None, 0) };
     if let Some(inner) = text.strip_prefix('{') {
@@ -66,7 +68,7 @@ fn is_word(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || byte == b'_'
 }
 
-/// The value of a variable, or of a comparison.
+/// Evaluates the text of one reference: a variable's value, or `true` or `false` for a comparison with `==` or `!=`.
 fn value(name: &str, get: &mut dyn FnMut(&str) -> String) -> String {
     let name = name.trim();
     let is_name = |text: &str| !text.is_empty() && text.bytes().all(is_word);
@@ -89,7 +91,7 @@ fn value(name: &str, get: &mut dyn FnMut(&str) -> String) -> String {
 }
 
 /// Parses a Go duration, such as `1h30m`, `1.5s` or `100us`. A plain number is in nanoseconds.
-/// `None`: it is invalid or negative.
+/// Returns `None` if it is invalid or negative.
 pub fn duration(text: &str) -> Option<Duration> {
     const UNITS: [(&str, f64); 8] = [
         ("ns", 1e-9),
@@ -118,8 +120,8 @@ pub fn duration(text: &str) -> Option<Duration> {
     Duration::try_from_secs_f64(seconds).ok()
 }
 
-/// Splits a command into words, with quotes and backslashes as in a shell. `None`: a quote is not
-/// closed, or the command needs a shell.
+/// Splits a command into words, with quotes and backslashes as in a shell. Returns `None` if a quote is not closed, or
+/// the command needs a shell.
 pub fn words(command: &str) -> Option<Vec<String>> {
     let mut words = Vec::new();
     let mut word: Option<String> = None;

@@ -1,5 +1,10 @@
-//! The calling side of an `rpc` connection. Many calls can be in flight, and the answers come in
-//! any order.
+//! The calling side of the connection over which one node makes remote procedure calls to another.
+//!
+//! [`start`] splits an open connection into a [`Caller`], which any number of tasks share, and a [`Driver`], which the
+//! task that keeps the connection open has to run. A call gets an id, puts its request into the driver's queue, and
+//! waits on a oneshot channel. The driver writes the queue, and hands each answer to the call with its id, so answers
+//! may come in any order. Both sides send pings, so that a frozen peer is noticed. The answering side reuses [`ping`]
+//! and [`write_messages`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,30 +16,30 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
-use super::unknown_method::is_unknown_method;
-use super::wire::{HEAD_MAX, Message};
+use super::wire::{HEAD_MAX, Message, is_unknown_method};
 use crate::{CallError, Connection, FrameError, FrameReceiver, FrameSender, Purpose};
 use litefs_py_base::NodeId;
 
 const PING_INTERVAL: Duration = Duration::from_secs(1);
-/// The other side pings too. If it sends nothing for this long, its process is frozen or its host
-/// is lost, and a new connection is needed. (Raft's heartbeats notice it sooner.)
+/// How long the other side may be silent, although it pings too. After that, its process is frozen or its host is lost,
+/// and a new connection is needed. (Raft's heartbeats notice it sooner.)
 const SILENCE_MAX: Duration = Duration::from_secs(3);
-/// Messages that wait for the connection. When the queue is full, callers wait.
+/// How many messages may wait to be written. When the queue is full, callers wait.
 const QUEUE_MAX: usize = 1024;
-/// Messages that are sent with one flush, at most.
+/// The most messages that are sent with one flush.
 const BATCH_MAX: usize = 64;
 
-/// One open connection for calls.
+/// The handle for making calls over one open connection.
 #[derive(Debug)]
 pub struct Caller {
     node: NodeId,
+    /// The id of the next call.
     next: AtomicU64,
     queue: mpsc::Sender<Message>,
     waiting: Arc<Waiting>,
 }
 
-/// The callers that wait for an answer, by the id of the call. `None`: the connection has ended.
+/// The callers that wait for an answer, by the id of the call. It is `None` once the connection has ended.
 #[derive(Debug)]
 struct Waiting(Mutex<Option<HashMap<u64, oneshot::Sender<Message>>>>);
 
@@ -56,23 +61,24 @@ impl Drop for PendingCall<'_> {
     }
 }
 
-/// Reads and writes the connection. Must be polled for as long as the connection is used.
+/// The owner of the connection, which reads and writes it. [`Driver::run`] must be polled for as long as it is used.
 pub struct Driver {
     connection: Connection,
     queue: mpsc::Receiver<Message>,
     pings: mpsc::Sender<Message>,
-    waiting: EndOfWaiting,
+    waiting: WaitingGuard,
 }
 
-/// Ends all waits when the connection ends, for whatever reason.
-struct EndOfWaiting(Arc<Waiting>);
+/// A drop guard that wakes all waiting callers with an error when the connection ends, for whatever reason.
+struct WaitingGuard(Arc<Waiting>);
 
-impl Drop for EndOfWaiting {
+impl Drop for WaitingGuard {
     fn drop(&mut self) {
         self.0.0.lock().take();
     }
 }
 
+/// Prepares a connection to `node` for calls.
 pub fn start(node: NodeId, connection: Connection) -> (Arc<Caller>, Driver) {
     let (sender, queue) = mpsc::channel(QUEUE_MAX);
     let waiting = Arc::new(Waiting(Mutex::new(Some(HashMap::new()))));
@@ -80,7 +86,7 @@ pub fn start(node: NodeId, connection: Connection) -> (Arc<Caller>, Driver) {
         connection,
         queue,
         pings: sender.clone(),
-        waiting: EndOfWaiting(Arc::clone(&waiting)),
+        waiting: WaitingGuard(Arc::clone(&waiting)),
     };
     let caller = Caller { node, next: AtomicU64::new(0), queue: sender, waiting };
     (Arc::new(caller), driver)
@@ -96,8 +102,8 @@ impl Caller {
         self.waiting.0.lock().as_ref().map_or(0, HashMap::len)
     }
 
-    /// Makes one call and waits for the answer until `deadline`. `timeout` is the whole time that
-    /// the caller allowed. `None`: the connection ended before the call was sent.
+    /// Makes one call, and waits for the answer until `deadline`. `timeout` is only quoted in the error. Returns `None`
+    /// if the connection ended before the call was queued, so that it is safe to retry.
     pub async fn call(
         &self,
         method: u8,
@@ -154,13 +160,14 @@ impl Driver {
 pub async fn ping<T>(queue: mpsc::Sender<T>, ping: impl Fn() -> T) {
     loop {
         tokio::time::sleep(PING_INTERVAL).await;
-        // If the queue is full, other messages tell the same.
+        // If the queue is full, the other messages show that this process is alive.
         if let Err(mpsc::error::TrySendError::Closed(_)) = queue.try_send(ping()) {
             return;
         }
     }
 }
 
+/// Hands each answer to its caller. Returns why the connection has ended.
 async fn read_answers(mut receiver: FrameReceiver, waiting: &Waiting) -> String {
     receiver.silence = Some(SILENCE_MAX);
     loop {
@@ -186,8 +193,8 @@ async fn read_answers(mut receiver: FrameReceiver, waiting: &Waiting) -> String 
     }
 }
 
-/// Writes the queued messages. Those that are queued already are sent together, without waiting for
-/// more.
+/// Writes the queued messages until the queue is closed. Those that are queued already are sent with one flush, without
+/// waiting for more. `message_of` extracts the message from an item of the queue.
 pub async fn write_messages<T>(
     mut sender: FrameSender,
     mut queue: mpsc::Receiver<T>,

@@ -1,5 +1,6 @@
-//! The answering side of an `rpc` connection. Each call runs in a task of its own and is answered
-//! when it is done.
+//! The answering side of the connection over which another node makes remote procedure calls. Each call runs in a task
+//! of its own, and is answered when it is done. A caller that has too many calls running is told that this node is
+//! busy.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,12 +16,13 @@ use litefs_py_base::NodeId;
 
 /// Callers ping every second. If one sends nothing for this long, the connection is given up.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
-/// The calls of one connection that may run at the same time, in KiB of their requests. Each counts
-/// as at least one KiB, so this also limits their number.
+/// The total size of the requests that may run at the same time for one connection, in KiB. Each counts as at least one
+/// KiB, so this also limits their number.
 const RUNNING_MAX_KIB: u32 = 64 << 10;
-/// Answers that wait for the connection. When the queue is full, handlers wait.
+/// How many answers may wait to be written. When the queue is full, handlers wait.
 const QUEUE_MAX: usize = 1024;
 
+/// A queued message, with its call's share of [`RUNNING_MAX_KIB`], which is released when the message leaves the queue.
 type Answer = (Message, Option<OwnedSemaphorePermit>);
 
 /// Why a connection ended early.
@@ -89,7 +91,7 @@ async fn read_calls(
     }
 }
 
-/// If the answer is too long, only this call fails, and not the connection.
+/// Builds the message for a handler's result. If that is too long, only this call fails, and not the connection.
 fn answer(id: u64, outcome: Result<Bytes, HandlerError>) -> Message {
     let outcome = outcome.map_err(|error| error.to_string());
     let body = outcome.as_ref().map_or_else(String::len, Bytes::len);

@@ -1,4 +1,15 @@
-//! The handshake: TLS, and then the hello, after which both sides know who the other one is.
+//! The handshake of a connection between two nodes, after which each knows which member the other is.
+//!
+//! 1. Mutual TLS. Both certificates must be signed by the cluster's CA, and have the node's name as their DNS name. ALPN
+//!    says what the connection is for, its [`Purpose`].
+//! 2. The connecting side ([`Dialer`]) sends a [`Hello`] with the ids of both nodes, and a description of its
+//!    [`Process`].
+//! 3. The listening side ([`admit`]) sends an [`Answer`], which accepts it or names a [`Rejection`].
+//!
+//! Both sides refuse a *release* (a version of the program) that is too old for the cluster. The listener also refuses a
+//! *clone*: a copy of a member's machine, with its certificate, while another process answers at that member's address.
+//!
+//! A node that wants to join has no certificate yet. It uses an ALPN name of its own, and skips steps 2 and 3.
 
 use std::io;
 use std::time::Duration;
@@ -12,7 +23,7 @@ use tokio_rustls::{LazyConfigAcceptor, TlsConnector, TlsStream};
 use super::socket::{self, Resolved};
 use crate::greeting::{self, Answer, Hello, LogMembers, Process, Stranger};
 use crate::identity::names;
-use crate::joining::exchange;
+use crate::joining;
 use crate::purpose::{JOIN_ALPN, offered_version};
 use crate::shared::Shared;
 use crate::tls::{self, Tls};
@@ -36,6 +47,7 @@ fn as_io(error: FrameError) -> io::Error {
     }
 }
 
+/// Receives the hello or its answer.
 async fn one_frame(connection: &mut Connection) -> io::Result<Bytes> {
     let frame = connection.receiver.recv().await.map_err(as_io)?;
     frame.ok_or_else(|| invalid("the other side ended the connection before the hello"))
@@ -44,13 +56,15 @@ async fn one_frame(connection: &mut Connection) -> io::Result<Bytes> {
 /// A connection that both sides have accepted.
 pub struct Dialled {
     pub connection: Connection,
+    /// The process at the other end.
     pub process: Process,
 }
 
-/// The side that connects.
+/// The connecting side of the handshake, which borrows the state of this node's mesh.
 pub struct Dialer<'a>(pub &'a Shared);
 
 impl Dialer<'_> {
+    /// Opens a connection to a member, and fails unless both sides accept each other. `resolved` caches its addresses.
     pub async fn dial(
         &self,
         peer: &Peer,
@@ -75,6 +89,7 @@ impl Dialer<'_> {
         Ok(self.connect(peer, &Resolved::default(), Purpose::Rpc).await?.1)
     }
 
+    /// Connects and makes the handshake. Returns the other side's answer, whatever that says.
     async fn connect(
         &self,
         peer: &Peer,
@@ -91,6 +106,7 @@ impl Dialer<'_> {
         Ok((connection, Answer::decode(&answer).ok_or_else(outdated)?))
     }
 
+    /// Makes the TLS handshake and sends the hello. Returns the undecoded answer.
     async fn greet(
         &self,
         stream: TcpStream,
@@ -124,7 +140,7 @@ impl Dialer<'_> {
 pub enum Admitted {
     /// A member has connected.
     Member { from: NodeId, process: Process, purpose: Purpose, connection: Connection },
-    /// A new node wants to join. Nothing is known about it yet, except whether its release will do.
+    /// A new node wants to join. Nothing is known about it yet, except whether its release is recent enough.
     Joiner(Connection, Result<(), Outdated>),
 }
 
@@ -135,29 +151,33 @@ pub enum NotAdmitted {
     TooSlow,
     #[error("{0}")]
     Tls(io::Error),
+    /// The node is no member, or not the one that it claims to be. `stranger` is set if its Raft log has both nodes as
+    /// members, which suggests that this node's own list is out of date.
     #[error("{name}: {reason}")]
     Rejected { name: String, reason: Rejection, stranger: Option<Stranger> },
     #[error("{name} {why}")]
     Outdated { name: String, why: Outdated },
-    /// This node, or a copy of it, asked which process answers here.
+    /// This node, or a clone of it, has probed this address to see which process answers here.
     #[error("it is this node itself")]
     Itself,
 }
 
-/// The side that is connected to, and what it knows about the members.
+/// What the listening side of the handshake knows about this node and the members.
 pub struct Listener<'a, M> {
     pub cluster: &'a str,
     pub me: NodeId,
-    /// The random number of this process.
+    /// The random number that identifies this process.
     pub process: u64,
     /// Finds the id of the member with a name.
     pub member: M,
-    /// Whether that process of a member is a clone.
+    /// Tells from a member's id and a process's number whether that process is a clone.
     pub is_clone: &'a (dyn Fn(NodeId, u64) -> bool + Sync),
+    /// What the Raft log says about removed members and the cluster's version.
     pub log: LogMembers,
 }
 
-/// Accepts or refuses a connection (authenticated-access).
+/// Makes the handshake on an incoming connection, and accepts or refuses it. Only a member or a joining node gets past
+/// this.
 pub async fn admit<M: Fn(&str) -> Option<NodeId>>(
     stream: TcpStream,
     tls: &Tls,
@@ -174,7 +194,7 @@ async fn check<M: Fn(&str) -> Option<NodeId>>(
     listener: Listener<'_, M>,
 ) -> Result<Admitted, NotAdmitted> {
     let Listener { cluster, me, process, member, is_clone, log } = listener;
-    // The shortest timeout, until the purpose is known.
+    // Use the shortest TCP timeout until the purpose is known.
     socket::prepare(&stream, Purpose::Rpc.user_timeout()).map_err(NotAdmitted::Tls)?;
     let begun = LazyConfigAcceptor::new(Acceptor::default(), stream).await;
     let begun = begun.map_err(NotAdmitted::Tls)?;
@@ -183,16 +203,17 @@ async fn check<M: Fn(&str) -> Option<NodeId>>(
     let stream = begun.into_stream(settings).await.map_err(NotAdmitted::Tls)?;
     let (socket, session) = stream.get_ref();
     if session.alpn_protocol() == Some(JOIN_ALPN) {
-        let connection = Connection::new(TlsStream::Server(stream), exchange::MESSAGE_MAX);
+        let connection = Connection::new(TlsStream::Server(stream), joining::MESSAGE_MAX);
         return Ok(Admitted::Joiner(connection, log.check_release(offered)));
     }
-    let Some(purpose) = session.alpn_protocol().and_then(Purpose::of_alpn) else {
+    let Some(purpose) = session.alpn_protocol().and_then(Purpose::from_alpn) else {
         return Err(NotAdmitted::Tls(invalid("it names no purpose (ALPN)")));
     };
     socket::prepare(socket, purpose.user_timeout()).map_err(NotAdmitted::Tls)?;
     let name = tls::dns_name(session.peer_certificates())
         .ok_or_else(|| NotAdmitted::Tls(invalid("its certificate has no single DNS name")))?;
-    let known = names::node_of(&name, cluster).and_then(|label| member(&label));
+    // The member that the certificate is for, if it is for one.
+    let certified_id = names::node_of(&name, cluster).and_then(|label| member(&label));
 
     let mut connection = Connection::new(TlsStream::Server(stream), HELLO_MAX);
     let hello = one_frame(&mut connection).await.map_err(NotAdmitted::Tls)?;
@@ -203,15 +224,18 @@ async fn check<M: Fn(&str) -> Option<NodeId>>(
     let decided = match Hello::decode(&hello) {
         None => Err(outdated(Outdated::TooOld)),
         // The certificate decides who it is, not the hello.
-        Some(Hello { from, to, listed, .. }) if known != Some(from) => {
+        Some(Hello { from, to, listed, .. }) if certified_id != Some(from) => {
             Err(if log.has_removed(from, &name) {
                 rejected(Rejection::Removed, None)
             } else if to == me && from == me {
                 NotAdmitted::Itself
             } else {
-                let index = listed.filter(|_| to == me && !name.is_empty());
-                let stranger =
-                    index.map(|index| Stranger { node: from, name: name.clone(), index });
+                let stranger = match listed {
+                    Some(index) if to == me && !name.is_empty() => {
+                        Some(Stranger { node: from, name: name.clone(), index })
+                    }
+                    _ => None,
+                };
                 rejected(Rejection::UnknownMember, stranger)
             })
         }
@@ -231,7 +255,7 @@ async fn check<M: Fn(&str) -> Option<NodeId>>(
     let Hello { from, process, .. } = match decided {
         Ok(hello) => hello,
         Err(refusal) => {
-            // Otherwise the connection might break before the dialer has read the reason.
+            // Close cleanly, or the connection might break before the dialer has read the reason.
             let _ = connection.sender.close().await;
             return Err(refusal);
         }

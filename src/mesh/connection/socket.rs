@@ -1,11 +1,16 @@
-//! TCP: resolving names, connecting, and the options of each socket.
+//! The TCP level of the connections between nodes: resolving a peer's name, connecting, the options of each socket, and
+//! opening a listening port for IPv4 and IPv6.
+//!
+//! The timeouts are short, so that a lost host is noticed within seconds. A refused connection is kept apart from all
+//! other failures, because it shows that the peer's process is dead, and lets Raft elect a new leader at once.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, Ipv4Addr, Ipv6Addr, SocketAddrV4, TcpListener};
 use std::time::Duration;
+use std::os::fd::OwnedFd;
 
 use parking_lot::Mutex;
-use rustix::net::sockopt;
+use rustix::net::{sockopt, AddressFamily, SocketFlags, SocketType};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
@@ -19,17 +24,18 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 #[derive(Debug, Default)]
 pub struct Resolved {
     known: Mutex<Vec<SocketAddr>>,
-    /// The address at which the peer was found, if it is not the one in the log.
+    /// The address at which the peer was found, if that is not the one in the Raft log.
     found_at: Mutex<Option<String>>,
 }
 
 impl Resolved {
-    /// The peer answered at this address.
+    /// Records that the peer has answered at this address, which is used from now on.
     pub fn found(&self, address: &str) {
         self.found_at.lock().replace(address.to_owned());
     }
 
-    fn place(&self, peer: &Peer) -> String {
+    /// The `host:port` at which to look for the peer.
+    fn current_address(&self, peer: &Peer) -> String {
         self.found_at.lock().clone().unwrap_or_else(|| peer.address.clone())
     }
 
@@ -58,10 +64,10 @@ pub async fn connect(
     resolved: &Resolved,
     purpose: Purpose,
 ) -> Result<TcpStream, MeshError> {
-    let place = resolved.place(peer);
-    let address = || place.clone();
+    let current_address = resolved.current_address(peer);
+    let address = || current_address.clone();
     let unreachable = |source| MeshError::Unreachable { node: peer.id, address: address(), source };
-    let addresses = resolved.resolve(&place).await.map_err(|source| MeshError::Resolve {
+    let addresses = resolved.resolve(&current_address).await.map_err(|source| MeshError::Resolve {
         node: peer.id,
         address: address(),
         source,
@@ -102,4 +108,66 @@ pub fn prepare(stream: &TcpStream, user_timeout: Duration) -> io::Result<()> {
     sockopt::set_tcp_keepintvl(stream, Duration::from_secs(1))?;
     sockopt::set_tcp_keepcnt(stream, 3)?;
     Ok(())
+}
+
+/// The length of the accept queue. The kernel lowers it to `net.core.somaxconn` (`listen(2)`).
+const BACKLOG: i32 = 4096;
+
+/// Returns the address to bind for a node that the others reach at `own_address`. A configured `0.0.0.0` becomes `[::]`,
+/// unless `own_address` is an IPv4 address: a name may resolve to either family, also later and on another machine.
+pub fn listening_address(configured: SocketAddr, own_address: &str) -> SocketAddr {
+    if configured.ip() == Ipv4Addr::UNSPECIFIED && own_address.parse::<SocketAddrV4>().is_err() {
+        (Ipv6Addr::UNSPECIFIED, configured.port()).into()
+    } else {
+        configured
+    }
+}
+
+/// Opens a non-blocking listening socket. `[::]` stands for all addresses of both families, even on a machine without
+/// IPv6.
+pub fn open_port(address: SocketAddr) -> io::Result<TcpListener> {
+    open_port_with(address, |_| Ok(()))
+}
+
+/// Like [`open_port`], for a socket that needs further options before it is bound.
+pub fn open_port_with(
+    address: SocketAddr,
+    set_options: impl Fn(&OwnedFd) -> rustix::io::Result<()>,
+) -> io::Result<TcpListener> {
+    let open = |address: SocketAddr| {
+        let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+        let socket = rustix::net::socket_with(family, SocketType::STREAM, flags, None)?;
+        sockopt::set_socket_reuseaddr(&socket, true)?;
+        if address.is_ipv6() {
+            sockopt::set_ipv6_v6only(&socket, false)?;
+        }
+        set_options(&socket)?;
+        rustix::net::bind(&socket, &address)?;
+        rustix::net::listen(&socket, BACKLOG)?;
+        Ok(TcpListener::from(socket))
+    };
+    match open(address) {
+        Err(rustix::io::Errno::AFNOSUPPORT) if address.ip().is_unspecified() => {
+            Ok(open((Ipv4Addr::UNSPECIFIED, address.port()).into())?)
+        }
+        opened => Ok(opened?),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_addresses_include_ipv6_unless_the_node_is_known_by_an_ipv4_address() {
+        for (configured, own, listening) in [
+            ("0.0.0.0:1", "10.0.0.1:2", "0.0.0.0:1"),
+            ("0.0.0.0:1", "n1.example.org:2", "[::]:1"),
+            ("0.0.0.0:1", "[fd00::1]:2", "[::]:1"),
+            ("10.0.0.1:1", "n1.example.org:2", "10.0.0.1:1"),
+        ] {
+            assert_eq!(listening_address(configured.parse().unwrap(), own).to_string(), listening);
+        }
+    }
 }

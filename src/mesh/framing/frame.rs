@@ -1,4 +1,12 @@
-//! Frames: a length (4 bytes, big-endian), then that many bytes.
+//! Carries messages over a TLS connection between two nodes, as *frames*: a length (4 bytes, big-endian), then that
+//! many bytes.
+//!
+//! The handshake creates a [`Connection`], whose halves are a [`FrameSender`] and a [`FrameReceiver`]. A slow or faulty
+//! peer must not block a task or exhaust memory. So a frame has a maximum length, a frame that has begun has a
+//! deadline, and the read buffer grows only with the bytes that arrive.
+//!
+//! Connections for *bulk data*, such as snapshots, also have a [`SendWindow`], which limits the bytes in flight so that
+//! they do not delay Raft's heartbeats on a slow link.
 
 use std::os::fd::{AsRawFd, RawFd};
 use std::time::{Duration, Instant};
@@ -23,7 +31,7 @@ const READ_BYTES: usize = 16 << 10;
 const BUFFER_KEPT_MAX: usize = 256 << 10;
 /// Small frames are collected in a buffer of this size and sent as one TLS record.
 const WRITE_BUFFER_BYTES: usize = 16 << 10;
-/// The other side may take this long for a frame, plus a second for each MiB. For bulk data, which may be slow, the time
+/// How long the other side may take for a frame, plus a second for each MiB. For bulk data, which may be slow, the time
 /// starts again after each [`READ_BYTES`].
 const FRAME_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -60,6 +68,7 @@ pub struct Connection {
 }
 
 impl Connection {
+    /// Wraps a TLS stream, for frames of up to `max` bytes.
     pub(crate) fn new(stream: TlsStream<TcpStream>, max: usize) -> Connection {
         let socket = stream.get_ref().0.as_raw_fd();
         let (read, write) = tokio::io::split(stream);
@@ -68,7 +77,7 @@ impl Connection {
                 io: BufWriter::with_capacity(WRITE_BUFFER_BYTES, write),
                 max,
                 frame_timeout: FRAME_TIMEOUT,
-                halfway: false,
+                is_writing: false,
                 socket,
                 window: None,
             },
@@ -91,7 +100,8 @@ impl Connection {
         tokio::io::join(early.chain(receiver.io), sender.io.into_inner())
     }
 
-    /// After the hello: the other side is known, and longer frames are allowed. A connection for bulk data gets a window.
+    /// Completes the handshake: records the member at the other end, and allows frames of `max` bytes. With
+    /// `window_bytes_min`, the connection is one for bulk data, and gets a send window of at least that size.
     pub(crate) fn admit(&mut self, from: NodeId, max: usize, window_bytes_min: Option<usize>) {
         let window = |bytes_min| SendWindow::new(self.sender.socket, bytes_min);
         self.sender.window = window_bytes_min.map(window);
@@ -102,18 +112,18 @@ impl Connection {
     }
 }
 
-/// The sending half. If it is dropped without [`FrameSender::close`], the other side sees a broken
+/// The sending half of a [`Connection`]. If it is dropped without [`FrameSender::close`], the other side sees a broken
 /// connection.
 #[derive(Debug)]
 pub struct FrameSender {
     io: BufWriter<WriteHalf<TlsStream<TcpStream>>>,
     max: usize,
     pub(crate) frame_timeout: Duration,
-    /// Set during a write. If it is still set at the next one, the first was dropped in the middle,
-    /// and the other side would take the new frame for the rest of the old one.
-    halfway: bool,
+    /// Whether a write is in progress. If that is still so at the next one, the first was cancelled in the middle, and
+    /// the other side would take the new frame for the rest of the old one.
+    is_writing: bool,
     socket: RawFd,
-    /// Only bulk data has one.
+    /// The limit on bytes in flight. Only a connection for bulk data has one.
     window: Option<SendWindow>,
 }
 
@@ -135,7 +145,7 @@ impl FrameSender {
         self.feed_parts(&[], &frame).await
     }
 
-    /// Sends one frame that consists of two parts.
+    /// Like [`Self::feed`], for a frame that consists of `head` followed by `body`.
     pub(crate) async fn feed_parts(&mut self, head: &[u8], body: &[u8]) -> Result<(), FrameError> {
         let len = head.len() + body.len();
         if len > self.max {
@@ -146,13 +156,14 @@ impl FrameSender {
             .to_be_bytes();
         self.begin()?;
         let limit = limit(self.frame_timeout, len);
+        // The length and `head` go with the first piece. Without a window, that is the only one.
         let mut before = Some([&header, head]);
         let mut rest = body;
         while before.is_some() || !rest.is_empty() {
             let written = timeout(limit, self.write_piece(before.take(), rest)).await;
             rest = written.map_err(|_| FrameError::Stalled(limit))??;
         }
-        self.halfway = false;
+        self.is_writing = false;
         Ok(())
     }
 
@@ -177,7 +188,7 @@ impl FrameSender {
         self.begin()?;
         let limit = limit(self.frame_timeout, WRITE_BUFFER_BYTES);
         timeout(limit, self.io.flush()).await.map_err(|_| FrameError::Stalled(limit))??;
-        self.halfway = false;
+        self.is_writing = false;
         Ok(())
     }
 
@@ -189,23 +200,23 @@ impl FrameSender {
         Ok(())
     }
 
+    /// Marks the start of a write, and fails if an earlier one was cancelled.
     fn begin(&mut self) -> Result<(), FrameError> {
-        if self.halfway {
+        if self.is_writing {
             return Err(FrameError::Abandoned);
         }
-        self.halfway = true;
+        self.is_writing = true;
         Ok(())
     }
 }
 
-/// The receiving half.
+/// The receiving half of a [`Connection`].
 #[derive(Debug)]
 pub struct FrameReceiver {
     io: ReadHalf<TlsStream<TcpStream>>,
     decoder: Decoder,
     pub(crate) frame_timeout: Duration,
-    /// Receiving fails after this time without a byte, if the other side is known to
-    /// send regularly.
+    /// The time without a byte after which receiving fails. It is set only if the other side is known to send regularly.
     pub(crate) silence: Option<Duration>,
     /// The member at the other end, once it is known.
     from: Option<NodeId>,
@@ -215,7 +226,7 @@ pub struct FrameReceiver {
 }
 
 impl FrameReceiver {
-    /// The other side sends something at least this often. If it does not, receiving fails with
+    /// Declares that the other side sends something at least this often. If it does not, receiving fails with
     /// [`FrameError::Silent`].
     pub fn expect_within(&mut self, silence: Duration) {
         self.silence = Some(silence);
@@ -229,9 +240,9 @@ impl FrameReceiver {
         self.next_frame(Some(silence)).await
     }
 
-    /// The next frame; `None`: the other side closed the stream cleanly. No frame is lost if the
-    /// future is dropped. Waits without limit for a frame to begin. Then it must be complete in
-    /// time (10 s, plus 1 s for each MiB).
+    /// Receives the next frame, or `None` if the other side has closed the stream cleanly. No frame is lost if the
+    /// future is dropped. It waits without limit for a frame to begin, which must then be complete in time (10 s, plus
+    /// 1 s for each MiB).
     ///
     /// The frame may share a buffer with others. Copy it if you keep it for long.
     ///
@@ -252,6 +263,7 @@ impl FrameReceiver {
             }
             let begun = self.decoder.begun;
             let read = self.io.read_buf(self.decoder.room());
+            // Two deadlines can apply, each with its own error: that of the frame that has begun, and that of silence.
             let stalled = begun.map(|len| {
                 let limit = limit(self.frame_timeout, len);
                 let spent = self.began.get_or_insert_with(Instant::now).elapsed();
@@ -266,6 +278,7 @@ impl FrameReceiver {
             if received == 0 {
                 return if self.decoder.is_empty() { Ok(None) } else { Err(FrameError::Cut) };
             }
+            // Bulk data only has to keep moving: restart the clock whenever the buffer passes a multiple of `READ_BYTES`.
             if self.is_bulk && self.decoder.buffer.len() % READ_BYTES < received {
                 self.began = None;
             }
@@ -275,7 +288,7 @@ impl FrameReceiver {
 
 impl FrameReceiver {
     fn log_too_long(&self, error: &FrameError) {
-        // For unknown nodes the listener logs the reason.
+        // Before the handshake is complete, the listener logs the reason.
         if let Some(from) = self.from
             && let Some(others) = TOO_LONG.may_log()
         {
@@ -289,7 +302,7 @@ impl FrameReceiver {
 pub struct Decoder {
     buffer: BytesMut,
     max: usize,
-    /// The length of the incomplete frame in the buffer (0 while it is not known).
+    /// The length of the incomplete frame in the buffer, or 0 while its header is incomplete too. `None` between frames.
     begun: Option<usize>,
 }
 
@@ -302,14 +315,14 @@ impl Decoder {
         self.buffer.is_empty()
     }
 
-    /// Free space for the next bytes. The buffer grows with the bytes that arrive, and not by the
-    /// length in a header.
+    /// Returns the buffer, with free space for the next read. It grows with the bytes that arrive, and not by the
+    /// length that a header claims.
     pub(crate) fn room(&mut self) -> &mut BytesMut {
         self.buffer.reserve(READ_BYTES);
         &mut self.buffer
     }
 
-    /// The next complete frame in the buffer.
+    /// Takes the next frame out of the buffer. Returns `None` if there is no complete one.
     pub(crate) fn next(&mut self) -> Result<Option<Bytes>, FrameError> {
         let Some(header) = self.buffer.first_chunk::<HEADER>() else {
             self.begun = (!self.buffer.is_empty()).then_some(0);

@@ -9,30 +9,35 @@ const INTERVAL: Duration = Duration::from_secs(10);
 /// Allows one line every ten seconds, and counts the others.
 #[derive(Debug, Default)]
 pub struct LogThrottle {
-    /// When the last line was written, and how many were left out since.
-    state: Mutex<(Option<Instant>, u64)>,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    last_logged: Option<Instant>,
+    /// How many lines were left out since then.
+    suppressed: u64,
 }
 
 impl LogThrottle {
     #[must_use]
     pub const fn new() -> LogThrottle {
-        LogThrottle { state: Mutex::new((None, 0)) }
+        LogThrottle { state: Mutex::new(State { last_logged: None, suppressed: 0 }) }
     }
 
-    /// `Some(n)`: write the line; n others were left out since the last one.
+    /// Returns `None` if this line has to be left out. Otherwise it returns how many were left out since the last one.
     pub fn may_log(&self) -> Option<u64> {
         self.may_log_at(Instant::now())
     }
 
     fn may_log_at(&self, now: Instant) -> Option<u64> {
         let mut state = self.state.lock();
-        if state.0.is_some_and(|last| now.saturating_duration_since(last) < INTERVAL) {
-            state.1 += 1;
+        if state.last_logged.is_some_and(|last| now.saturating_duration_since(last) < INTERVAL) {
+            state.suppressed += 1;
             return None;
         }
-        let left_out = state.1;
-        *state = (Some(now), 0);
-        Some(left_out)
+        state.last_logged = Some(now);
+        Some(std::mem::take(&mut state.suppressed))
     }
 }
 

@@ -1,9 +1,10 @@
-//! Makes bulk data yield to heartbeats and commits (do-no-harm).
+//! Slows the transfer of bulk data, such as snapshots, so that it does not delay Raft's heartbeats and commits on the
+//! same link. The sender of such a connection calls [`SendWindow::reserve`] before each write.
 //!
-//! TCP sends ever faster until a router's queue overflows. All other packets then wait in that queue, or are dropped. So a
-//! bulk connection limits its unacknowledged bytes, and lowers that limit while its round trip exceeds the shortest one by
-//! more than [`QUEUE_DELAY_MAX`]. That is the idea of LEDBAT (RFC 6817). The kernel measures the round trip, so a busy
-//! machine does not look like a full queue.
+//! TCP sends ever faster until a router's queue overflows. All other packets then wait in that queue, or are dropped.
+//! So a bulk connection limits its unacknowledged bytes, and lowers that limit while its round trip exceeds the
+//! shortest one by more than [`QUEUE_DELAY_MAX`]. That is the idea of LEDBAT (RFC 6817). The kernel measures the round
+//! trip, so a busy machine does not look like a full queue.
 //!
 //! `unsafe` is needed for `TCP_INFO`, which rustix does not offer.
 #![allow(unsafe_code)]
@@ -11,9 +12,10 @@
 use std::os::fd::RawFd;
 use std::time::{Duration, Instant};
 
+/// How much longer than the shortest round trip the present one may be.
 const QUEUE_DELAY_MAX: Duration = Duration::from_millis(50);
 
-/// This is more than the kernel's send buffer takes by default (`tcp_wmem` in tcp(7)).
+/// The largest window. It is more than the kernel's send buffer takes by default (`tcp_wmem` in tcp(7)).
 const BYTES_MAX: usize = 16 << 20;
 
 /// At least one TLS record is written at a time, and the kernel is asked again after at most `CREDIT_BYTES_MAX`.
@@ -37,7 +39,8 @@ struct TcpInfo {
 }
 
 impl TcpInfo {
-    fn of(socket: RawFd) -> Self {
+    /// Asks the kernel about a socket. If that fails, all fields are 0.
+    fn read(socket: RawFd) -> Self {
         let mut info = Self::default();
         let mut len = size_of::<Self>() as libc::socklen_t;
         let place = (&raw mut info).cast();
@@ -57,11 +60,13 @@ impl TcpInfo {
     }
 }
 
+/// The limit on the unacknowledged bytes of one TCP connection, which adapts to the queueing delay.
 #[derive(Debug)]
 pub struct SendWindow {
-    /// The window's owner keeps it open.
+    /// The socket, which the window's owner keeps open.
     socket: RawFd,
     bytes_min: usize,
+    /// The present size of the window.
     bytes: usize,
     /// How much may be written before the kernel is asked again.
     credit_bytes: usize,
@@ -71,7 +76,8 @@ pub struct SendWindow {
 }
 
 impl SendWindow {
-    /// The window never falls below `bytes_min`, so a transfer continues when other traffic fills the queue.
+    /// Creates a window that never falls below `bytes_min`, so that a transfer continues when other traffic fills the
+    /// queue.
     pub fn new(socket: RawFd, bytes_min: usize) -> Self {
         let adjusted = Instant::now();
         Self { socket, bytes_min, bytes: bytes_min, credit_bytes: 0, adjusted, acked_bytes: 0 }
@@ -81,7 +87,7 @@ impl SendWindow {
     pub async fn reserve(&mut self, wanted_bytes: usize) -> usize {
         let needed_bytes = wanted_bytes.min(CREDIT_BYTES_MIN);
         while self.credit_bytes < needed_bytes {
-            let info = TcpInfo::of(self.socket);
+            let info = TcpInfo::read(self.socket);
             self.adjust(&info, Instant::now());
             if self.credit_bytes < needed_bytes {
                 // The kernel has no event for an acknowledgement.
@@ -122,7 +128,7 @@ mod tests {
 
     use super::*;
 
-    /// The round trip after 50 of them, on a link whose queue has no limit.
+    /// Simulates 50 round trips on a link whose queue has no limit. Returns the last round trip's time, and the window.
     fn settled_rtt_ms(bytes_per_ms: u64, min_rtt_ms: u64) -> (u64, usize) {
         let mut window = SendWindow::new(-1, 32 << 10);
         let mut now = Instant::now();
@@ -163,10 +169,10 @@ mod tests {
     fn the_kernel_reports_the_bytes_that_nobody_reads() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut socket = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        assert_eq!(TcpInfo::of(socket.as_raw_fd()).pending_bytes(), 0);
+        assert_eq!(TcpInfo::read(socket.as_raw_fd()).pending_bytes(), 0);
         socket.set_nonblocking(true).unwrap();
         let written: usize = std::iter::from_fn(|| socket.write(&[0; 4096]).ok()).sum();
-        let info = TcpInfo::of(socket.as_raw_fd());
+        let info = TcpInfo::read(socket.as_raw_fd());
         assert!((1..written).contains(&info.pending_bytes()));
         assert!((1..=info.rtt_us).contains(&info.min_rtt_us));
     }

@@ -1,4 +1,15 @@
-//! The certificate authority of the cluster, the certificates of the nodes, and their PEM files.
+//! The cluster's certificate authority (CA), the certificates of its nodes, and their PEM files.
+//!
+//! Nodes authenticate each other with mutual TLS. Each has an [`Identity`]: a key, and a certificate of the cluster's
+//! [`Ca`] whose only DNS name is `<node>.<cluster>.litefs.internal`. [`Ca::issue`] creates both at once. A node that
+//! joins creates its own key with [`request_certificate`], and a member answers with [`Ca::sign`], so that the key
+//! never travels.
+//!
+//! # Rules
+//!
+//! - **Certificates are valid from 1970,** whatever the clock of their issuer says. A stored one whose validity has not
+//!   begun is treated like an expired one. Without it, a leader whose clock was ahead would lock out each node that it
+//!   has signed for, until that date.
 
 use std::fmt;
 use std::fs;
@@ -20,14 +31,15 @@ use super::names;
 use super::names::IdentityNameError;
 use litefs_py_base::durable;
 
-/// Ten years. Replacing the CA is costly, so its certificate should not expire soon.
+/// The CA is valid for ten years. Replacing it is costly, so its certificate should not expire soon.
 const CA_VALIDITY: Duration = Duration::from_hours(3650 * 24);
-/// Two years.
+/// A node's certificate is valid for two years.
 const NODE_VALIDITY: Duration = Duration::from_hours(730 * 24);
-/// The year 4000, counted from 1970: with a wrong clock, later dates could not be written in X.509.
+/// The latest time that the clock is believed, in the year 4000. With a wrong clock, later dates could not be written
+/// in X.509.
 const LATEST: Duration = Duration::from_hours(17_794_608);
 
-/// What stands before the 32 bytes of an Ed25519 key in PKCS #8 (RFC 8410, 7 and 10.3).
+/// The bytes that precede the 32 bytes of an Ed25519 key in PKCS #8 (RFC 8410, 7 and 10.3).
 const ED25519_PKCS8_PREFIX: &[u8] =
     b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
@@ -73,8 +85,9 @@ impl Ca {
         Self::with_key(cluster, new_key())
     }
 
-    /// Creates a CA whose key is the same wherever these bytes are given, so that each copy accepts what another has signed.
-    pub(crate) fn of_private_key(cluster: &str, ed25519: &[u8; 32]) -> Result<Ca, CaError> {
+    /// Creates a CA with this Ed25519 key. Machines that use the same bytes accept the certificates that each other's
+    /// CA signs.
+    pub(crate) fn from_private_key(cluster: &str, ed25519: &[u8; 32]) -> Result<Ca, CaError> {
         let pkcs8 = [ED25519_PKCS8_PREFIX, ed25519].concat().into();
         Self::with_key(cluster, KeyPair::from_pkcs8_der_and_sign_algo(&pkcs8, &PKCS_ED25519))
     }
@@ -115,8 +128,8 @@ impl Ca {
         Ok(Identity { chain_pem: certificate.pem(), key_pem: key.serialize_pem() })
     }
 
-    /// Signs the certificate of a node that created its key itself. Returns it with the SHA-256 of
-    /// the public key.
+    /// Signs the certificate of a node that created its key itself. Returns it as PEM, with the SHA-256 of the public
+    /// key.
     ///
     /// # Errors
     /// The request cannot be read or is not signed by its own key, or the name is not a DNS label.
@@ -135,7 +148,7 @@ impl Ca {
         Ok((certificate.pem(), key.into()))
     }
 
-    /// The private key, PEM. Whoever has it can create members.
+    /// Returns the private key as PEM. Whoever has it can create members.
     #[must_use]
     pub fn key_pem(&self) -> String {
         self.issuer.key().serialize_pem()
@@ -179,7 +192,7 @@ impl Ca {
         if parsed.public_key().raw != key.subject_public_key_info() {
             return Err(CaError::KeyMismatch);
         }
-        let Some(cluster) = names::of_certificate(&parsed).and_then(names::cluster_of) else {
+        let Some(cluster) = names::dns_name_in(&parsed).and_then(names::cluster_of) else {
             return Err(unreadable(place, "it does not contain a cluster name".to_owned()));
         };
         let cluster = cluster.to_owned();
@@ -229,7 +242,7 @@ fn new_key() -> Result<KeyPair, rcgen::Error> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
 }
 
-/// Creates a key and a request for its certificate, both PEM.
+/// Creates a key and a certificate signing request for it. Returns the two as PEM, in that order.
 ///
 /// # Errors
 /// No key can be created.
@@ -279,6 +292,7 @@ fn write_at(path: &Path, mode: u32, pem: &str) -> std::io::Result<()> {
     durable::write_with_mode(directory.unwrap_or(Path::new(".")), name, mode, pem.as_bytes())
 }
 
+/// The parameters of a node's certificate, which serves for both ends of a connection.
 fn node_params(name: &str, validity: Duration) -> Result<CertificateParams, rcgen::Error> {
     let mut params = params(name, validity)?;
     params.use_authority_key_identifier_extension = true;
@@ -288,17 +302,18 @@ fn node_params(name: &str, validity: Duration) -> Result<CertificateParams, rcge
     Ok(params)
 }
 
+/// The parameters that the certificates of the CA and of the nodes share.
 fn params(name: &str, validity: Duration) -> Result<CertificateParams, rcgen::Error> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let now = now.min(LATEST);
     let epoch = date_time_ymd(1970, 1, 1);
     let mut params = CertificateParams::default();
-    // Rule 180: this clock may be ahead, and a start in the future would lock the node out until then.
+    // This clock may be ahead, and a start in the future would lock the node out until then.
     params.not_before = epoch;
     params.not_after = epoch + now + validity;
     params.distinguished_name = DistinguishedName::new();
-    // Only for people who read the certificate: nodes check the SAN. A common name has at most 64
-    // characters (RFC 5280, appendix A.1).
+    // The common name is only for people, because nodes check the SAN. It has at most 64 characters (RFC 5280, appendix
+    // A.1).
     params.distinguished_name.push(DnType::CommonName, name.chars().take(64).collect::<String>());
     params.subject_alt_names = CertificateParams::new(vec![name.to_owned()])?.subject_alt_names;
     Ok(params)

@@ -48,7 +48,7 @@ pub fn node_of(dns_name: &str, cluster: &str) -> Option<String> {
 }
 
 /// A certificate's DNS name, if it has exactly one.
-pub fn of_certificate<'a>(certificate: &'a X509Certificate<'_>) -> Option<&'a str> {
+pub fn dns_name_in<'a>(certificate: &'a X509Certificate<'_>) -> Option<&'a str> {
     let san = certificate.subject_alternative_name().ok()??;
     match san.value.general_names.as_slice() {
         [GeneralName::DNSName(name)] => Some(name),

@@ -1,8 +1,9 @@
-//! Join tokens. A new node and the cluster recognise each other by them.
+//! Join tokens, by which a new node and the cluster authenticate each other before the node has a certificate.
 //!
-//! A token is `lfs1.<SHA-256 of the CA's certificate>.<id>.<secret>`, all in hexadecimal. With the
-//! hash, the new node checks that it has reached the right cluster before it sends anything (as k3s
-//! does). The secret can be used once. The cluster stores only its SHA-256.
+//! An operator creates a token on a member (`litefs-py token create`), and gives it to `litefs-py join` on the new
+//! machine. It is `lfs1.<SHA-256 of the CA's certificate>.<id>.<secret>`, all in hexadecimal. With the hash, the new
+//! node checks that it has reached the right cluster before it sends anything (as k3s does). The secret can be used
+//! once. The cluster stores only its SHA-256.
 
 use std::fmt;
 use std::str::FromStr;
@@ -17,10 +18,10 @@ use litefs_py_base::hex;
 
 const PREFIX: &str = "lfs1";
 
-/// Whoever has a token can become a member. Treat it like a password.
+/// A parsed join token. Whoever has one can become a member, so treat it like a password.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
-    /// SHA-256 of the CA's certificate, DER.
+    /// The SHA-256 of the CA's certificate in DER.
     pub ca_sha256: [u8; 32],
     /// Names the token in lists. It is not secret.
     pub id: String,
@@ -61,7 +62,7 @@ impl JoinToken {
         Ok(Self { ca_sha256: ca_sha256(ca_pem)?, id: hex(&id), secret })
     }
 
-    /// The new node proves with this that it has the token.
+    /// The secret, which the new node sends to prove that it has the token.
     #[must_use]
     pub fn secret(&self) -> [u8; 16] {
         self.secret
@@ -83,17 +84,21 @@ pub fn ca_sha256(ca_pem: &str) -> Result<[u8; 32], TokenError> {
     der.map(|der| der_sha256(&der)).map_err(|error| TokenError::Certificate(error.to_string()))
 }
 
+/// The hash of a certificate in DER.
 pub fn der_sha256(der: &[u8]) -> [u8; 32] {
     Sha256::digest(der).into()
 }
 
-/// Removes what mail programs, chats and shells add to a token, even in its middle.
+/// Removes what mail programs, chats and shells add to a pasted token, even in its middle: spaces, quotes and invisible
+/// characters.
 #[must_use]
+// RENAME as_typed -> clean_pasted_token
 pub fn as_typed(text: &str) -> String {
     let is_added = |one: &char| one.is_whitespace() || !one.is_ascii() || "\"'`<>".contains(*one);
     text.chars().filter(|one| !is_added(one)).collect()
 }
 
+/// Decodes exactly `N` bytes. `part` names this part of the token in errors.
 fn unhex<const N: usize>(part: &'static str, text: &str) -> Result<[u8; N], TokenError> {
     if text.len() != 2 * N {
         return Err(TokenError::Length { part, found: text.len(), expected: 2 * N });

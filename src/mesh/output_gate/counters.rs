@@ -1,6 +1,16 @@
-//! The file in which a node tells the guard how far the changes of one epoch have come. It lies beside the API's socket.
+//! A small memory-mapped file through which the daemon tells an application's proxy how far its changes are replicated.
 //!
-//! Its first line is the kernel's boot id, because the file means nothing after a reboot. Three numbers follow at byte 64.
+//! With write-behind, an application's changes return before a quorum has them. The *guard*, the separate process that
+//! supervises the application and proxies its clients, must hold each answer back until the changes before it are safe
+//! (the *output gate*). It checks that after every read, so it looks at shared memory and does not ask the daemon.
+//!
+//! The daemon numbers the changes, and writes two counters with [`CountersFile`]: *made*, the number of the newest
+//! change, and *settled*, up to which a quorum has them. The guard reads them with [`Counters`]. There is one file for
+//! each *epoch*, one period in which this machine may run the application. It lies beside the socket of the daemon's
+//! API.
+//!
+//! The file's first line is the kernel's boot id, because the counters mean nothing after a reboot. Three `u64` follow
+//! at byte 64.
 
 use std::fs::{self, File};
 use std::io;
@@ -13,11 +23,13 @@ use memmap2::{MmapOptions, MmapRaw};
 
 use litefs_py_base::procfs;
 
+/// The places of the three numbers, in words of 8 bytes.
 const ID: usize = 8;
 const MADE: usize = 9;
 const SETTLED: usize = 10;
 const FILE_BYTES: usize = 8 * (SETTLED + 1);
 
+/// Returns the path of the file for an epoch, given that of the API's socket.
 pub fn counters_path(socket: &Path, epoch: u64) -> PathBuf {
     socket.with_added_extension(format!("output-gate-{epoch}"))
 }
@@ -27,7 +39,10 @@ pub fn counters_path(socket: &Path, epoch: u64) -> PathBuf {
 pub fn find_counters(socket: &Path) -> Vec<(u64, CountersFile)> {
     let open = |entry: fs::DirEntry| {
         let epoch = entry.file_name().to_str()?.rsplit_once('-')?.1.parse().ok()?;
-        let path = Some(counters_path(socket, epoch)).filter(|path| *path == entry.path())?;
+        let path = counters_path(socket, epoch);
+        if path != entry.path() {
+            return None;
+        }
         let found = CountersFile::open(path).inspect_err(|_| _ = fs::remove_file(entry.path()));
         Some((epoch, found.ok()?))
     };
@@ -35,15 +50,17 @@ pub fn find_counters(socket: &Path) -> Vec<(u64, CountersFile)> {
     entries.into_iter().flatten().flatten().filter_map(open).collect()
 }
 
-/// The counters, for reading.
+/// A mapping of the file, with read access to the counters.
 pub struct Counters(MmapRaw);
 
 impl Counters {
+    /// Maps the file read-only.
+    ///
     /// # Errors
     /// The file cannot be read, or is not of this boot.
     pub fn open(path: &Path) -> io::Result<Self> {
         let file = File::open(path)?;
-        check(&file)?;
+        check_boot_id(&file)?;
         MmapOptions::new().len(FILE_BYTES).map_raw_read_only(&file).map(Self)
     }
 
@@ -58,7 +75,8 @@ impl Counters {
         unsafe { &*self.0.as_ptr().cast::<AtomicU64>().add(index) }
     }
 
-    /// Only a relaxed load is allowed on read-only memory (`std::sync::atomic`, "Atomic accesses to read-only memory").
+    /// Reads a word. Only a relaxed load is allowed on read-only memory (`std::sync::atomic`, "Atomic accesses to
+    /// read-only memory"), so a fence provides the ordering.
     fn load(&self, index: usize) -> u64 {
         std::sync::atomic::fence(SeqCst);
         self.word(index).load(Relaxed)
@@ -69,16 +87,19 @@ impl Counters {
         self.load(ID) as u32
     }
 
+    /// The number of the newest change.
     pub fn made(&self) -> u64 {
         self.load(MADE)
     }
 
+    /// The number up to which a quorum has all changes.
     pub fn settled(&self) -> u64 {
         self.load(SETTLED)
     }
 }
 
-fn check(file: &File) -> io::Result<()> {
+/// Fails unless the file is complete, and was written since the last boot.
+fn check_boot_id(file: &File) -> io::Result<()> {
     let mut content = [0; FILE_BYTES];
     file.read_exact_at(&mut content, 0)?;
     if content.starts_with(procfs::boot_id()?.as_bytes()) {
@@ -88,13 +109,15 @@ fn check(file: &File) -> io::Result<()> {
     }
 }
 
-/// The counters, for the node that writes them.
+/// A writable mapping of the file, for the daemon.
 pub struct CountersFile {
     pub counters: Counters,
     path: PathBuf,
 }
 
 impl CountersFile {
+    /// Creates the file, which must not exist, with both counters at 0.
+    ///
     /// # Errors
     /// The file system reports an error.
     pub fn create(path: &Path) -> io::Result<Self> {
@@ -103,7 +126,7 @@ impl CountersFile {
         content.extend(u64::from(rand::random::<u32>()).to_ne_bytes());
         content.resize(FILE_BYTES, 0);
         let file = File::create_new(path)?;
-        // Whoever may use the socket has to read it.
+        // The guard may run as any user who can use the socket, and has to read the file.
         let filled = file
             .set_permissions(fs::Permissions::from_mode(0o644))
             .and_then(|()| file.write_all_at(&content, 0));
@@ -112,7 +135,7 @@ impl CountersFile {
 
     fn open(path: PathBuf) -> io::Result<Self> {
         let file = File::options().read(true).write(true).open(&path)?;
-        check(&file)?;
+        check_boot_id(&file)?;
         let counters = Counters(MmapOptions::new().len(FILE_BYTES).map_raw(&file)?);
         Ok(Self { counters, path })
     }
@@ -122,7 +145,7 @@ impl CountersFile {
         self.counters.word(SETTLED).store(settled, SeqCst);
     }
 
-    /// A guard that has the file open keeps its last values.
+    /// Deletes the file. A guard that has it mapped keeps seeing its last values.
     pub fn remove(&self) {
         // A file that stays is removed after the next start.
         let _ = fs::remove_file(&self.path);

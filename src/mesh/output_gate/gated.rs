@@ -1,4 +1,9 @@
-//! A connection to an instance, whose bytes are held at the output gate.
+//! Wraps the proxy's connection to an application, so that no client hears of a change that could still be lost.
+//!
+//! With write-behind, the application's changes return before a quorum has them. They are numbered, and an
+//! [`OutputGate`] tells the number of the newest one (`made`), and up to which number a quorum has them (`settled`).
+//! After each read from the application, [`Gated`] takes `made` as the *mark* of those bytes, and holds them until
+//! `settled` has reached that mark. If nothing is pending, the bytes pass without a copy.
 
 use std::collections::VecDeque;
 use std::io;
@@ -15,30 +20,32 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::OutputGate;
 
-/// While bytes are held, up to this many more are read. They wait for their own changes meanwhile, so a large answer takes
-/// one wait for each such part.
+/// How much one connection reads ahead while it holds bytes. Those wait for their own changes at the same time, so a
+/// large answer takes one wait for each such part, and not one for each read.
 const HELD_BYTES_MAX: usize = 1 << 20;
 
-/// While all connections of the process together hold this much, each holds only one read.
+/// While all connections of the process together hold this much, none of them reads ahead.
 const ALL_HELD_BYTES_MAX: usize = 16 << 20;
 
 static ALL_HELD_BYTES: AtomicUsize = AtomicUsize::new(0);
 
-/// What one read has brought. Empty bytes are the end of the stream.
+/// The result of one read that is held back. Empty bytes are the end of the stream.
 struct Held {
     read: io::Result<Bytes>,
+    /// The number of the newest change when the read ended.
     mark: u64,
 }
 
-/// Reads fail with `ConnectionAborted` if the changes before their bytes are lost. Writes pass.
+/// A stream whose reads are delayed until a quorum has the changes that were made before them. They fail with
+/// `ConnectionAborted` if those changes are lost. Writes pass unchanged.
 pub struct Gated<S> {
     pub stream: S,
     gate: Arc<dyn OutputGate>,
     held: VecDeque<Held>,
     held_bytes: usize,
-    /// The bytes that all connections hold.
+    /// The count of the bytes that all connections hold. Tests use their own.
     all_held_bytes: &'static AtomicUsize,
-    /// The wait for the first of `held`.
+    /// The pending wait for the mark of the first held read.
     wait: Option<BoxFuture<'static, bool>>,
 }
 
@@ -48,7 +55,8 @@ impl<S: AsyncRead + Unpin> Gated<S> {
         Self { stream, gate, held: VecDeque::new(), held_bytes: 0, all_held_bytes, wait: None }
     }
 
-    /// Whether to read more. Reading ahead helps only while the first held bytes wait for a quorum, and not for a slow client.
+    /// Whether to read more. If bytes are held, that needs an open stream and room within both limits. It helps only
+    /// while the first of them wait for a quorum, and not when they wait for a slow client.
     fn has_room(&self) -> bool {
         let Some((first, last)) = self.held.front().zip(self.held.back()) else { return true };
         last.read.as_ref().is_ok_and(|bytes| !bytes.is_empty())
@@ -92,7 +100,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Gated<S> {
             let Poll::Ready(read) = Pin::new(&mut this.stream).poll_read(context, buffer) else {
                 break;
             };
-            // Rule 208: the mark is taken after the read. Otherwise an answer could overtake the commit that it reports.
+            // The mark is taken after the read. Otherwise an answer could overtake the commit that it reports.
             let mark = this.gate.made();
             if this.held.is_empty() && mark <= this.gate.settled() {
                 return Poll::Ready(read);
@@ -103,6 +111,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Gated<S> {
             this.all_held_bytes.fetch_add(bytes.len(), Relaxed);
             this.held.push_back(Held { read: read.map(|()| bytes), mark });
         }
+        // With nothing held, the stream itself was pending, and will wake this task.
         let Some(&Held { mark, .. }) = this.held.front() else { return Poll::Pending };
         if mark > this.gate.settled() {
             let wait = this.wait.get_or_insert_with(|| Arc::clone(&this.gate).until_settled(mark));
@@ -180,7 +189,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn rule_208_each_read_waits_for_the_changes_before_it_and_for_no_later_one() {
+    async fn each_read_waits_for_the_changes_before_it_and_for_no_later_one() {
         let (mut instance, mut gated, gate) = connection();
         instance.write_all(b"free").await.unwrap();
         assert_eq!(read_now(&mut gated).unwrap().unwrap(), b"free");

@@ -1,8 +1,16 @@
 //! The output gate holds an application's bytes until a quorum has the changes that came before them. So a client never
-//! hears of a change that is later lost.
+//! hears of a change that is later lost, although with write-behind those changes return before they are replicated.
 //!
-//! The node numbers the changes of an epoch, and shares two [`Counters`] with the guard. A [`Gated`] connection looks at them
-//! after each read, and asks the node only if something is pending.
+//! The daemon numbers the changes of an *epoch*, one period in which a machine may run the application. It shares two
+//! [`Counters`] with the *guard*, the process that supervises the application and proxies its clients. A [`Gated`]
+//! connection looks at them after each read, and asks the daemon only if something is pending.
+//!
+//! # Rules
+//!
+//! - **No answer overtakes its change.** The gate takes its mark, the number of the newest change, after it has read
+//!   the bytes, and no change returns early before the guard has opened the gate. A write to an open file counts as a
+//!   change, and the gate publishes its *draft*, the writes that only this node has so far. Without it, an answer would
+//!   overtake the change that it reports.
 
 mod counters;
 mod gated;
@@ -12,12 +20,12 @@ use futures::future::BoxFuture;
 pub use counters::{Counters, CountersFile, counters_path, find_counters};
 pub use gated::Gated;
 
-/// The changes of one application in one epoch.
+/// Tells how far the changes of one application in one epoch are replicated.
 pub trait OutputGate: Send + Sync {
     /// The number of the newest change.
     fn made(&self) -> u64;
 
-    /// A quorum is known to have all changes up to this number.
+    /// The number up to which a quorum is known to have all changes.
     fn settled(&self) -> u64;
 
     /// Waits until [`Self::settled`] has reached `mark`. Returns false if it never will.

@@ -141,7 +141,7 @@ async fn the_handshake_reports_removals_and_unknown_members() {
 }
 
 #[tokio::test]
-async fn rule_152_a_release_is_admitted_until_the_version_is_raised_beyond_it() {
+async fn a_release_is_admitted_until_the_version_is_raised_beyond_it() {
     cov_mark::check!(outdated_release_is_refused);
     let ca = ca();
     let two = node_two(&ca).await;
@@ -172,7 +172,7 @@ async fn a_copy_of_a_node_is_detected() {
 
 /// one-primary: a clone that cannot reach its original would otherwise vote, lead and write in its name.
 #[tokio::test(flavor = "multi_thread")]
-async fn rule_108_only_the_process_at_the_address_of_a_member_speaks_for_it() {
+async fn only_the_process_at_the_address_of_a_member_speaks_for_it() {
     let ca = ca();
     let two = node_two(&ca).await;
     let clone = Mesh::new(config(&ca, 1, vec![two.peer()])).expect("a mesh");

@@ -1,4 +1,9 @@
-//! Answers the calls of other nodes.
+//! The remote procedure calls (RPCs) between the daemons of a cluster that runs LiteFS, and their handler.
+//!
+//! LiteFS has one *primary*, which takes all writes: the node whose Consul-style session holds the *lease*. The lease is
+//! stored in the daemons' Raft log. So calls about the lease go to the Raft *leader*, and calls about data go to the
+//! primary, which may be another node. All calls share one method number of the mesh (the TLS connections between the
+//! nodes), and a JSON tag tells them apart. The `impl RpcHandler for Litefs` below answers them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,20 +11,65 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use serde::{Deserialize, Serialize};
 use tokio::task::JoinError;
 
 use super::client::ClientError;
 use super::data::litefs_checksum_at;
-use super::messages::{
-    ChangeCall, Check, CheckCall, CompareCall, HandOverCall, Handover, LITEFS_METHOD, RemoteError,
-    RenewCall, StatusCall,
-};
 use super::node::Litefs;
-use super::positions::{Comparison, Positions, compare};
+use super::positions::{Comparison, LitefsStatus, Positions, compare};
 use super::timing;
+use litefs_py_base::engine::Copy;
 use litefs_py_base::{NodeId, Position};
-use litefs_py_logic::cluster::LeaseChange;
-use litefs_py_mesh::{Call, HandlerError, Json, RpcHandler};
+use litefs_py_logic::cluster::{LeaseChange, Refused};
+use litefs_py_mesh::{Call, HandlerError, Json, RpcHandler, calls};
+
+/// The method number that all calls of this crate share.
+pub const LITEFS_METHOD: u8 = ChangeCall::NUMBER;
+
+calls! {
+    /// To the leader: change the lease.
+    pub ChangeCall = 90: Json<LeaseChange> as "Change" => Json<Result<(), Refused>>;
+    /// To the leader: does this session still hold the lease?
+    pub RenewCall = 90: Json<Renewal> as "Renew" => Json<bool>;
+    /// To any node: report the status of your LiteFS.
+    pub StatusCall = 90: Json<()> as "Standing" => Json<LitefsStatus>;
+    /// To the primary: compare these positions with your own.
+    pub CompareCall = 90: Json<Positions> as "Compare" => Json<BTreeMap<String, Comparison>>;
+    /// To any node: read your copy of a database, and verify its checksum.
+    pub CheckCall = 90: Json<Check> as "Check" => Json<Copy>;
+    /// To the primary: hand the lease over, and answer with the new primary.
+    pub HandOverCall = 90: Json<Handover> as "HandOver" => Json<Result<NodeId, RemoteError>>;
+}
+
+/// The request of a [`RenewCall`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Renewal {
+    pub session: String,
+}
+
+/// The request of a [`CheckCall`], with the time that the check may take.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Check {
+    pub database: String,
+    pub within_ms: u64,
+}
+
+/// The request of a [`HandOverCall`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Handover {
+    /// The next primary. `None` lets the present primary choose it.
+    pub to: Option<NodeId>,
+    /// Who requested the switchover.
+    pub asked: String,
+    pub within_ms: u64,
+}
+
+/// The error in the answer to a [`HandOverCall`]. It is sent as plain text.
+#[derive(Debug, Serialize, Deserialize, thiserror::Error)]
+#[serde(transparent)]
+#[error("{0}")]
+pub struct RemoteError(pub String);
 
 /// How long LiteFS may take to report its status for another node. After that, its files are read instead.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(300);
@@ -40,7 +90,7 @@ enum AnswerError {
 }
 
 impl Litefs {
-    /// Answers another node.
+    /// Dispatches a request of the node `from` by its tag, and returns the encoded answer.
     async fn answer(self: &Arc<Self>, from: NodeId, request: &[u8]) -> Result<Bytes, HandlerError> {
         match Json::tag(request) {
             ChangeCall::TAG => {
@@ -91,9 +141,8 @@ impl Litefs {
         let compared = tokio::task::spawn_blocking(move || {
             let compare_one = |(name, at): (String, Position)| {
                 let ours = status.positions.get(&name).copied();
-                let then = litefs_checksum_at(&directory, &name, at.txid);
-                let stand = compare(at, ours, then);
-                (name, stand)
+                let ours_at_their_txid = litefs_checksum_at(&directory, &name, at.txid);
+                (name, compare(at, ours, ours_at_their_txid))
             };
             theirs.into_iter().map(compare_one).collect()
         });
@@ -112,5 +161,27 @@ impl RpcHandler for Litefs {
             let this = self.this().ok_or_else(|| HandlerError::failed("the node is stopping"))?;
             this.answer(from, &request).await
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_wire_format_is_unchanged() {
+        let change = br#"{"Change":{"Identify":{"cluster_id":"c"}}}"#;
+        ChangeCall::assert_wire(90, change, br#"{"Err":"LeaseHeld"}"#);
+        RenewCall::assert_wire(90, br#"{"Renew":{"session":"s"}}"#, b"true");
+        let status = concat!(
+            r#"{"running":true,"primary":false,"attached_to":"a","litefs_id":"1","#,
+            r#""cluster_id":"c","positions":{},"tenure":2}"#
+        );
+        StatusCall::assert_wire(90, br#""Standing""#, status.as_bytes());
+        CompareCall::assert_wire(90, br#"{"Compare":{}}"#, br#"{"a.db":"Follows"}"#);
+        let check = br#"{"Check":{"database":"a.db","within_ms":5}}"#;
+        CheckCall::assert_wire(90, check, br#"{"state":"missing"}"#);
+        let handover = br#"{"HandOver":{"to":2,"asked":"a","within_ms":5}}"#;
+        HandOverCall::assert_wire(90, handover, br#"{"Err":"no"}"#);
     }
 }

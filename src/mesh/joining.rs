@@ -1,4 +1,14 @@
-//! Both sides of a join: the request of the new node, and the listener that answers it.
+//! How a new node joins the cluster: one request and one answer, over a TLS connection in which only the member shows a
+//! certificate.
+//!
+//! The operator gives the new node a [`JoinToken`], which has the hash of the cluster's CA certificate and a one-time
+//! secret.
+//!
+//! 1. The new node calls [`ask_to_join`]. It checks the member's certificate against that hash ([`VerifyByHash`])
+//!    before it sends anything.
+//! 2. It sends a [`JoinRequest`] with the secret and a certificate signing request, so its private key never leaves it.
+//! 3. The member's listener calls [`serve`], whose [`JoinHandler`] admits any node that has the secret of a valid
+//!    token. The [`JoinAnswer`] then has the node's id, its certificate and the list of members.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,14 +21,17 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::{TlsConnector, TlsStream};
 use x509_parser::prelude::{FromDer, X509Certificate};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use serde::{Deserialize, Serialize};
 
-use super::messages::{JoinAnswer, JoinHandler, JoinRequest, decode, decode_request, encode};
 use crate::framing::frame::Connection;
 use crate::identity::names;
 use crate::identity::token::{JoinToken, der_sha256};
 use crate::purpose::JOIN_ALPN;
 use crate::tls;
 use litefs_py_base::member_address::check_address;
+use litefs_py_base::{EngineKind, NodeId};
 
 /// The longest request and answer, in bytes.
 pub const MESSAGE_MAX: usize = 256 << 10;
@@ -85,7 +98,8 @@ pub async fn ask_to_join(
     timeout(ANSWER_TIMEOUT, answer).await.map_err(|_| broken("no answer in time".into()))?
 }
 
-/// Answers a new node, after the handshake.
+/// Answers the request of a new node, after the TLS handshake. `release` says whether that node's program is recent
+/// enough.
 pub async fn serve(
     mut connection: Connection,
     release: Result<(), crate::Outdated>,
@@ -108,6 +122,7 @@ pub async fn serve(
     }
 }
 
+/// The TLS settings of a new node, which trusts only the CA with this hash.
 fn client(ca_sha256: [u8; 32]) -> Result<Arc<ClientConfig>, rustls::Error> {
     let provider = tls::crypto_provider();
     let verifier = VerifyByHash { ca_sha256, provider: Arc::clone(&provider) };
@@ -120,7 +135,8 @@ fn client(ca_sha256: [u8; 32]) -> Result<Arc<ClientConfig>, rustls::Error> {
     Ok(Arc::new(client))
 }
 
-/// The message of a [`NotTheCluster`], without the "unexpected error" that rustls would put before it.
+/// Returns the message of a failed handshake, without the "unexpected error" that rustls puts before that of a
+/// [`NotTheCluster`].
 fn message_of(error: &std::io::Error) -> String {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(rustls::Error::General(why)) => why.clone(),
@@ -143,7 +159,8 @@ impl From<&str> for NotTheCluster {
     }
 }
 
-/// Accepts a listener that shows the CA certificate with this hash, and a certificate of that CA.
+/// A certificate verifier that accepts a server which presents the CA certificate with this hash, and a certificate
+/// signed by it.
 #[derive(Debug)]
 struct VerifyByHash {
     ca_sha256: [u8; 32],
@@ -170,10 +187,10 @@ impl VerifyByHash {
         );
         let verifier = verifier.build().map_err(|error| error.to_string())?;
         let (_, parsed) = X509Certificate::from_der(leaf).map_err(|error| error.to_string())?;
-        let own = names::of_certificate(&parsed).ok_or("its certificate has no single DNS name")?;
+        let own = names::dns_name_in(&parsed).ok_or("its certificate has no single DNS name")?;
         let name = tls::server_name(own.to_owned()).map_err(|error| error.to_string())?;
         let verified = verifier.verify_server_cert(leaf, &[], &name, &[], now);
-        // The error stays as it is: the caller tells a wrong clock from another cluster by it.
+        // Pass rustls's error on unchanged: the caller tells a wrong clock from another cluster by it.
         verified.map(drop).map_err(NotTheCluster)
     }
 }
@@ -214,4 +231,107 @@ impl ServerCertVerifier for VerifyByHash {
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.provider.signature_verification_algorithms.supported_schemes()
     }
+}
+
+/// A joining node reports a difference between its clock and the cluster's above this, in milliseconds.
+// RENAME CLOCK_OFF -> CLOCK_SKEW_WARNING_MS
+pub const CLOCK_OFF: u64 = 10_000;
+/// The first byte of the request and of the answer.
+const MESSAGE_VERSION: u8 = 1;
+
+/// Decides whether a new node may join.
+pub trait JoinHandler: Send + Sync + 'static {
+    fn join(&self, request: JoinRequest) -> BoxFuture<'_, JoinAnswer>;
+}
+
+/// The handler of a node that does not accept joins.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct NoJoins;
+
+impl JoinHandler for NoJoins {
+    fn join(&self, _request: JoinRequest) -> BoxFuture<'_, JoinAnswer> {
+        Box::pin(std::future::ready(JoinAnswer::Retry(
+            "this node does not let new nodes join".into(),
+        )))
+    }
+}
+
+/// The request of a new node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JoinRequest {
+    pub token_id: String,
+    pub secret: [u8; 16],
+    pub name: String,
+    /// The address at which the other nodes will reach its mesh.
+    pub address: String,
+    /// A certificate signing request in PEM (RFC 2986). Only its key is used.
+    pub request_pem: String,
+    /// The new node's clock, in milliseconds since 1970.
+    pub unix_ms: u64,
+    /// The replication engine that it will run, once the cluster has named it with [`JoinAnswer::Engine`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub engine: Option<EngineKind>,
+}
+
+/// The answer to a [`JoinRequest`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum JoinAnswer {
+    /// A placeholder. Postcard encodes a variant by its position, and the previous release expects the others at theirs.
+    Unused(NoValue),
+    /// The token, the name or the address is not accepted.
+    Refused(String),
+    /// The cluster has no leader or no quorum, so the new node should retry.
+    #[serde(rename = "Later")]
+    Retry(String),
+    /// The node is a member now.
+    Admitted(Box<Admission>),
+    /// The cluster uses this replication engine. The node is admitted when it asks again with that one.
+    Engine(EngineKind),
+}
+
+/// An uninhabited type, for a variant that only keeps its position.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NoValue {}
+
+/// Everything that a new node needs to start.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Admission {
+    pub cluster: String,
+    pub node: NodeId,
+    /// The new node's certificate, PEM.
+    pub chain_pem: String,
+    /// The CA certificates that it must trust, PEM.
+    pub ca_pem: String,
+    /// The members, including the new one.
+    pub members: Vec<Member>,
+    /// The clock of the node that decided, in milliseconds since 1970.
+    pub unix_ms: u64,
+}
+
+/// A member, as a new node is told of it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    pub id: NodeId,
+    pub name: String,
+    pub address: String,
+}
+
+/// Encodes a request or an answer as the version byte and postcard.
+pub fn encode<T: Serialize>(message: &T) -> Bytes {
+    // This cannot fail, because it writes to memory. The receiver would refuse an incomplete
+    // message.
+    postcard::serialize_with_flavor(message, vec![MESSAGE_VERSION]).unwrap_or_default().into()
+}
+
+/// Decodes a request, also that of a release without the field `engine`. Postcard has no optional fields, so the byte of
+/// `None` is appended for that.
+pub fn decode_request(bytes: &[u8]) -> Option<JoinRequest> {
+    decode(bytes).or_else(|| decode(&[bytes, &[0]].concat()))
+}
+
+/// Decodes a request or an answer. Returns `None` if it has another version, or is malformed.
+pub fn decode<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Option<T> {
+    let (version, body) = bytes.split_first()?;
+    let (message, rest) = postcard::take_from_bytes(body).ok()?;
+    (*version == MESSAGE_VERSION && rest.is_empty()).then_some(message)
 }

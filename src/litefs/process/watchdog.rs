@@ -1,13 +1,13 @@
-//! The guard: a small process between the daemon and LiteFS. It kills LiteFS when the daemon is
-//! silent.
+//! The watchdog: a small process between the daemon and LiteFS, which kills LiteFS when the daemon stops responding.
 //!
-//! LiteFS's requests for its lease have no time limit. While the daemon is paused they hang, and
-//! LiteFS stays writable, although the other nodes give the lease to another node in the meantime.
-//! The guard prevents that (one-primary).
+//! LiteFS is the primary while it renews its lease with the daemon, and those requests have no timeout. While the daemon
+//! is paused they hang, and LiteFS stays writable, although the other nodes choose a new primary in the meantime. The
+//! watchdog prevents these two primaries (one-primary).
 //!
-//! The daemon writes a byte to the guard's standard input every [`BEAT`]: [`ALIVE`], or an order.
-//! If the input ends or is silent for too long, the guard kills LiteFS. If the guard itself is
-//! killed, the kernel kills LiteFS.
+//! The daemon starts it as `litefs-py litefs-guard`, which calls [`run_guard`]. (Messages call it LiteFS's guard. It is
+//! unrelated to the guards of applications.) The daemon then writes to its standard input: [`ALIVE`] every
+//! [`HEARTBEAT_INTERVAL`], and [`TERMINATE`] or [`KILL`] to stop LiteFS. If the input ends or is silent for too long,
+//! the watchdog kills LiteFS. If the watchdog itself is killed, the kernel kills LiteFS.
 
 use std::ffi::OsString;
 use std::io;
@@ -22,30 +22,31 @@ use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use litefs_py_base::procfs::Stat;
 use litefs_py_supervision::{child_command, exit_code};
 
-/// The interval at which the daemon sends a byte.
-pub const BEAT: Duration = Duration::from_millis(100);
+/// The interval at which the daemon sends a heartbeat.
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The daemon is alive.
+/// The byte that is the daemon's heartbeat.
 pub const ALIVE: u8 = b'.';
-/// LiteFS must stop (SIGTERM).
+/// The byte that asks the watchdog to send SIGTERM to LiteFS.
 pub const TERMINATE: u8 = b'T';
-/// LiteFS must be killed.
+/// The byte that asks the watchdog to send SIGKILL to LiteFS.
 pub const KILL: u8 = b'K';
 
-/// The guard's exit code when the daemon was silent.
+/// The watchdog's exit code when it has killed LiteFS because the daemon was silent.
 pub const SILENT: i32 = 124;
 
-/// Runs a command until it ends, and returns its exit code; or 128 plus the signal's number.
+/// Runs `command`, and kills it if standard input ends or has no byte for the time `silence`. Returns the command's exit
+/// code, 128 plus the number of the signal that ended it, or 124 after a silence. `pid_file` names it while it runs.
 ///
 /// Call this on the main thread: the kernel kills the command when the thread that started it ends.
 ///
 /// # Errors
 /// The command could not be started or watched.
-pub fn run(command: &[OsString], pid_file: &Path, silence: Duration) -> io::Result<i32> {
+pub fn run_guard(command: &[OsString], pid_file: &Path, silence: Duration) -> io::Result<i32> {
     let mut child = child_command(command)?.stdin(Stdio::null()).spawn()?;
     let watched = watch(&mut child, pid_file, silence);
     if watched.is_err() {
-        // It must not run without the guard.
+        // LiteFS must not run unwatched.
         let _ = child.kill();
     }
     let status = child.wait()?;
@@ -56,51 +57,50 @@ pub fn run(command: &[OsString], pid_file: &Path, silence: Duration) -> io::Resu
     Ok(exit_code(status))
 }
 
-/// Waits until the process ends. Returns whether the daemon was silent.
+/// Waits until the child exits, or kills it. Returns true if it was killed because the daemon was silent or gone.
 fn watch(child: &mut Child, pid_file: &Path, silence: Duration) -> io::Result<bool> {
     let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
     let pid = pid.ok_or_else(|| io::Error::other("the process has no id"))?;
     std::fs::write(pid_file, format!("{}\n", identity(child.id()).unwrap_or_default()))?;
     let process = pidfd_open(pid, PidfdFlags::empty())?;
-    // Read the file descriptor directly. An order could stay unseen in the standard library's
-    // buffer.
+    // Read the file descriptor directly. A byte in the standard library's buffer would not wake `poll`.
     let input = io::stdin();
     let input = input.as_fd();
-    let mut heard = Instant::now();
+    let mut last_input = Instant::now();
     loop {
-        let left = silence.saturating_sub(heard.elapsed());
+        let left = silence.saturating_sub(last_input.elapsed());
         if left.is_zero() {
             child.kill()?;
             return Ok(true);
         }
-        let mut waited =
+        let mut poll_fds =
             [PollFd::new(&process, PollFlags::IN), PollFd::from_borrowed_fd(input, PollFlags::IN)];
         let left = Timespec::try_from(left).map_err(io::Error::other)?;
-        match poll(&mut waited, Some(&left)) {
+        match poll(&mut poll_fds, Some(&left)) {
             Err(rustix::io::Errno::INTR) => continue,
             polled => polled?,
         };
-        let [ended, has_input] = waited.map(|one| !one.revents().is_empty());
+        let [ended, has_input] = poll_fds.map(|one| !one.revents().is_empty());
         if ended {
             return Ok(false);
         }
         if has_input {
-            let mut orders = [0; 64];
-            let read = rustix::io::read(input, &mut orders)?;
-            heard = Instant::now();
-            let orders = orders.get(..read).unwrap_or_default();
-            if orders.is_empty() || orders.contains(&KILL) {
+            let mut commands = [0; 64];
+            let read = rustix::io::read(input, &mut commands)?;
+            last_input = Instant::now();
+            let commands = commands.get(..read).unwrap_or_default();
+            if commands.is_empty() || commands.contains(&KILL) {
                 child.kill()?;
-                return Ok(orders.is_empty());
+                return Ok(commands.is_empty());
             }
-            if orders.contains(&TERMINATE) {
+            if commands.contains(&TERMINATE) {
                 kill_process(pid, Signal::TERM)?;
             }
         }
     }
 }
 
-/// Identifies a process by its id and its start time, because ids are reused.
+/// Identifies a process by its id and its start time, because ids are reused. Returns `None` if it has exited.
 pub fn identity(pid: u32) -> Option<String> {
     let stat = Stat::of(pid)?;
     let started = stat.start_ticks();
@@ -108,12 +108,12 @@ pub fn identity(pid: u32) -> Option<String> {
     (!stat.is_zombie()).then(|| format!("{pid} {started}"))
 }
 
-/// Kills a LiteFS that an earlier daemon may have left behind, and waits until it has ended. Its
-/// guard has written the process id to `pid_file`. Blocks.
+/// Kills a LiteFS that an earlier daemon may have left behind, and blocks until it has exited. `pid_file` is the one that
+/// its watchdog wrote.
 ///
 /// # Errors
 /// It does not end, because it waits for a disk or for its own mount.
-pub fn end_leftover(pid_file: &Path, within: Duration) -> io::Result<()> {
+pub fn kill_leftover(pid_file: &Path, within: Duration) -> io::Result<()> {
     let Ok(known) = std::fs::read_to_string(pid_file) else { return Ok(()) };
     let known = known.trim();
     let pid = known.split(' ').next().and_then(|pid| pid.parse::<u32>().ok());
@@ -142,13 +142,13 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("pid");
         let timeout = Duration::from_secs(5);
-        end_leftover(&file, timeout).unwrap();
+        kill_leftover(&file, timeout).unwrap();
         let mut other = std::process::Command::new("sleep").arg("60").spawn().unwrap();
         std::fs::write(&file, format!("{} 1", other.id())).unwrap();
-        end_leftover(&file, timeout).unwrap();
+        kill_leftover(&file, timeout).unwrap();
         assert_eq!(other.try_wait().unwrap(), None, "another process has this id now");
         std::fs::write(&file, identity(other.id()).unwrap()).unwrap();
-        end_leftover(&file, timeout).unwrap();
+        kill_leftover(&file, timeout).unwrap();
         assert_eq!(exit_code(other.wait().unwrap()), 128 + 9);
     }
 }
