@@ -10,15 +10,15 @@
 //! Events are stored and sent with postcard, so the order of fields and variants in this file is part of both formats.
 
 use std::collections::{HashSet, VecDeque};
-use std::sync::Arc;
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use litefs_py_base::{DatabaseName, EntryId, Position, Incarnation, NodeId, durable};
 use litefs_py_base::applications::ApplicationState;
 use litefs_py_base::console::{EventMember, EventType};
+use litefs_py_base::{DatabaseName, EntryId, Incarnation, NodeId, Position, durable};
 use litefs_py_logic::cluster::applications::{Application, Applications};
 use litefs_py_logic::cluster::{Command, Commit, Effect};
 
@@ -248,8 +248,8 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use litefs_py_base::{Checksum, Incarnation, Txid, DatabaseName, Position, hex};
     use litefs_py_base::console::EventMember;
+    use litefs_py_base::{Checksum, DatabaseName, Incarnation, Position, Txid, hex};
 
     #[test]
     fn the_events_of_one_entry_are_returned_together() {
@@ -260,7 +260,6 @@ mod tests {
         let first = backlog.records_after(0, 2).unwrap();
         assert_eq!((first.until, first.records.len()), (1, 3));
     }
-
 
     fn entry(term: u64, index: u64) -> EntryId {
         EntryId { term, index }

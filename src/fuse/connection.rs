@@ -158,7 +158,9 @@ impl Connection {
     /// its own answer. If there is no working helper, this process takes that risk rather than fail the call.
     pub(super) fn call(&self, call: &Call) -> io::Result<()> {
         let result = self.helper.get().and_then(|helper| helper.call(call, &self.devices));
-        result.unwrap_or_else(|| call.make(&self.devices)).map_err(|error| self.normalize_error(error))
+        result
+            .unwrap_or_else(|| call.make(&self.devices))
+            .map_err(|error| self.normalize_error(error))
     }
 
     /// Sends a notification directly, which is safe only for one that never makes the kernel wait for a request.

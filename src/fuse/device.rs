@@ -103,7 +103,8 @@ impl Device {
     /// Unregisters a file that [`Self::open_backing`] has registered.
     pub fn close_backing(&self, id: u32) -> io::Result<()> {
         // SAFETY: the kernel reads one u32 from the pointer.
-        ioctl_result(unsafe { libc::ioctl(self.0.as_raw_fd(), BACKING_CLOSE, &raw const id) }).map(drop)
+        ioctl_result(unsafe { libc::ioctl(self.0.as_raw_fd(), BACKING_CLOSE, &raw const id) })
+            .map(drop)
     }
 }
 

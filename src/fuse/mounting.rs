@@ -7,7 +7,7 @@
 
 use std::ffi::CString;
 use std::io;
-use std::io::{IoSliceMut, IoSlice};
+use std::io::{IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
@@ -19,12 +19,12 @@ use std::sync::Arc;
 use rustix::mount::MountFlags;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
 
+use super::body::Body;
 use super::connection::Connection;
 use super::device::Device;
+use super::request;
 use super::ring::Rings;
 use super::types::Features;
-use super::body::Body;
-use super::request;
 
 /// The environment variable that tells fusermount3 over which socket to send the descriptor.
 const SOCKET_VARIABLE: &str = "_FUSE_COMMFD";

@@ -441,7 +441,9 @@ fn operation<'a>(opcode: u32, node: INodeNo, fields: &mut Fields<'a>) -> Option<
             }
         }
         opcode::SYNCFS => Operation::SyncAll,
-        opcode::TMPFILE => Operation::CreateUnnamed { flags: OpenFlags(fields.u32()?), mode: fields.u32()? },
+        opcode::TMPFILE => {
+            Operation::CreateUnnamed { flags: OpenFlags(fields.u32()?), mode: fields.u32()? }
+        }
         other => Operation::Other(other),
     })
 }
@@ -449,7 +451,8 @@ fn operation<'a>(opcode: u32, node: INodeNo, fields: &mut Fields<'a>) -> Option<
 /// Parses SETXATTR, GETXATTR, LISTXATTR and REMOVEXATTR. Without `FUSE_SETXATTR_EXT`, the first three begin with two
 /// numbers.
 fn xattr<'a>(opcode: u32, fields: &mut Fields<'a>) -> Option<Operation<'a>> {
-    let (len, flags) = if opcode == opcode::REMOVEXATTR { (0, 0) } else { (fields.u32()?, fields.u32()?) };
+    let (len, flags) =
+        if opcode == opcode::REMOVEXATTR { (0, 0) } else { (fields.u32()?, fields.u32()?) };
     Some(match opcode {
         opcode::SETXATTR => {
             let name = fields.name()?;

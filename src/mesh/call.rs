@@ -8,8 +8,8 @@
 //! A [`Codec`] ([`Json`], [`Postcard`], [`Versioned`] or [`Raw`]) turns the values into bytes. A [`Transport`] carries
 //! those: normally the [`Mesh`], the TLS connections between the nodes.
 
-use std::time::Duration;
 use std::convert::Infallible;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;

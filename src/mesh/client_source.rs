@@ -67,7 +67,12 @@ impl DroppedClients {
     }
 
     fn record_drop(&self, client: IpAddr) {
-        if self.0.lock().insert(network_of(client), LastDrop { client, at: Instant::now() }).is_none() {
+        if self
+            .0
+            .lock()
+            .insert(network_of(client), LastDrop { client, at: Instant::now() })
+            .is_none()
+        {
             tracing::warn!(
                 "a firewall drops packets from {client} on the loopback interface, so the application sees this machine's address"
             );
@@ -105,7 +110,11 @@ enum Source {
 }
 
 /// Returns the sources to try, in order. There are none if only localhost could reach `to`, and the client is not there.
-fn choose_sources(client: Option<IpAddr>, to: SocketAddr, sources: Option<&ClientSources>) -> Vec<Source> {
+fn choose_sources(
+    client: Option<IpAddr>,
+    to: SocketAddr,
+    sources: Option<&ClientSources>,
+) -> Vec<Source> {
     let client = client.map(|ip| ip.to_canonical());
     let would_be_loopback = to.ip().is_loopback() || to.ip().is_unspecified();
     let is_local_client = client.is_some_and(|ip| ip.is_loopback());

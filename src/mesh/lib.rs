@@ -74,10 +74,10 @@ pub use joining::{
 };
 pub use link::{PeerEvent, PeerEventKind};
 pub use listen::Listening;
-pub use shared::Peer;
 pub use node::{Mesh, MeshConfig};
 pub use outgoing::{agent_for, certificate_advice};
 pub use pinned::{PinnedServer, connect_pinned, self_signed, unverified_tls};
 pub use purpose::Purpose;
+pub use shared::Peer;
 pub use shared_identity::{SharedIdentity, SharedTls};
 pub use tls::is_signed_by;

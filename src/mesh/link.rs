@@ -70,7 +70,9 @@ impl LinkState {
         match self {
             LinkState::New => None,
             LinkState::Up(..) => Some(PeerEventKind::Up),
-            LinkState::Broken | LinkState::Rejected(_) | LinkState::Outdated(_) => Some(PeerEventKind::Broken),
+            LinkState::Broken | LinkState::Rejected(_) | LinkState::Outdated(_) => {
+                Some(PeerEventKind::Broken)
+            }
             LinkState::Refused => Some(PeerEventKind::Refused),
         }
     }
@@ -151,7 +153,8 @@ impl Reconnector {
             let mut arrivals = self.shared.arrivals.subscribe();
             match Dialer(&self.shared).dial(&self.peer, &self.resolved, Purpose::Rpc).await {
                 Ok(Dialled { connection, process }) => {
-                    let answering = AnsweringProcess::record(&self.shared, self.peer.id, process.number);
+                    let answering =
+                        AnsweringProcess::record(&self.shared, self.peer.id, process.number);
                     let began = Instant::now();
                     let (caller, driver) = caller::start(self.peer.id, connection);
                     self.set_state(LinkState::Up(caller, process.newest));

@@ -39,17 +39,11 @@ enum Progress {
     /// An answer in HTTP/1 is complete.
     Answered,
     /// The client has sent a request, and no answer has begun. The answer to a `HEAD` has no body.
-    Asked {
-        is_head: bool,
-    },
+    Asked { is_head: bool },
     /// An answer has this many bytes to go.
-    Body {
-        left_bytes: u64,
-    },
+    Body { left_bytes: u64 },
     /// An answer has the chunked encoding. `tail` has its last bytes so far, to recognise the final chunk across reads.
-    Chunks {
-        tail: Vec<u8>,
-    },
+    Chunks { tail: Vec<u8> },
     /// An answer ends with the connection.
     UntilClose,
     /// The connection is a WebSocket or a stream of server-sent events. Waiting for its end would never succeed.

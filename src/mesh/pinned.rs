@@ -10,14 +10,13 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustls::{ServerConfig, ClientConfig, DigitallySignedStruct, SignatureScheme};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use tokio::net::TcpStream;
-use tokio_rustls::{TlsAcceptor, TlsStream, TlsConnector};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
-use tokio_rustls::client::TlsStream;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::{ClientConfig, DigitallySignedStruct, ServerConfig, SignatureScheme};
+use tokio::net::TcpStream;
+use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
 use super::connection::socket::prepare;
 use super::identity::token::der_sha256;
@@ -109,7 +108,10 @@ impl ServerCertVerifier for AnyCertificate {
 }
 
 /// Makes the handshake as a client, and accepts any certificate. `host` is a name or an address, as in a URL.
-pub async fn unverified_tls(stream: TcpStream, host: &str) -> io::Result<TlsStream<TcpStream>> {
+pub async fn unverified_tls(
+    stream: TcpStream,
+    host: &str,
+) -> io::Result<tokio_rustls::client::TlsStream<TcpStream>> {
     let provider = crypto_provider();
     let verifier = Arc::new(AnyCertificate(provider.signature_verification_algorithms));
     let config = ClientConfig::builder_with_provider(provider)

@@ -250,7 +250,8 @@ async fn pass_answers(
         }
         let left = deadline.saturating_duration_since(Instant::now());
         grace = (left + WAIT_PER_BYTE * len as u32).min(WAIT_MAX);
-        late_bytes += if ended.is_cancelled() || to.state.write_closed.is_cancelled() { len } else { 0 };
+        late_bytes +=
+            if ended.is_cancelled() || to.state.write_closed.is_cancelled() { len } else { 0 };
         let answer = &buffer[HEADER_BYTES..][..len];
         // While the instance is about to stop, insert a header after the status line of each HTTP answer.
         let status_bytes = tracker.and_then(|tracker| tracker.note_answer(answer));

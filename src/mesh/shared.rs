@@ -10,11 +10,11 @@ use std::sync::Arc;
 use parking_lot::RwLock;
 use tokio::sync::{broadcast, watch};
 
-use crate::identity::names;
-use crate::{MeshError, Outdated};
 use crate::framing::log_throttle::LogThrottle;
 use crate::greeting::{LogMembers, Process, Stranger};
+use crate::identity::names;
 use crate::tls::Tls;
+use crate::{MeshError, Outdated};
 use litefs_py_base::NodeId;
 
 /// The shared state. The tasks hold this and not the mesh itself, so that they do not keep the mesh alive.

@@ -41,11 +41,7 @@ enum LastInstance {
     /// The instance on this node has given up its grant in an orderly way.
     Stopped(NodeId),
     /// The instance has failed, or its grant has expired.
-    Failed {
-        node: NodeId,
-        why: String,
-        level: SafetyLevel,
-    },
+    Failed { node: NodeId, why: String, level: SafetyLevel },
 }
 
 /// The log entry that this node is applying, and what the node knows at that time. Its methods build the incidents.
@@ -192,7 +188,9 @@ impl Instances {
                 }
                 None
             } else {
-                earlier.and_then(|it| self.describe_change(name, (it, now), context, list, &mut revised))
+                earlier.and_then(|it| {
+                    self.describe_change(name, (it, now), context, list, &mut revised)
+                })
             };
             let known = last_release(before, name).map(|release| release.number);
             let ended = last_release(after, name)
@@ -231,7 +229,8 @@ impl Instances {
                 if old.is_ready && !new.is_ready {
                     let level = context.level_of_loss(&node, list);
                     let what = format!("stopped serving on {node}");
-                    let outage = context.to_entry(context.outage(name, &what, level, context.now_ms));
+                    let outage =
+                        context.to_entry(context.outage(name, &what, level, context.now_ms));
                     outages.push(Entry { is_brief: true, ..outage.clone() });
                     self.0.insert(name.to_owned(), LastInstance::Unready(Box::new(outage)));
                 }
@@ -252,7 +251,8 @@ impl Instances {
                     unready_ms = outage.incident.since_ms;
                     outages.push(Entry { is_brief: true, ..with_end(&outage, context.now_ms) });
                 }
-                let outage = self.describe_ended_grant(name, old.node, (before, after), context, list)?;
+                let outage =
+                    self.describe_ended_grant(name, old.node, (before, after), context, list)?;
                 Some(Incident { since_ms: outage.since_ms.min(unready_ms), ..outage })
             }
             (_, None) => None,
@@ -280,9 +280,11 @@ impl Instances {
             Some(LastInstance::Failed { why, level, .. }) => {
                 context.failover(name, &format!("started again on {to}: {why}"), level)
             }
-            _ => {
-                context.incident(IncidentKind::ApplicationStarted, name, &format!("started on {to}"))
-            }
+            _ => context.incident(
+                IncidentKind::ApplicationStarted,
+                name,
+                &format!("started on {to}"),
+            ),
         })
     }
 
@@ -303,7 +305,11 @@ impl Instances {
         } else if after.is_fenced(node) {
             // The grant has expired without a word from the node.
             let since_ms = context.last_running_ms(name, &from, after.options.lease_ms, list);
-            (format!("{from} did not renew its grant"), context.level_of_loss(&from, list), since_ms)
+            (
+                format!("{from} did not renew its grant"),
+                context.level_of_loss(&from, list),
+                since_ms,
+            )
         } else {
             self.0.insert(name.to_owned(), LastInstance::Stopped(node));
             return None;

@@ -176,7 +176,8 @@ impl List {
 
     /// When the last incident of this kind and subject ended.
     pub fn last_end_ms(&self, kind: IncidentKind, subject: &str) -> Option<i64> {
-        let same_subject = self.incidents().filter(|one| one.kind == kind && one.subject == subject);
+        let same_subject =
+            self.incidents().filter(|one| one.kind == kind && one.subject == subject);
         same_subject.filter_map(|one| one.until_ms).max()
     }
 
@@ -278,7 +279,8 @@ mod tests {
             entry
         };
         let stale = list([told(entry("n2", 10, None), DeliveryState::Owed(15))]);
-        let leader = list([told(entry("n2", 10, Some(20)), DeliveryState::Ended), entry("n2", 30, None)]);
+        let leader =
+            list([told(entry("n2", 10, Some(20)), DeliveryState::Ended), entry("n2", 30, None)]);
         let mut apart = list([entry("n2", 12, Some(22)), entry("n3", 12, None)]);
         apart.merge([told(entry("n2", 31, None), DeliveryState::Begun(SafetyLevel::AtRisk))]);
         let all = [stale, leader, apart];
@@ -289,7 +291,10 @@ mod tests {
             }
             assert_eq!(spans(&merged), [("n2", 10, Some(22)), ("n3", 12, None), ("n2", 30, None)]);
             let told: Vec<_> = merged.0.iter().map(|one| one.told.get("phone").copied()).collect();
-            assert_eq!(told, [Some(DeliveryState::Ended), None, Some(DeliveryState::Begun(SafetyLevel::AtRisk))]);
+            assert_eq!(
+                told,
+                [Some(DeliveryState::Ended), None, Some(DeliveryState::Begun(SafetyLevel::AtRisk))]
+            );
         }
     }
 

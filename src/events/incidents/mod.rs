@@ -14,7 +14,7 @@ pub mod planned;
 pub mod testing;
 
 pub use instances::{Applying, Instances, end_outages};
-pub use list::{Entry, List, DeliveryState, one_line};
+pub use list::{DeliveryState, Entry, List, one_line};
 pub use observer::{Observer, Voice};
 
 /// The time between two moments, in either order. The clocks of two nodes may differ, and a clock may be set back, so a

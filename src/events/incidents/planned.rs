@@ -59,8 +59,8 @@ impl Work<'_> {
     /// Returns the problem with `is_planned` decided. A planned problem, or one of a node that is still connecting,
     /// also gets a milder level and the advice to wait.
     pub fn explain(&self, problem: SafetyProblem) -> SafetyProblem {
-        let is_planned =
-            !self.is_known_fault(&problem) && (problem.is_planned || self.is_caused_by_work(&problem));
+        let is_planned = !self.is_known_fault(&problem)
+            && (problem.is_planned || self.is_caused_by_work(&problem));
         let is_starting = match problem.kind {
             // The subject of `MembersCut` names two members that cannot reach each other.
             Kind::MembersCut | Kind::MemberNotReady | Kind::FilesMissing => {
@@ -107,7 +107,9 @@ impl Work<'_> {
             }
             (Kind::MembersCut, _) => subject.split(" and ").any(|member| self.is_stopped(member)),
             (Kind::MemberNotReady, _) => {
-                self.is_stopped(subject) || has_new_leader || (!quorum.ok && self.only_planned_stops())
+                self.is_stopped(subject)
+                    || has_new_leader
+                    || (!quorum.ok && self.only_planned_stops())
             }
             (Kind::NoQuorum, _) => has_new_leader || self.only_planned_stops(),
             // The witness is the tie-breaker of a two-node cluster, and is in use while one of the two is away.
@@ -116,7 +118,9 @@ impl Work<'_> {
                 let answers = witness.as_ref().is_some_and(|witness| witness.reachable);
                 self.only_planned_stops() && (answers || self.is_stopped(name))
             }
-            (Kind::FilesUnreadable, _) => *level != SafetyLevel::Failing && self.only_planned_stops(),
+            (Kind::FilesUnreadable, _) => {
+                *level != SafetyLevel::Failing && self.only_planned_stops()
+            }
             // The leader runs the backup, and without a quorum its report is missing.
             (Kind::BackupFailing, _) => !quorum.ok && self.only_planned_stops(),
             (Kind::NoStandby, Some(one)) => {

@@ -44,7 +44,8 @@ pub fn run(words: &[String], message: &Message, timeout: Duration) -> Result<(),
     let has_own_unit = std::env::var_os(TRANSIENT_UNITS_VARIABLE).is_some()
         && rustix::process::geteuid().is_root()
         && Path::new(SYSTEM_BUS).exists();
-    let mut command = if has_own_unit { in_own_unit(words, timeout) } else { plain_command(words)? };
+    let mut command =
+        if has_own_unit { in_own_unit(words, timeout) } else { plain_command(words)? };
     // Collect stderr in a memory file. A pipe would stay open in a background child that goes on delivering.
     let errors = File::from(memfd_create("errors", MemfdFlags::CLOEXEC).map_err(io::Error::from)?);
     command.env_remove("NOTIFY_SOCKET");

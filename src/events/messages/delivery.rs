@@ -12,17 +12,17 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use ureq::http::{Response, Uri, StatusCode};
-use ureq::{Agent, Body};
 use serde_json::Value;
+use ureq::http::{Response, StatusCode, Uri};
+use ureq::{Agent, Body};
 
-use super::{Message, command};
 use super::command::CommandError;
 use super::formats::{Post, shortened};
+use super::{Message, command};
 use litefs_py_base::text;
+use litefs_py_base::text::printable;
 use litefs_py_config::{Channel, Format, SecretUrl, UrlError};
 use litefs_py_mesh::{agent_for, certificate_advice};
-use litefs_py_base::text::printable;
 
 /// The timeout of a request or a command.
 const TIMEOUT: Duration = Duration::from_secs(10);

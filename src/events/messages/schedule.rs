@@ -19,14 +19,14 @@
 //! an alarm when the calls stop. Both are pure functions of the status, the history and the time.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 use std::ops::Range;
+use std::time::Duration;
 
 use crate::incidents::planned::is_prelude;
-use crate::incidents::{Entry, List, DeliveryState, Voice, distance_ms};
+use crate::incidents::{DeliveryState, Entry, List, Voice, distance_ms};
 use litefs_py_base::console::{Incident, IncidentKind};
-use litefs_py_base::engine::{ProblemKind, SafetyLevel, Status};
 use litefs_py_base::date::time;
+use litefs_py_base::engine::{ProblemKind, SafetyLevel, Status};
 
 const MINUTE_MS: i64 = 60_000;
 const HOUR_MS: i64 = 60 * MINUTE_MS;
@@ -160,7 +160,12 @@ impl Situation<'_> {
 
     /// Selects from the topics that the receiver has not heard of those that go into a message now. `is_sending` says
     /// that a message is due anyway.
-    fn worth_reporting(&self, unreported: Vec<Topic>, after_ms: i64, is_sending: bool) -> Vec<Topic> {
+    fn worth_reporting(
+        &self,
+        unreported: Vec<Topic>,
+        after_ms: i64,
+        is_sending: bool,
+    ) -> Vec<Topic> {
         let has_lasted = |topic: &Topic, time_ms| self.lasting_ms([topic], after_ms) >= time_ms;
         let (mut momentary, problems): (Vec<_>, Vec<_>) =
             unreported.into_iter().partition(Topic::is_momentary);
@@ -172,7 +177,10 @@ impl Situation<'_> {
             .partition(|topic| !topic.is_brief() && has_lasted(topic, (after_ms / 2).max(1)));
         momentary.retain(|topic| has_lasted(topic, after_ms / 2));
         let has_due_problem = !major.is_empty() && problems_ms >= after_ms;
-        if has_due_problem || is_sending || momentary.iter().any(|topic| has_lasted(topic, after_ms)) {
+        if has_due_problem
+            || is_sending
+            || momentary.iter().any(|topic| has_lasted(topic, after_ms))
+        {
             major.into_iter().chain(momentary).collect()
         } else if problems_ms >= after_ms.max(SCATTERED_MS_MIN) {
             // No problem is worth a message by itself, but together they are.
@@ -247,7 +255,8 @@ impl Situation<'_> {
     /// Returns what a message would say about a series now, or `None` if there is nothing to say yet.
     fn topic(&self, series: &Series<'_>, after_ms: i64) -> Option<Topic> {
         let last = *series.entries.last()?;
-        let is_known = |entry: &&Entry| series.state(entry).is_some_and(|told| told != DeliveryState::Ended);
+        let is_known =
+            |entry: &&Entry| series.state(entry).is_some_and(|told| told != DeliveryState::Ended);
         let has_begun = series.entries.iter().any(is_known);
         // An unreported incident expires with the window. A failover gets a day, because it may wait long for a summary.
         let is_fresh = |Entry { incident, .. }: &Entry| {
@@ -417,7 +426,8 @@ impl Topic {
 
     /// Returns the entries to merge into the history when the message that was sent at `sent_ms` has arrived.
     pub fn delivered(&self, id: &str, sent_ms: i64) -> Vec<Entry> {
-        let last = if self.is_over { DeliveryState::Ended } else { DeliveryState::Begun(self.level()) };
+        let last =
+            if self.is_over { DeliveryState::Ended } else { DeliveryState::Begun(self.level()) };
         let mut entries = self.with_states(id, DeliveryState::Ended, last);
         if let Some(last) = entries.last_mut() {
             last.messages_ms.entry(id.to_owned()).or_default().insert(sent_ms);

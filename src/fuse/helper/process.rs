@@ -13,20 +13,20 @@
 //! [`refuse_until`] fails requests with ENOTCONN, as the kernel does after an abort of the connection.
 
 use std::fs::File;
-use std::{io, thread};
-use std::io::{Write, IoSlice};
+use std::io::{IoSlice, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use rustix::event::PollFlags;
 use rustix::mount::{UnmountFlags, unmount};
 
 use super::calls;
-use super::calls::{Call, IO_URING_VARIABLE, MOUNT_VARIABLE, HelperCommand, TIMEOUT_VARIABLE};
-use crate::device::{Device, wait_for_input};
+use super::calls::{Call, HelperCommand, IO_URING_VARIABLE, MOUNT_VARIABLE, TIMEOUT_VARIABLE};
 use crate::body::header;
+use crate::device::{Device, wait_for_input};
 use crate::request::{RESENT, unique_of};
 
 /// How often a watched daemon is checked. One that is stuck in its exit closes no descriptor and sends no signal.

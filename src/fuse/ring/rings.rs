@@ -7,9 +7,9 @@
 //!
 //! The functions at the end find the machine's cores, and check that this process can run on all of them.
 
-use std::{io, fs, thread};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::{fs, io, thread};
 
 use parking_lot::Mutex;
 use rustix::event::{EventfdFlags, eventfd};

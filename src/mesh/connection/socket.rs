@@ -5,12 +5,12 @@
 //! other failures, because it shows that the peer's process is dead, and lets Raft elect a new leader at once.
 
 use std::io;
-use std::net::{SocketAddr, Ipv4Addr, Ipv6Addr, SocketAddrV4, TcpListener};
-use std::time::Duration;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, TcpListener};
 use std::os::fd::OwnedFd;
+use std::time::Duration;
 
 use parking_lot::Mutex;
-use rustix::net::{sockopt, AddressFamily, SocketFlags, SocketType};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
@@ -67,11 +67,10 @@ pub async fn connect(
     let current_address = resolved.current_address(peer);
     let address = || current_address.clone();
     let unreachable = |source| MeshError::Unreachable { node: peer.id, address: address(), source };
-    let addresses = resolved.resolve(&current_address).await.map_err(|source| MeshError::Resolve {
-        node: peer.id,
-        address: address(),
-        source,
-    })?;
+    let addresses = resolved
+        .resolve(&current_address)
+        .await
+        .map_err(|source| MeshError::Resolve { node: peer.id, address: address(), source })?;
     let mut failure = None;
     for to in addresses {
         let error = match timeout(CONNECT_TIMEOUT, TcpStream::connect(to)).await {

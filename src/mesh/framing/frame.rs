@@ -284,9 +284,7 @@ impl FrameReceiver {
             }
         }
     }
-}
 
-impl FrameReceiver {
     fn log_too_long(&self, error: &FrameError) {
         // Before the handshake is complete, the listener logs the reason.
         if let Some(from) = self.from
