@@ -154,7 +154,7 @@ pub enum Operation<'a> {
         flags: u32,
     },
     ReadLink,
-    /// RENAME and RENAME2. `directory` is the new parent, and `flags` are those of renameat2(2).
+    /// rename(2) and renameat2(2). `directory` is the new parent, and `flags` are those of the latter.
     Rename {
         from: &'a OsStr,
         directory: INodeNo,
@@ -424,7 +424,7 @@ fn operation<'a>(opcode: u32, node: INodeNo, fields: &mut Fields<'a>) -> Option<
             Operation::Allocate { offset: fields.u64()?, len: fields.u64()?, mode: fields.u32()? }
         }
         opcode::RENAME2 => {
-            // Unlike RENAME, it has flags and padding before the names.
+            // This variant has flags and padding before the names.
             let flags = |fields: &mut Fields<'a>| {
                 let flags = fields.u32()?;
                 fields.skip(4)?;

@@ -84,7 +84,8 @@ pub async fn keep_attached(litefs: Arc<Litefs>) {
             let overwritten =
                 || stale.iter().all(|(name, at)| status.positions.get(name) != Some(at));
             let follows = attached && overwritten();
-            let takes_part = (holder.node == litefs.node_id && status.primary) || follows;
+            let is_primary = holder.node == litefs.node_id && status.primary;
+            let takes_part = is_primary || follows;
             if takes_part && last_tenure != Some(holder.tenure) {
                 last_tenure = Some(holder.tenure);
                 litefs.remember_tenure(holder.tenure).await;
@@ -104,12 +105,16 @@ pub async fn keep_attached(litefs: Arc<Litefs>) {
 impl Litefs {
     /// Reads [`LAST_TENURE_FILE`]. Returns `None` if it is missing or unreadable.
     fn read_last_tenure(&self) -> Option<u64> {
-        std::fs::read_to_string(self.settings.own.join(LAST_TENURE_FILE)).ok()?.trim().parse().ok()
+        std::fs::read_to_string(self.settings.private_dir.join(LAST_TENURE_FILE))
+            .ok()?
+            .trim()
+            .parse()
+            .ok()
     }
 
     async fn remember_tenure(&self, tenure: u64) {
         *self.attachment.last_tenure.lock() = Some(tenure);
-        let path = self.settings.own.join(LAST_TENURE_FILE);
+        let path = self.settings.private_dir.join(LAST_TENURE_FILE);
         let written = tokio::task::spawn_blocking(move || {
             durable::write(&path, format!("{tenure}\n").as_bytes())
         });

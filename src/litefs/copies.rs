@@ -149,7 +149,7 @@ impl Litefs {
 
     async fn export_to_file(&self, database: &str) -> Result<(ExportedFile, u64), ExportError> {
         let name = format!("export-{:016x}", rand::random::<u64>());
-        let spooled = ExportedFile { path: self.settings.own.join(name) };
+        let spooled = ExportedFile { path: self.settings.private_dir.join(name) };
         let mut file = tokio::fs::File::create_new(&spooled.path).await?;
         let mut body = self.client.export(database, EXPORT_TIMEOUT).await?;
         let mut bytes = 0;

@@ -158,7 +158,7 @@ impl Litefs {
             this: this.clone(),
             node_id: me,
             client: Client::new(settings.socket(sockets::LITEFS)),
-            tunnels: Tunnels::new(mesh.clone(), settings.own.clone()),
+            tunnels: Tunnels::new(mesh.clone(), settings.private_dir.clone()),
             mesh,
             raft,
             settings,
@@ -344,7 +344,7 @@ impl Litefs {
     pub async fn start(self: &Arc<Self>) -> Result<(), LitefsError> {
         let settings = &self.settings;
         // LiteFS lets everybody read what it stores, and its directory may hold other things too.
-        for path in [settings.own.clone(), settings.directory.join("dbs")] {
+        for path in [settings.private_dir.clone(), settings.directory.join("dbs")] {
             make_private(&path).map_err(|source| LitefsError::Directory { path, source })?;
         }
         let socket = settings.socket(sockets::DAEMON);

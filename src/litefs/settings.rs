@@ -25,7 +25,7 @@ pub struct Settings {
     /// The directory for copies of diverged or damaged databases, which are saved before LiteFS overwrites them.
     pub aside: PathBuf,
     /// The daemon's private directory for LiteFS's configuration file, its pid file, the sockets and temporary files.
-    pub own: PathBuf,
+    pub private_dir: PathBuf,
     /// The mount point.
     pub mount: PathBuf,
     /// The owner and the permissions of the mount.
@@ -51,15 +51,16 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Extracts the settings. `own` and `aside` are directories in the node's data directory, as the fields describe.
+    /// Extracts the settings. `private_dir` and `aside` are directories in the node's data directory, as the fields
+    /// describe.
     #[must_use]
-    pub fn new(config: &Config, access: Access, own: PathBuf, aside: PathBuf) -> Self {
+    pub fn new(config: &Config, access: Access, private_dir: PathBuf, aside: PathBuf) -> Self {
         let litefs = config.litefs.clone();
         Self {
             binary: litefs.binary,
             directory: config.litefs_dir(),
             aside,
-            own,
+            private_dir,
             mount: config.mount.path.clone(),
             access,
             name: config.node.name.clone(),
@@ -84,7 +85,7 @@ impl Settings {
 
     /// Returns the Unix socket of this name in the daemon's private directory.
     pub(super) fn socket(&self, name: &str) -> Socket {
-        Socket::new(&self.own, name)
+        Socket::new(&self.private_dir, name)
     }
 
     /// Returns the text of LiteFS's configuration file. It is JSON, which is also YAML and needs no manual quoting.

@@ -83,7 +83,7 @@ pub fn joining(bytes: &[u8]) {
     }
 }
 
-/// The seed inputs for [`joining`].
+/// The seed inputs for [`joining()`].
 pub fn joinings() -> Vec<Vec<u8>> {
     let request = JoinRequest {
         token_id: "0011223344556677".into(),

@@ -131,7 +131,7 @@ async fn serve_connection(
     let tls = shared.tls();
     let listener = Listener {
         cluster: &shared.cluster,
-        me: shared.me.id,
+        local_id: shared.local.id,
         process: shared.process,
         member,
         is_clone: &|peer, process| shared.is_clone(peer, process),

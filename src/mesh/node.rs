@@ -42,6 +42,7 @@ pub struct MeshConfig {
     /// The name of the cluster, which must be one DNS label.
     pub cluster: String,
     /// This node.
+    // RENAME me -> local
     pub me: Peer,
     /// The members, with or without this node.
     pub peers: Vec<Peer>,
@@ -78,7 +79,7 @@ impl Mesh {
         let tls = Tls::new(&identity, &ca_pem, &names::node(&me.name, &cluster)?)?;
         let shared = Arc::new(Shared {
             cluster,
-            me,
+            local: me,
             tls: RwLock::new(Arc::new(tls)),
             members: watch::Sender::new(Members::default()),
             refusals: LogThrottle::default(),
@@ -102,8 +103,9 @@ impl Mesh {
     }
 
     /// This node's id, name and address.
+    // RENAME me -> local
     pub fn me(&self) -> &Peer {
-        &self.inner.shared.me
+        &self.inner.shared.local
     }
 
     /// Replaces the members. Removed members are disconnected at once and refused from then on. The
@@ -112,7 +114,7 @@ impl Mesh {
     /// # Errors
     /// A name is invalid, or two members have the same id or name. Then nothing has changed.
     pub fn set_peers(&self, peers: Vec<Peer>) -> Result<(), MeshError> {
-        let members = Members::new(&self.inner.shared.me, peers)?;
+        let members = Members::new(&self.inner.shared.local, peers)?;
         let mut links = self.inner.links.lock();
         links.retain(|id, link| members.get(*id) == Some(&link.peer));
         for peer in members.iter() {
@@ -135,7 +137,7 @@ impl Mesh {
     /// The certificate is invalid. Then nothing has changed.
     pub fn set_identity(&self, identity: &Identity, ca_pem: &str) -> Result<(), MeshError> {
         let shared = &self.inner.shared;
-        let tls = Tls::new(identity, ca_pem, &names::node(&shared.me.name, &shared.cluster)?)?;
+        let tls = Tls::new(identity, ca_pem, &names::node(&shared.local.name, &shared.cluster)?)?;
         *shared.tls.write() = Arc::new(tls);
         Ok(())
     }
@@ -170,6 +172,7 @@ impl Mesh {
     }
 
     /// Sets the addresses that the configuration has for the peers. They are tried when those from the Raft log fail.
+    // RENAME set_first_contacts -> set_fallback_addresses
     pub fn set_first_contacts(&self, addresses: BTreeMap<NodeId, String>) {
         self.inner.shared.fallback_addresses.send_replace(addresses);
     }
@@ -201,7 +204,7 @@ impl Mesh {
     /// answers there in this name.
     pub async fn is_self_at(&self, address: &str) -> Option<bool> {
         let shared = &self.inner.shared;
-        let there = Peer { address: address.to_owned(), ..shared.me.clone() };
+        let there = Peer { address: address.to_owned(), ..shared.local.clone() };
         Some(Dialer(shared).probe(&there).await.ok()?.process.number == shared.process)
     }
 
@@ -215,7 +218,7 @@ impl Mesh {
     /// # Errors
     /// [`MeshError::PortInUse`], or the port cannot be opened for another reason.
     pub async fn listen(&self, handlers: Handlers) -> Result<Listening, MeshError> {
-        self.listen_on(&self.inner.shared.me.address, handlers).await
+        self.listen_on(&self.inner.shared.local.address, handlers).await
     }
 
     /// Listens at another address than the one at which the others reach this node (`0.0.0.0:4321`,

@@ -21,7 +21,8 @@ use litefs_py_base::NodeId;
 #[derive(Debug)]
 pub struct Shared {
     pub cluster: String,
-    pub me: Peer,
+    /// This node.
+    pub local: Peer,
     pub tls: RwLock<Arc<Tls>>,
     pub members: watch::Sender<Members>,
     /// Limits the log lines about refused connections.
@@ -96,13 +97,13 @@ pub struct Members {
 
 impl Members {
     /// Checks the names and ids of `peers`. This node itself is left out if it is among them.
-    pub fn new(me: &Peer, peers: Vec<Peer>) -> Result<Members, MeshError> {
-        names::check(&me.name)?;
+    pub fn new(local: &Peer, peers: Vec<Peer>) -> Result<Members, MeshError> {
+        names::check(&local.name)?;
         let mut by_id = BTreeMap::new();
-        for peer in peers.into_iter().filter(|peer| peer.id != me.id) {
+        for peer in peers.into_iter().filter(|peer| peer.id != local.id) {
             names::check(&peer.name)?;
             let same_name = |other: &Peer| other.name.eq_ignore_ascii_case(&peer.name);
-            if same_name(me) || by_id.values().any(same_name) || by_id.contains_key(&peer.id) {
+            if same_name(local) || by_id.values().any(same_name) || by_id.contains_key(&peer.id) {
                 return Err(MeshError::Duplicate { id: peer.id, name: peer.name });
             }
             by_id.insert(peer.id, peer);

@@ -29,7 +29,10 @@ const EXPIRY_DELAY_MS: i64 = 10_000;
 /// Remembers for each application what happened to its last instance, which the log does not keep.
 #[derive(Default)]
 // RENAME Instances -> InstanceTracker
-pub struct Instances(BTreeMap<String, LastInstance>);
+pub struct Instances {
+    /// The key is the name of the application.
+    last: BTreeMap<String, LastInstance>,
+}
 
 /// What happened to the last instance of an application.
 enum LastInstance {
@@ -173,7 +176,7 @@ impl Instances {
         context: &Applying<'_>,
         list: &List,
     ) -> Vec<Entry> {
-        self.0.retain(|name, _| after.get(name).is_some());
+        self.last.retain(|name, _| after.get(name).is_some());
         let mut revised = Vec::new();
         let changed = after.all().filter_map(|(name, now)| {
             let earlier = before.get(name).filter(|earlier| earlier.index != now.index);
@@ -182,9 +185,9 @@ impl Instances {
                 before.operation(name).is_some_and(|it| it.phase != OperationPhase::Preparing);
             let change = if is_in_release {
                 if now.is_granted() {
-                    self.0.remove(name);
+                    self.last.remove(name);
                 } else {
-                    self.0.insert(name.to_owned(), LastInstance::Replaced);
+                    self.last.insert(name.to_owned(), LastInstance::Replaced);
                 }
                 None
             } else {
@@ -212,7 +215,7 @@ impl Instances {
         outages: &mut Vec<Entry>,
     ) -> Option<Incident> {
         if before.goal != Goal::Stop && after.goal == Goal::Stop {
-            self.0.remove(name);
+            self.last.remove(name);
             return Some(context.incident(
                 IncidentKind::ApplicationStopped,
                 name,
@@ -232,13 +235,13 @@ impl Instances {
                     let outage =
                         context.to_entry(context.outage(name, &what, level, context.now_ms));
                     outages.push(Entry { is_brief: true, ..outage.clone() });
-                    self.0.insert(name.to_owned(), LastInstance::Unready(Box::new(outage)));
+                    self.last.insert(name.to_owned(), LastInstance::Unready(Box::new(outage)));
                 }
                 if old.is_ready || !new.is_ready {
                     return None;
                 }
                 // It is ready again, so its outage is shown after all.
-                let LastInstance::Unready(outage) = self.0.remove(name)? else { return None };
+                let LastInstance::Unready(outage) = self.last.remove(name)? else { return None };
                 let level = outage.incident.level;
                 outages.push(*outage);
                 Some(context.failover(name, &format!("restarted on {node}"), level))
@@ -247,7 +250,7 @@ impl Instances {
             // The grant has ended, although the application is meant to run.
             (Some(old), None) if after.goal != Goal::Stop => {
                 let mut unready_ms = context.now_ms;
-                if let Some(LastInstance::Unready(outage)) = self.0.remove(name) {
+                if let Some(LastInstance::Unready(outage)) = self.last.remove(name) {
                     unready_ms = outage.incident.since_ms;
                     outages.push(Entry { is_brief: true, ..with_end(&outage, context.now_ms) });
                 }
@@ -267,7 +270,7 @@ impl Instances {
         context: &Applying<'_>,
     ) -> Option<Incident> {
         let to = (context.name_of)(node);
-        Some(match self.0.remove(name) {
+        Some(match self.last.remove(name) {
             Some(LastInstance::Replaced) => return None,
             Some(LastInstance::Stopped(from)) if from != node => {
                 let what = format!("moved from {} to {to}", (context.name_of)(from));
@@ -311,11 +314,11 @@ impl Instances {
                 since_ms,
             )
         } else {
-            self.0.insert(name.to_owned(), LastInstance::Stopped(node));
+            self.last.insert(name.to_owned(), LastInstance::Stopped(node));
             return None;
         };
         let what = format!("went down on {from}: {why}");
-        self.0.insert(name.to_owned(), LastInstance::Failed { node, why, level });
+        self.last.insert(name.to_owned(), LastInstance::Failed { node, why, level });
         Some(context.outage(name, &what, level, since_ms))
     }
 }

@@ -191,12 +191,13 @@ impl Litefs {
         let unmount = Arc::clone(&self.unmount);
         let prepare_mount_point = Arc::clone(&self.prepare_mount_point);
         let prepared = tokio::task::spawn_blocking(move || {
-            kill_leftover(&settings.own.join("pid"), KILL_TIMEOUT).map_err(RunError::Process)?;
+            kill_leftover(&settings.private_dir.join("pid"), KILL_TIMEOUT)
+                .map_err(RunError::Process)?;
             let (program, version) = find(settings.binary.as_deref())?;
             if is_first {
                 tracing::info!(program = %program.display(), version, "found LiteFS");
             }
-            let file = settings.own.join("litefs.yml");
+            let file = settings.private_dir.join("litefs.yml");
             durable::write(&file, config.as_bytes())
                 .map_err(|source| RunError::File { path: file.clone(), source })?;
             let socket = settings.socket(sockets::LITEFS);
@@ -282,14 +283,14 @@ impl Litefs {
         executable: &OwnExecutable,
         program: &Path,
     ) -> io::Result<WatchedProcess> {
-        let own = &self.settings.own;
+        let private_dir = &self.settings.private_dir;
         let silence = timing::silent_daemon(self.settings.ttl).as_millis().to_string();
         let arguments: [OsString; 6] = [
             "litefs-guard".into(),
             "--silence-ms".into(),
             silence.into(),
             "--pid-file".into(),
-            own.join("pid").into(),
+            private_dir.join("pid").into(),
             "--".into(),
         ];
         let mut command = Command::new(&executable.program);
@@ -297,8 +298,8 @@ impl Litefs {
             .args(arguments)
             .arg(program)
             .args(["mount", "-no-expand-env", "-config"])
-            .arg(own.join("litefs.yml"))
-            .current_dir(own)
+            .arg(private_dir.join("litefs.yml"))
+            .current_dir(private_dir)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())

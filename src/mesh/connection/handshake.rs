@@ -129,7 +129,7 @@ impl Dialer<'_> {
         let mut connection = Connection::new(TlsStream::Client(stream), HELLO_MAX);
         let listed = self.0.log.borrow().index;
         let process = Process::own(self.0.process);
-        let hello = Hello { from: self.0.me.id, to: peer.id, listed, process };
+        let hello = Hello { from: self.0.local.id, to: peer.id, listed, process };
         connection.sender.send(hello.encode()).await.map_err(|e| failed(as_io(e)))?;
         let answer = one_frame(&mut connection).await.map_err(failed)?;
         Ok((connection, answer))
@@ -165,7 +165,7 @@ pub enum NotAdmitted {
 /// What the listening side of the handshake knows about this node and the members.
 pub struct Listener<'a, M> {
     pub cluster: &'a str,
-    pub me: NodeId,
+    pub local_id: NodeId,
     /// The random number that identifies this process.
     pub process: u64,
     /// Finds the id of the member with a name.
@@ -193,7 +193,7 @@ async fn check<M: Fn(&str) -> Option<NodeId>>(
     tls: &Tls,
     listener: Listener<'_, M>,
 ) -> Result<Admitted, NotAdmitted> {
-    let Listener { cluster, me, process, member, is_clone, log } = listener;
+    let Listener { cluster, local_id, process, member, is_clone, log } = listener;
     // Use the shortest TCP timeout until the purpose is known.
     socket::prepare(&stream, Purpose::Rpc.user_timeout()).map_err(NotAdmitted::Tls)?;
     let begun = LazyConfigAcceptor::new(Acceptor::default(), stream).await;
@@ -227,11 +227,11 @@ async fn check<M: Fn(&str) -> Option<NodeId>>(
         Some(Hello { from, to, listed, .. }) if certified_id != Some(from) => {
             Err(if log.has_removed(from, &name) {
                 rejected(Rejection::Removed, None)
-            } else if to == me && from == me {
+            } else if to == local_id && from == local_id {
                 NotAdmitted::Itself
             } else {
                 let stranger = match listed {
-                    Some(index) if to == me && !name.is_empty() => {
+                    Some(index) if to == local_id && !name.is_empty() => {
                         Some(Stranger { node: from, name: name.clone(), index })
                     }
                     _ => None,
@@ -239,7 +239,7 @@ async fn check<M: Fn(&str) -> Option<NodeId>>(
                 rejected(Rejection::UnknownMember, stranger)
             })
         }
-        Some(hello) if hello.to != me => Err(rejected(Rejection::WrongNode, None)),
+        Some(hello) if hello.to != local_id => Err(rejected(Rejection::WrongNode, None)),
         Some(hello) if is_clone(hello.from, hello.process.number) => {
             Err(rejected(Rejection::Clone, None))
         }

@@ -69,7 +69,7 @@ async fn frozen(ca: &Ca, listener: &tokio::net::TcpListener) -> Connection {
     let (stream, _) = listener.accept().await.expect("a client");
     let listener = handshake::Listener {
         cluster: "test",
-        me: NodeId(2),
+        local_id: NodeId(2),
         process: 2,
         member: |_: &str| Some(NodeId(1)),
         is_clone: &|_, _| false,
